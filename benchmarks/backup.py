@@ -23,7 +23,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.machine import describe, facts, need_disk
+from benchmarks.machine import describe, facts, require_disk_space
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin, ConsumeFrom, DLedgerError, Message, Producer, PullConsumer, PushConsumer
@@ -151,7 +151,7 @@ def main() -> int:
     options = parser.parse_args()
     machine = facts()
     with tempfile.TemporaryDirectory(prefix="dledger-backup-") as name:
-        need_disk(Path(name), options.gb * 1e9 * 5.2, "the measurement")
+        require_disk_space(Path(name), options.gb * 1e9 * 5.2, "the measurement")
         found = run(options.gb, Path(name))
     print(describe(machine))
     print(json.dumps(found, indent=2))

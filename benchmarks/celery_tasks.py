@@ -35,7 +35,7 @@ sys.path.insert(0, str(ROOT))
 
 from celery import Celery  # noqa: E402
 
-from benchmarks.machine import describe, facts, processor_s, stop_when_told  # noqa: E402
+from benchmarks.machine import describe, facts, interrupt_on_sigterm, processor_s  # noqa: E402
 
 SENDERS: Final = 8
 WARM_UP: Final = 100
@@ -240,7 +240,7 @@ def main() -> None:
     if options.send:
         print(json.dumps(send(options.send)))
         return
-    stop_when_told()
+    interrupt_on_sigterm()
     print(describe(facts()), flush=True)
     rounds = []
     with tempfile.TemporaryDirectory(prefix="dledger-celery-") as name:

@@ -24,7 +24,7 @@ def unpack(commit: str, folder: Path) -> Path:
     return folder
 
 
-class Side:
+class CheckoutCluster:
     """Context manager that runs a three-replica cluster from one checkout."""
 
     def __init__(self, name: str, checkout: Path, directory: Path) -> None:
@@ -38,10 +38,10 @@ class Side:
         self._directory.mkdir()
         self._run("up", "--detach", "--replicas", "3", "--port-base", str(free_port_base(20)))
         # Every version puts the data directory on its servers' command lines.
-        told = f"{self._directory}/".encode()
+        marker = f"{self._directory}/".encode()
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
-                if told in path.read_bytes():
+                if marker in path.read_bytes():
                     self._pids.append(int(path.parent.name))
         return self
 
@@ -51,8 +51,8 @@ class Side:
     def bench(self, case: str, messages: int, *options: str) -> dict[str, Any]:
         """Return the result of `dledger bench`, plus CPU times `client_s` and `servers_s`."""
         client_s, servers_s = _children_s(), processor_s(*self._pids)
-        said = self._run("bench", case, "--messages", str(messages), "--json", *options)
-        return json.loads(said)[0] | {
+        output = self._run("bench", case, "--messages", str(messages), "--json", *options)
+        return json.loads(output)[0] | {
             "client_s": _children_s() - client_s,
             "servers_s": processor_s(*self._pids) - servers_s,
         }

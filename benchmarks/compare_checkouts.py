@@ -25,7 +25,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.checkouts import Side
+from benchmarks.checkouts import CheckoutCluster
 
 HERE = Path(__file__).resolve().parents[1]
 CASES = ("send", "read")
@@ -46,28 +46,28 @@ def main() -> None:
         rounds = min(CLUSTERS_ROUNDS_MAX, options.rounds - begun)
         with _clusters(options.other.resolve()) as sides:
             for case, measured in found.items():
-                measured += _in_turns(case, sides, rounds, options.messages)
+                measured += _run_interleaved(case, sides, rounds, options.messages)
     for case, measured in found.items():
         for side in ("this", "control"):
             ratios = {
-                key: _middle([one[side][key] / one["other"][key] for one in measured])
+                key: _median_with_interval([one[side][key] / one["other"][key] for one in measured])
                 for key in ("rate", "client_us", "servers_us")
             }
             print(json.dumps({"case": case, "side": side, **ratios}), flush=True)
 
 
 @contextmanager
-def _clusters(other: Path) -> Iterator[list[Side]]:
+def _clusters(other: Path) -> Iterator[list[CheckoutCluster]]:
     """Run the three clusters and delete their data on exit."""
     with tempfile.TemporaryDirectory(prefix="dledger-turns-") as name, ExitStack() as stack:
         sides = []
         for side, checkout in (("other", other), ("this", HERE), ("control", other)):
-            sides.append(stack.enter_context(Side(side, checkout, Path(name) / side)))
+            sides.append(stack.enter_context(CheckoutCluster(side, checkout, Path(name) / side)))
         yield sides
 
 
-def _in_turns(
-    case: str, sides: list[Side], rounds: int, messages: int
+def _run_interleaved(
+    case: str, sides: list[CheckoutCluster], rounds: int, messages: int
 ) -> Iterator[dict[str, Measured]]:
     for number in range(rounds + 1):  # round 0 is a warm-up
         first = number % len(sides)
@@ -78,7 +78,7 @@ def _in_turns(
             yield found
 
 
-def _measure(side: Side, case: str, messages: int) -> Measured:
+def _measure(side: CheckoutCluster, case: str, messages: int) -> Measured:
     """Return the message rate and the CPU time per message in microseconds."""
     found = side.bench(case, messages)
     return {
@@ -88,7 +88,7 @@ def _measure(side: Side, case: str, messages: int) -> Measured:
     }
 
 
-def _middle(ratios: list[float]) -> list[float]:
+def _median_with_interval(ratios: list[float]) -> list[float]:
     """Return the median and the bounds of its 95% bootstrap confidence interval."""
     draw = random.Random(1)
     drawn = sorted(median(draw.choices(ratios, k=len(ratios))) for _ in range(2000))

@@ -28,20 +28,20 @@ REFRESH_S, MEASURED_S = 5.0, 60.0
 async def fill(nameserver):
     """Create topics and consumer groups with offsets. Half of the groups have lag."""
     async with AsyncAdmin(nameserver=nameserver) as admin:
-        turns = asyncio.Semaphore(64)
+        slots = asyncio.Semaphore(64)
 
         async def topic(number):
-            async with turns:
+            async with slots:
                 await admin.create_topic(f"t-{number}", queue_count=QUEUES)
                 await admin.interventions().send(Message(f"t-{number}", b"x"))
 
         async def group(number):
             name, of = f"g-{number}", f"t-{number % TOPICS}"
-            async with turns:
+            async with slots:
                 await admin.create_group(GroupConfig(name=name))
                 for queue in range(QUEUES):
-                    place = MessageQueue(of, "broker-a", queue)
-                    await admin.set_committed(name, place, number // TOPICS)
+                    queue_ref = MessageQueue(of, "broker-a", queue)
+                    await admin.set_committed(name, queue_ref, number // TOPICS)
 
         await asyncio.gather(*map(topic, range(TOPICS)))
         await asyncio.gather(*map(group, range(GROUPS)))
@@ -79,20 +79,20 @@ def main():
 
             print(f"start page: {load():.2f} s, then {load():.2f} s")
 
-            def look():
+            def refresh_page():
                 end = time.monotonic() + MEASURED_S
                 while time.monotonic() < end:
                     load()
                     time.sleep(REFRESH_S)
 
-            def look_all():
-                pages = [threading.Thread(target=look) for _ in range(PAGES)]
+            def refresh_all_pages():
+                pages = [threading.Thread(target=refresh_page) for _ in range(PAGES)]
                 for page in pages:
                     page.start()
                 for page in pages:
                     page.join()
 
-            watched = shares(pids, look_all)
+            watched = shares(pids, refresh_all_pages)
         for pid, before, after in zip(pids, alone, watched, strict=True):
             print(f"broker {pid}: {before:.2f} % of a core alone, {after:.2f} % with {PAGES} pages")
 

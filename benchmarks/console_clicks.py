@@ -10,7 +10,7 @@ not reading. Takes a minute, and fails if a cause needs more than three clicks.
 import sys
 
 from dledger.testing import LocalCluster
-from tests.support.browser import browser, looking, served
+from tests.support.browser import browser, open_page, served
 from tests.support.stuck import CAUSES, Stuck
 from tests.support.walking import CLICKS_MAX, by_key, by_links
 
@@ -24,7 +24,7 @@ def main():
         LocalCluster(3) as cluster,
         Stuck(cluster.nameserver),
         served(cluster.nameserver) as address,
-        looking(chromium, address) as page,
+        open_page(chromium, address) as page,
     ):
         page.goto("/")  # wait until the filtering consumer group has skipped its message
         page.get_by_role("cell").filter(has_text="keeps up").wait_for()

@@ -104,7 +104,7 @@ class Source:
             with self.changed:
                 while self.written - self.committed() >= window:
                     self.changed.wait()
-                self._note(sent_at, latencies)
+                self._record_latencies(sent_at, latencies)
             for peer in self.peers:
                 peer.sendall(group)
             os.pwrite(self.descriptor, group, self.written % (FILE_BYTES - READ_BYTES))
@@ -115,7 +115,7 @@ class Source:
         with self.changed:
             while self.committed() < self.written:
                 self.changed.wait()
-            self._note(sent_at, latencies)
+            self._record_latencies(sent_at, latencies)
             self.finished = True
             self.changed.notify_all()
         seconds = time.perf_counter() - started
@@ -123,7 +123,7 @@ class Source:
         os.close(self.descriptor)  # a deleted file keeps its disk space while it is open
         return seconds, latencies
 
-    def _note(self, sent_at: list[tuple[int, float]], latencies: list[float]) -> None:
+    def _record_latencies(self, sent_at: list[tuple[int, float]], latencies: list[float]) -> None:
         now, committed = time.perf_counter(), self.committed()
         while sent_at and sent_at[0][0] <= committed:
             latencies.append(now - sent_at.pop(0)[1])

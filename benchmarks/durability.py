@@ -44,14 +44,17 @@ def sync_ms(count: int) -> float:
 
 def send_ms(*flushes: str) -> list[float]:
     """Return the median send latency for each flush setting."""
-    with tempfile.TemporaryDirectory(prefix="dledger-durability-") as place, ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory(prefix="dledger-durability-") as directory,
+        ExitStack() as stack,
+    ):
         clusters = []
         for flush in flushes:
             spec = ClusterSpec(port_base=free_port_base(10), settings={"store": {"flush": flush}})
-            cluster = stack.enter_context(LocalCluster(Path(place) / flush, spec))
+            cluster = stack.enter_context(LocalCluster(Path(directory) / flush, spec))
             clusters.append((cluster.nameserver, []))
         found = asyncio.run(single_send_latency.measure(clusters, COUNT))
-    return [median(each for turn in turns for each in turn.seconds) * 1000 for turns in found]
+    return [median(each for batch in batches for each in batch.seconds) * 1000 for batches in found]
 
 
 def measure() -> tuple[float, float, float]:

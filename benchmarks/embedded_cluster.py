@@ -25,7 +25,7 @@ from collections import Counter
 from importlib.util import find_spec
 from pathlib import Path
 
-_STRANGER_S = 30.0  # an unrelated connection may briefly take a released port
+_PORT_RELEASE_TIMEOUT_S = 30.0  # an unrelated connection may briefly take a released port
 
 # Each program records its server ports and, at exit, its remaining server threads.
 _NOTES = """
@@ -177,7 +177,7 @@ def _lines(path: Path) -> list[str]:
 
 def _gets_free(port: int) -> bool:
     """Return whether the port can be bound, allowing time for an unrelated user of it."""
-    deadline = time.monotonic() + _STRANGER_S
+    deadline = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
     while not (free := _is_free(port)) and time.monotonic() < deadline:
         time.sleep(0.1)
     return free

@@ -106,13 +106,13 @@ def setup_of(options: argparse.Namespace) -> Setup:
         log_gb=0.02 if quick else options.log_gb,
         limit_megabytes=10 if quick else 300,
         directory=options.directory,
-        say=lambda text: print(f"  {text}", flush=True),
+        print_progress=lambda text: print(f"  {text}", flush=True),
     )
 
 
 def run_all(options: argparse.Namespace) -> tuple[dict[str, Any], int]:
     """Run the selected experiments. Return all saved results and the failure count."""
-    machine.allow_many_files()
+    machine.raise_open_file_limit()
     setup = setup_of(options)
     results = load(options.out) if options.out.exists() else {}
     failed = 0
@@ -170,7 +170,7 @@ def draw_all(results: dict[str, Any], directory: Path) -> None:
 def main() -> int:
     """Run the experiments, write the report and return the exit code."""
     options = parse()
-    machine.stop_when_told()
+    machine.interrupt_on_sigterm()
     if options.list:
         for experiment in EXPERIMENTS.values():
             print(f"{experiment.name:12} {experiment.minutes:4g} min  {experiment.about}")

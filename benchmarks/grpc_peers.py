@@ -58,7 +58,7 @@ osPageCacheBusyTimeOutMills=10000
 OPENED = ("java.base/sun.nio.ch", "java.base/java.nio", "java.base/jdk.internal.ref")
 
 
-class Place(NamedTuple):
+class Deployment(NamedTuple):
     """Client endpoints and process ids of a running system."""
 
     endpoints: str
@@ -87,18 +87,18 @@ def fetch(pom: Path, name: str) -> Path:
 
 
 @contextmanager
-def ours(directory: Path) -> Iterator[Place]:
+def ours(directory: Path) -> Iterator[Deployment]:
     """Run the cluster that `dledger up` starts."""
     spec = ClusterSpec()
     spec = ClusterSpec(port_base=free_port_base(spec.port_count))
     with LocalCluster(directory, spec) as cluster:
         create_topic(cluster.nameserver)
         replicas = cluster.status().groups[0].replicas
-        yield Place(cluster.grpc, [replica.pid for replica in replicas if replica.pid])
+        yield Deployment(cluster.grpc, [replica.pid for replica in replicas if replica.pid])
 
 
 @contextmanager
-def apache(directory: Path) -> Iterator[Place]:
+def apache(directory: Path) -> Iterator[Deployment]:
     """Run a nameserver, a master with an in-process proxy, and two slaves."""
     jars = fetch(HERE / "pom.xml", f"apache-{VERSION}")
     servers = Servers(directory)
@@ -151,7 +151,7 @@ def apache(directory: Path) -> Iterator[Place]:
         until(lambda: len(registered(f"127.0.0.1:{base}")) == 3, "three brokers register", servers)
         create_topic(f"127.0.0.1:{base}")
         time.sleep(12)  # let the slaves get the topic and log, and the proxy the route
-        yield Place(f"127.0.0.1:{grpc}", [servers.pid(f"n{number}") for number in range(3)])
+        yield Deployment(f"127.0.0.1:{grpc}", [servers.pid(f"n{number}") for number in range(3)])
     finally:
         servers.stop()
 
@@ -182,7 +182,7 @@ def until(condition: Callable[[], object], what: str, servers: Servers) -> None:
         time.sleep(0.1)
 
 
-def measure(deployment: Place, seconds: float, outstanding: int) -> dict[str, Result]:
+def measure(deployment: Deployment, seconds: float, outstanding: int) -> dict[str, Result]:
     """Run the Java load generator against a running system."""
     client = fetch(ROOT / "interop" / "grpc" / "java" / "pom.xml", "client")
     home = tempfile.mkdtemp(prefix="grpc-load-")

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from random import Random
 
-from jepsen_tests.checkers import judge_file
+from jepsen_tests.checkers import check_file
 from jepsen_tests.history import Append, HistoryWriter, Meta, Read, make_value, queue_name
 
 QUEUES = 8
@@ -108,7 +108,7 @@ def write_final_reads(
 def main() -> int:
     if len(sys.argv) == 3 and sys.argv[1] == "--judge":
         began = time.perf_counter()
-        verdict = judge_file(Path(sys.argv[2]))
+        verdict = check_file(Path(sys.argv[2]))
         spent = time.perf_counter() - began
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
         print(verdict.lines()[0])

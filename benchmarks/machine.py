@@ -16,11 +16,11 @@ ROOT = Path(__file__).resolve().parent.parent
 _LIBRARIES = ("uvloop", "msgspec", "lmdb", "pysyncobj")
 
 
-class DiskShortError(SystemExit):
+class InsufficientDiskError(SystemExit):
     """There is not enough free disk space for a measurement. Nothing was started."""
 
 
-def stop_when_told() -> None:
+def interrupt_on_sigterm() -> None:
     """Treat SIGTERM as Ctrl-C, so that `finally` blocks stop all servers.
 
     An event loop turns SIGINT into a cancellation. An exception raised by a signal handler would
@@ -63,7 +63,7 @@ def describe(machine: dict[str, object]) -> str:
     )
 
 
-def need_disk(directory: Path, wanted_bytes: float, what: str) -> None:
+def require_disk_space(directory: Path, wanted_bytes: float, what: str) -> None:
     """Check the free disk space before a measurement, so that it cannot fill the disk.
 
     Raises:
@@ -72,12 +72,12 @@ def need_disk(directory: Path, wanted_bytes: float, what: str) -> None:
     free = shutil.disk_usage(directory).free
     wanted = wanted_bytes + 2e9
     if free < wanted:
-        raise DiskShortError(
+        raise InsufficientDiskError(
             f"error: {what} needs {wanted / 1e9:.1f} GB in {directory}, {free / 1e9:.1f} are free"
         )
 
 
-def allow_many_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the open file limit to its maximum, for this process and its children."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

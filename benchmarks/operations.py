@@ -32,7 +32,7 @@ from jepsen_tests.hosts.network import NamespaceNetwork
 from tests.support.hosts import ROOT, Machine
 
 FIRST: Final = ("a", "b", "c")
-SPARE: Final = ("d", "e")
+STANDBY: Final = ("d", "e")
 CLIENT: Final = "client"
 DISK: Final = "size=400m"
 LOAD: Final = ROOT / "benchmarks" / "moving" / "load.py"
@@ -60,8 +60,10 @@ class Site:
 
     def __init__(self, folder: Path, clean_up: CleanUp) -> None:
         self.folder = folder
-        self.network = NamespaceNetwork(new_run_id(), [*FIRST, *SPARE, CLIENT], clean_up)
-        self.machines = {name: Machine(self.network, name, folder / name) for name in FIRST + SPARE}
+        self.network = NamespaceNetwork(new_run_id(), [*FIRST, *STANDBY, CLIENT], clean_up)
+        self.machines = {
+            name: Machine(self.network, name, folder / name) for name in FIRST + STANDBY
+        }
         for name, machine in self.machines.items():
             disk = folder / name / "var/lib"
             subprocess.run(["mount", "-t", "tmpfs", "-o", DISK, "tmpfs", disk], check=True)
@@ -88,10 +90,10 @@ class Site:
 
     def on(self, names: Collection[str], command: str) -> str:
         """Run a command on each host in sequence and return the last output."""
-        said = ""
+        output = ""
         for name in names:
-            said = self.machines[name].run(command, WAIT_S)
-        return said
+            output = self.machines[name].run(command, WAIT_S)
+        return output
 
     def add_to_plan(self, name: str, text: str) -> None:
         """Append text to a host's cluster plan."""

@@ -126,13 +126,13 @@ def _serve_at(address: str, shares: list[tuple[int, int]]) -> list[dict[str, Any
     command += ["--bind", address, "--timeout", "300", "--chdir", str(module.parent)]
     server = subprocess.Popen([*command, "--log-level", "warning", f"{module.stem}:app"])
 
-    def ask(share: tuple[int, int]) -> dict[str, Any]:
+    def send_request(share: tuple[int, int]) -> dict[str, Any]:
         deadline = time.monotonic() + _READY_S
         while True:
             try:
                 url = f"http://{address}/{share[0]}/{share[1]}"
-                with urllib.request.urlopen(url, timeout=300) as answer:
-                    found: dict[str, Any] = json.load(answer)
+                with urllib.request.urlopen(url, timeout=300) as response:
+                    found: dict[str, Any] = json.load(response)
                     return found
             except OSError:
                 if time.monotonic() >= deadline or server.poll() is not None:
@@ -141,7 +141,7 @@ def _serve_at(address: str, shares: list[tuple[int, int]]) -> list[dict[str, Any
 
     try:
         with ThreadPoolExecutor(len(shares)) as threads:
-            return list(threads.map(ask, shares))
+            return list(threads.map(send_request, shares))
     finally:
         server.terminate()
         server.wait(100)

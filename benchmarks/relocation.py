@@ -60,7 +60,7 @@ def replace_host(site: Site, clients: Clients) -> None:
     leader = site.leader()
     _cut_off(site, leader)
     clients.wait_more()
-    site.places[leader] = HOSTS[-1]
+    site.replica_hosts[leader] = HOSTS[-1]
     site.configure([leader])
     site.start_replica(leader)
     site.wait_ready(leader)
@@ -77,7 +77,7 @@ def move_all(site: Site, _clients: Clients) -> None:
     for name in REPLICAS:
         site.stop(name)
     for name, host in zip(REPLICAS, HOSTS[3:], strict=True):
-        site.places[name] = host
+        site.replica_hosts[name] = host
     site.configure()
     for name in REPLICAS:
         site.start_replica(name)
@@ -161,7 +161,7 @@ def table(results: dict[str, dict[str, Any]]) -> str:
 
 
 def _cut_off(site: Site, name: str) -> None:
-    host = site.places[name]
+    host = site.replica_hosts[name]
     others = [other for other in (*HOSTS, *NAMESERVERS, CLIENT) if other != host]
     site.network.cut([pair for other in others for pair in ((host, other), (other, host))])
     site.stop(name, signal.SIGKILL)

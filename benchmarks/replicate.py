@@ -198,7 +198,9 @@ class Clock:
         }
 
 
-async def take_part(number: int, ports: list[int], options: argparse.Namespace) -> dict[str, float]:
+async def run_replica(
+    number: int, ports: list[int], options: argparse.Namespace
+) -> dict[str, float]:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(GC_THRESHOLD, 20, 20)
     replica = Replica(number, ports, Path(options.directory) / str(number))
@@ -229,7 +231,7 @@ def fork(number: int, ports: list[int], options: argparse.Namespace) -> tuple[in
     try:
         import uvloop
 
-        result = uvloop.run(take_part(number, ports, options))
+        result = uvloop.run(run_replica(number, ports, options))
         os.write(writer, json.dumps(result).encode())
         code = 0
     except BaseException:

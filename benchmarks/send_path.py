@@ -51,13 +51,13 @@ class Transport(asyncio.Transport):
 
     def __init__(self, progress: asyncio.Event) -> None:
         super().__init__()
-        self.answered = 0
+        self.response_count = 0
         self.last = b""
         self._progress = progress
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.last = bytes(data)
-        self.answered += self.last.count(b'{"code":0,')
+        self.response_count += self.last.count(b'{"code":0,')
         self._progress.set()
 
     def writelines(self, list_of_data: object) -> None:
@@ -114,19 +114,19 @@ async def window(
     broker: Broker, sent: list[list[bytes]], transports: list[Transport], progress: asyncio.Event
 ) -> None:
     """Send one window over each connection and wait for all responses."""
-    wanted = sum(len(each) for each in sent) + sum(each.answered for each in transports)
+    wanted = sum(len(each) for each in sent) + sum(each.response_count for each in transports)
     connections = broker._server.connections
     for connection, each in zip(connections, sent, strict=True):
         for data in reads(each):
             connection.data_received(data)
-    while sum(each.answered for each in transports) < wanted:
+    while sum(each.response_count for each in transports) < wanted:
         progress.clear()
         await asyncio.wait_for(progress.wait(), 10)
         if broker.failure is not None:
             raise broker.failure
 
 
-async def ask(
+async def send_request(
     connection: Connection, code: int, fields: dict[str, Any], body: Any = None
 ) -> Command:
     """Send one request over a connection and return its response."""
@@ -136,10 +136,10 @@ async def ask(
     connection.data_received(encode_request(code, 1, fields, data))
     while not transport.last:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
-    [answer] = map(decode_command, decode_frames(transport.last))
-    if answer.code:
-        raise RuntimeError(answer.remark)
-    return answer
+    [response] = map(decode_command, decode_frames(transport.last))
+    if response.code:
+        raise RuntimeError(response.remark)
+    return response
 
 
 async def make_user(connection: Connection, root: Credentials) -> None:
@@ -152,14 +152,16 @@ async def make_user(connection: Connection, root: Credentials) -> None:
         (RequestCode.AUTH_CREATE_ACL, {"subject": f"User:{USER}"}, rules),
     ):
         fields = signed(root.access_key, root.secret_key, names, json.dumps(body).encode())
-        await ask(connection, code, fields, body)
+        await send_request(connection, code, fields, body)
 
 
 async def log_in(connection: Connection) -> None:
     """Authenticate a connection as the benchmark user."""
-    answer = await ask(connection, RequestCode.AUTHENTICATE, {})
-    proof = sign_login(SECRET, answer.ext["nonce"])
-    await ask(connection, RequestCode.AUTHENTICATE, {"AccessKey": USER, "Signature": proof})
+    response = await send_request(connection, RequestCode.AUTHENTICATE, {})
+    proof = sign_login(SECRET, response.ext["nonce"])
+    await send_request(
+        connection, RequestCode.AUTHENTICATE, {"AccessKey": USER, "Signature": proof}
+    )
 
 
 async def run(options: argparse.Namespace, directory: str) -> list[float]:

@@ -32,7 +32,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.ending.forks import Child, Nursery
+from benchmarks.ending.forks import Child, ForkServer
 from benchmarks.ending.programs import BEGUN
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
@@ -44,7 +44,7 @@ _LATEST_S = 0.6  # maximum delay of the signal after startup or the first messag
 _AT_WORK = 0.7  # fraction of signals sent during work; the rest arrive during startup
 _START_S = 60.0
 _TWICE_S = 0.8
-_PROMISED_S = 30.0  # exit timeout: 10 s for a send, 10 s for handlers, and a margin
+_EXIT_TIMEOUT_S = 30.0  # exit timeout: 10 s for a send, 10 s for handlers, and a margin
 _SILENCE_S = 60.0  # idle time of the second consumer before messages count as lost
 _LINE_BYTES = 10
 
@@ -95,17 +95,19 @@ class Moment:
         return f"m{self.number}"
 
 
-class Life:
+class Program:
     """A child process and its captured output."""
 
-    def __init__(self, nursery: Nursery, job: dict[str, str], stdin: int | None = None) -> None:
+    def __init__(
+        self, fork_server: ForkServer, job: dict[str, str], stdin: int | None = None
+    ) -> None:
         self.is_hanging = False
         self.status: int | None = None
-        self._said = bytearray()
+        self._stdout = bytearray()
         self._output, output = os.pipe()
         self._log = tempfile.TemporaryFile()  # noqa: SIM115, it goes with this object
         source = os.open(os.devnull, os.O_RDONLY) if stdin is None else stdin
-        self._child: Child = nursery.start(job, (source, output, self._log.fileno()))
+        self._child: Child = fork_server.start(job, (source, output, self._log.fileno()))
         os.close(output)
         if stdin is None:
             os.close(source)
@@ -119,7 +121,7 @@ class Life:
         """
         give_up = time.monotonic() + _START_S
         while moment.at_work and time.monotonic() < give_up:
-            if self._said or (is_at_work is not None and is_at_work()):
+            if self._stdout or (is_at_work is not None and is_at_work()):
                 break
             self._read(time.monotonic() + 0.002)
         self._read(time.monotonic() + moment.after_s)
@@ -131,7 +133,7 @@ class Life:
 
     def join(self) -> None:
         """Wait for the program to exit, and kill it after a timeout."""
-        if not self._read(time.monotonic() + _PROMISED_S):
+        if not self._read(time.monotonic() + _EXIT_TIMEOUT_S):
             self.is_hanging = True
             self._child.send_signal(signal.SIGKILL)
             self._read(time.monotonic() + 60)
@@ -142,8 +144,8 @@ class Life:
         """Read until all `wanted` lines arrive or output stalls, then stop the program."""
         size, until = -1, 0.0
         while wanted - set(self.lines()):
-            if len(self._said) > size:
-                size, until = len(self._said), time.monotonic() + _SILENCE_S
+            if len(self._stdout) > size:
+                size, until = len(self._stdout), time.monotonic() + _SILENCE_S
             elif time.monotonic() > until:
                 break
             if self._read(time.monotonic() + 0.1):
@@ -153,9 +155,9 @@ class Life:
 
     def lines(self) -> list[str]:
         """Return the complete lines of stdout."""
-        return self._said.decode().split("\n")[:-1]
+        return self._stdout.decode().split("\n")[:-1]
 
-    def complaints(self) -> str:
+    def stderr_text(self) -> str:
         """Return the content of stderr."""
         self._log.seek(0)
         return self._log.read().decode(errors="replace")
@@ -167,15 +169,15 @@ class Life:
                 data = os.read(self._output, 1 << 16)
                 if not data:
                     return True
-                self._said += data
+                self._stdout += data
         return False
 
 
 class Trial:
     """All runs against one cluster."""
 
-    def __init__(self, nursery: Nursery, nameserver: str) -> None:
-        self._nursery = nursery
+    def __init__(self, fork_server: ForkServer, nameserver: str) -> None:
+        self._fork_server = fork_server
         self._nameserver = nameserver
         self._lock = threading.Lock()
         self._claims: list[tuple[Moment, dict[str, str], bool]] = []
@@ -208,37 +210,39 @@ class Trial:
             for queue in consumer.queues("taken"):
                 while messages := consumer.pull(queue, count_max=1000, timeout_s=0):
                     stored.update(message.body.decode() for message in messages)
-        for moment, told, untold in self._claims:
-            names = {number: f"{moment.name}-{number}" for number in told}
+        for moment, reported, outcomes_unavailable in self._claims:
+            names = {number: f"{moment.name}-{number}" for number in reported}
             wrong = [
                 f"{names[number]} {outcome}"
-                for number, outcome in told.items()
-                if (outcome == "nothing" and not untold)
+                for number, outcome in reported.items()
+                if (outcome == "nothing" and not outcomes_unavailable)
                 or (outcome == "stored" and not stored[names[number]])
                 or (outcome == "refused" and stored[names[number]])
             ]
             repeated = sum(max(0, stored[name] - 1) for name in names.values())
             example = " ".join(wrong[:3])
-            self._note(moment, len(told), len(wrong), repeated, at_work=bool(told), example=example)
+            self._record(
+                moment, len(reported), len(wrong), repeated, at_work=bool(reported), example=example
+            )
 
-    def _start(self, moment: Moment, topic: str, stdin: int | None = None) -> Life:
+    def _start(self, moment: Moment, topic: str, stdin: int | None = None) -> Program:
         job = {
             "kind": moment.kind,
             "topic": topic,
             "name": moment.name,
             "nameserver": self._nameserver,
         }
-        return Life(self._nursery, job, stdin)
+        return Program(self._fork_server, job, stdin)
 
     def _run_producer(self, moment: Moment) -> None:
-        life = self._start(moment, "taken")
-        life.end(moment)
-        told = dict(line.split(" ") for line in life.lines() if line != BEGUN)
+        program = self._start(moment, "taken")
+        program.end(moment)
+        reported = dict(line.split(" ") for line in program.lines() if line != BEGUN)
         # After a second Ctrl-C, no event loop is left to complete the send futures.
-        untold = "closed with messages under way" in life.complaints()
+        outcomes_unavailable = "closed with messages in flight" in program.stderr_text()
         with self._lock:
-            self._claims.append((moment, told, untold))
-            self.rows[moment.kind, moment.end].hanging += life.is_hanging
+            self._claims.append((moment, reported, outcomes_unavailable))
+            self.rows[moment.kind, moment.end].hanging += program.is_hanging
 
     def _run_consumer(self, moment: Moment) -> None:
         is_command = moment.kind == "dledger consume"
@@ -250,14 +254,14 @@ class Trial:
         second.read_until(wanted - set(first.lines()))
         handled = first.lines() + second.lines()
         lost = wanted - set(handled)
-        self._note(
+        self._record(
             moment,
             count,
             len(lost),
             len(handled) - len(set(handled)),
             at_work=0 < len(first.lines()) < count,
             hanging=first.is_hanging + second.is_hanging,
-            example=f"{sorted(lost)[:3]} {first.complaints()[-300:]}" if lost else "",
+            example=f"{sorted(lost)[:3]} {first.stderr_text()[-300:]}" if lost else "",
         )
 
     def _run_command(self, moment: Moment) -> None:
@@ -277,8 +281,8 @@ class Trial:
 
         writer = threading.Thread(target=write)
         writer.start()
-        life = self._start(moment, moment.name, reading)
-        life.end(moment, lambda: _waiting_bytes(reading) < written * _LINE_BYTES)
+        program = self._start(moment, moment.name, reading)
+        program.end(moment, lambda: _waiting_bytes(reading) < written * _LINE_BYTES)
         ended.set()
         left = 0
         while writer.is_alive() or select.select([reading], [], [], 0)[0]:
@@ -290,22 +294,22 @@ class Trial:
             stored = sum(bounds.offset_max for bounds in admin.bounds(moment.name))
             admin.delete_topic(moment.name)
         taken = written - left // _LINE_BYTES
-        said = "\n".join(life.lines()) + life.complaints()
-        told = sum(
+        output = "\n".join(program.lines()) + program.stderr_text()
+        reported = sum(
             int(count.replace(",", ""))
-            for count in re.findall(r"(?:failed|unknown|not sent) ([\d,]+)", said)
+            for count in re.findall(r"(?:failed|unknown|not sent) ([\d,]+)", output)
         )
-        self._note(
+        self._record(
             moment,
             taken,
-            max(0, taken - stored - told),
+            max(0, taken - stored - reported),
             max(0, stored - taken),
             at_work=taken > 0,
-            hanging=life.is_hanging,
-            example=f"taken {taken} stored {stored} ended {life.status} said {said[-300:]!r}",
+            hanging=program.is_hanging,
+            example=f"taken {taken} stored {stored} ended {program.status} said {output[-300:]!r}",
         )
 
-    def _note(
+    def _record(
         self,
         moment: Moment,
         messages: int,
@@ -359,17 +363,17 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         ports = free_port_base(1 + 3 * options.replicas)
         spec = ClusterSpec(port_base=ports, replicas=options.replicas)
-        nursery = Nursery(Path(folder))
+        fork_server = ForkServer(Path(folder))
         try:
             with LocalCluster(Path(folder) / "data", spec) as cluster:
-                trial = Trial(nursery, cluster.nameserver)
+                trial = Trial(fork_server, cluster.nameserver)
                 trial.prepare()
                 with ThreadPoolExecutor(options.side_by_side) as pool:
                     plan = moments(options.moments, options.seed, options.kinds)
                     list(pool.map(trial.run, plan))
                 trial.compare()
         finally:
-            nursery.close()
+            fork_server.close()
     return report(trial.rows)
 
 

@@ -28,8 +28,8 @@ from benchmarks.machine import processor_s
 from dledger import AsyncAdmin, AsyncProducer, Message
 from dledger.bench.statistics import percentile
 
-TURN = 20
-WARM_UP_TURNS = 10
+BATCH_SENDS = 20
+WARM_UP_BATCHES = 10
 # Runs in the checkout, with that checkout's code, until stdin is closed.
 SERVE = """
 import json, sys, tempfile
@@ -48,16 +48,16 @@ with tempfile.TemporaryDirectory(prefix="dledger-lone-") as place:
 """
 
 
-class Turn(NamedTuple):
+class Batch(NamedTuple):
     """Latencies and server CPU time of one batch of sequential sends."""
 
     seconds: list[float]
     processor_s: float
 
 
-async def measure(clusters: list[tuple[str, list[int]]], sends: int) -> list[list[Turn]]:
+async def measure(clusters: list[tuple[str, list[int]]], sends: int) -> list[list[Batch]]:
     """Return the measured batches of each cluster."""
-    found: list[list[Turn]] = [[] for _ in clusters]
+    found: list[list[Batch]] = [[] for _ in clusters]
     async with contextlib.AsyncExitStack() as stack:
         producers = []
         for nameserver, _ in clusters:
@@ -65,31 +65,31 @@ async def measure(clusters: list[tuple[str, list[int]]], sends: int) -> list[lis
                 await admin.create_topic("lone", queue_count=4)
             producer = AsyncProducer("lone", nameserver=nameserver)
             producers.append(await stack.enter_async_context(producer))
-        for _ in range(WARM_UP_TURNS + sends // TURN):
-            for producer, (_, pids), turns in zip(producers, clusters, found, strict=True):
+        for _ in range(WARM_UP_BATCHES + sends // BATCH_SENDS):
+            for producer, (_, pids), batches in zip(producers, clusters, found, strict=True):
                 used_s, seconds = processor_s(*pids), []
-                for _ in range(TURN):
+                for _ in range(BATCH_SENDS):
                     began_s = time.perf_counter()
                     await producer.send(Message("lone", b"x" * 1024))
                     seconds.append(time.perf_counter() - began_s)
-                turns.append(Turn(seconds, processor_s(*pids) - used_s))
-    return [turns[WARM_UP_TURNS:] for turns in found]
+                batches.append(Batch(seconds, processor_s(*pids) - used_s))
+    return [batches[WARM_UP_BATCHES:] for batches in found]
 
 
-def table(names: list[str], found: list[list[Turn]]) -> str:
+def table(names: list[str], found: list[list[Batch]]) -> str:
     """Return a table of results and ratios. The p50 ratio is a median over batches."""
     lines = [
         "| checkout | p50, ms | p99, ms | servers, µs a send | ratio of p50 | of processor time |"
     ]
     lines.append("|---" * 6 + "|")
     first = found[0]
-    first_s = sum(turn.processor_s for turn in first)
-    for name, turns in zip(names, found, strict=True):
-        every = sorted(second for turn in turns for second in turn.seconds)
-        used_s = sum(turn.processor_s for turn in turns)
+    first_s = sum(batch.processor_s for batch in first)
+    for name, batches in zip(names, found, strict=True):
+        every = sorted(second for batch in batches for second in batch.seconds)
+        used_s = sum(batch.processor_s for batch in batches)
         ratio = median(
-            median(turn.seconds) / median(other.seconds)
-            for turn, other in zip(turns, first, strict=True)
+            median(batch.seconds) / median(other.seconds)
+            for batch, other in zip(batches, first, strict=True)
         )
         p50_ms, p99_ms = (percentile(every, part) * 1000 for part in (0.5, 0.99))
         each_us = used_s / len(every) * 1e6

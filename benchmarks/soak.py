@@ -35,14 +35,14 @@ from dledger.errors import DLedgerError
 SOAKING = Path(__file__).resolve().parent / "soaking"
 # Keep the tail cache small, so that it fills within a few minutes.
 SETTINGS = {"store": {"tail_cache_bytes": 4 << 20}}
-LOOK_S = 2.0
+SAMPLE_INTERVAL_S = 2.0
 SHOW_S = 15.0
 BETWEEN_KILLS_S = (25.0, 60.0)
 DOWN_S = (1.0, 15.0)
 END_S = 200.0  # time for the load to drain and its clients to close
 
 
-class NotJudgedError(Exception):
+class InconclusiveError(Exception):
     """The run was inconclusive."""
 
 
@@ -90,8 +90,8 @@ class Soak:
     def __init__(self, cluster: LocalCluster, options: argparse.Namespace) -> None:
         self._cluster = cluster
         self._options = options
-        self._chance = random.Random(options.seed)
-        self._watch = watch.Watch()
+        self._random = random.Random(options.seed)
+        self._watch = watch.ResourceMonitor()
         self._clients: list[Clients] = []
         self._names = [process.name for process in cluster.plans()]
         self._victims = [replica.id for _, replica in cluster.layout.replicas()][1:]
@@ -113,7 +113,7 @@ class Soak:
             self._revive(at_once=True)
             if ended := self._ended():
                 return ended, {"kills": self.kills}
-            self._say("stopping the load and waiting for outstanding deliveries")
+            self._log("stopping the load and waiting for outstanding deliveries")
             code = load.finish(END_S)
         finally:
             for clients in self._clients:
@@ -121,41 +121,44 @@ class Soak:
         figures = dict(load.newest)
         problems = figures.pop("problems", None)
         if code != 0 or problems is None:
-            raise NotJudgedError(f"the load process exited with status {code}")
-        lives = self._watch.lives()
-        figures |= {"kills": self.kills, "processes": [_described(life) for life in lives]}
-        return problems + self._ended() + watch.verdict(lives), figures
+            raise InconclusiveError(f"the load process exited with status {code}")
+        histories = self._watch.histories()
+        figures |= {
+            "kills": self.kills,
+            "processes": [_described(history) for history in histories],
+        }
+        return problems + self._ended() + watch.verdict(histories), figures
 
     def _until(self, end: float) -> None:
-        kill_at = time.monotonic() + self._chance.uniform(*BETWEEN_KILLS_S)
+        kill_at = time.monotonic() + self._random.uniform(*BETWEEN_KILLS_S)
         shown_at = 0.0
         while (now := time.monotonic()) < end:
             for name in self._names:
                 pid = self._cluster.pid(name)
                 if pid is None and (self._down is None or name != self._down[0]):
-                    self._say(f"{name} exited unexpectedly")
+                    self._log(f"{name} exited unexpectedly")
                     return
-                self._watch.look(name, pid, now)
+                self._watch.sample(name, pid, now)
             for clients in self._clients:
                 if clients.pid is None:
-                    raise NotJudgedError(f"the {clients.name} process exited unexpectedly")
-                self._watch.look(clients.name, clients.pid, now)
+                    raise InconclusiveError(f"the {clients.name} process exited unexpectedly")
+                self._watch.sample(clients.name, clients.pid, now)
             self._revive()
             if self._down is None and now >= kill_at:
-                self._kill(self._chance.choice(self._victims))
-                kill_at = time.monotonic() + self._chance.uniform(*BETWEEN_KILLS_S)
+                self._kill(self._random.choice(self._victims))
+                kill_at = time.monotonic() + self._random.uniform(*BETWEEN_KILLS_S)
             if now - shown_at >= SHOW_S:
                 shown_at = now
                 self._show()
-            time.sleep(LOOK_S)
+            time.sleep(SAMPLE_INTERVAL_S)
 
     def _kill(self, name: str) -> None:
         was_leader = self._cluster.leader() == name
         self._cluster.kill(name, signal.SIGKILL)
         self.kills += 1
-        down_s = self._chance.uniform(*DOWN_S)
+        down_s = self._random.uniform(*DOWN_S)
         self._down = name, time.monotonic() + down_s
-        self._say(f"killed {name}{', the leader' if was_leader else ''}, for {down_s:.0f} s")
+        self._log(f"killed {name}{', the leader' if was_leader else ''}, for {down_s:.0f} s")
 
     def _revive(self, *, at_once: bool = False) -> None:
         if self._down is not None and (at_once or time.monotonic() >= self._down[1]):
@@ -169,21 +172,21 @@ class Soak:
     def _show(self) -> None:
         load, crowd = (clients.newest for clients in self._clients)
         if load:
-            self._say(
+            self._log(
                 f"{load['acknowledged']:,} acknowledged, {load['missing']} on their way, "
                 f"{load['failed']} failed, {load['topic_changes']} changes of a topic, "
                 f"{crowd.get('connected', 0):,} idle connections"
             )
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         minutes, seconds = divmod(int(time.monotonic() - self._begin), 60)
         print(f"[{minutes:2}:{seconds:02}] {text}", file=sys.stderr, flush=True)
 
 
-def _described(life: watch.Life) -> dict[str, Any]:
-    found: dict[str, Any] = {"name": life.name, "pid": life.pid}
-    found["minutes"] = round((life.samples[-1].at_s - life.samples[0].at_s) / 60, 1)
-    for bound, level, growth, allowed in watch.grown(life):
+def _described(history: watch.ProcessHistory) -> dict[str, Any]:
+    found: dict[str, Any] = {"name": history.name, "pid": history.pid}
+    found["minutes"] = round((history.samples[-1].at_s - history.samples[0].at_s) / 60, 1)
+    for bound, level, growth, allowed in watch.resource_growth(history):
         found[bound.name] = {
             "level": round(level / bound.unit, 1),
             "grown": round(growth / bound.unit, 1),
@@ -211,7 +214,7 @@ def main() -> int:
         try:
             with LocalCluster(directory, spec) as cluster:
                 problems, figures = Soak(cluster, options).run(Path(name))
-        except (DLedgerError, NotJudgedError) as error:
+        except (DLedgerError, InconclusiveError) as error:
             print(f"not judged: {error}", file=sys.stderr)
             return 5
     print(json.dumps({"seed": options.seed, "minutes": options.minutes, **figures}, indent=2))

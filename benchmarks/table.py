@@ -40,7 +40,7 @@ from interop.table import replace_between
 
 MIB = 1024 * 1024
 # `dledger bench` divides `--messages` by this in the paced case.
-PACED_FEWER = 10
+PACED_DIVISOR = 10
 STORED_OVERHEAD_BYTES = 400  # upper estimate per message, in the log and the state
 
 
@@ -198,12 +198,12 @@ def measure_row(row: Row, cluster: LocalCluster, options: argparse.Namespace) ->
     for _ in range(options.rounds):
         ceilings.append(limit_of(load, options))
         figures.append(run_cases([row.case], load)[0].as_dict())
-    rate = middle(figures, "megabytes_per_s") / middle(ceilings, "megabytes_per_s")
+    rate = median_of(figures, "megabytes_per_s") / median_of(ceilings, "megabytes_per_s")
     for goal in row.goals:
         is_latency = goal.figure.endswith("_ms")
-        value = rate if goal.figure == "ratio_to_limit" else middle(figures, goal.figure)
+        value = rate if goal.figure == "ratio_to_limit" else median_of(figures, goal.figure)
         limit_name = goal.figure if is_latency else "megabytes_per_s"
-        ceiling = middle(ceilings, limit_name)
+        ceiling = median_of(ceilings, limit_name)
         more = {
             f"limit_{limit_name}": ceiling,
             "ratio_to_limit": round(value / ceiling if is_latency else rate, 3),
@@ -234,7 +234,7 @@ def limit_of(load: Load, options: argparse.Namespace) -> dict[str, float]:
     }
 
 
-def middle(figures: list[dict[str, Any]], name: str) -> float:
+def median_of(figures: list[dict[str, Any]], name: str) -> float:
     """Return the median of a metric."""
     return statistics.median(float(entry[name]) for entry in figures)
 
@@ -246,20 +246,20 @@ def paced(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
     for _ in range(options.rounds):
         maxima.append(run_cases(["send"], load)[0].messages_per_s)
         offered = maxima[-1] / 2
-        count = int(offered * options.paced_s) * PACED_FEWER
+        count = int(offered * options.paced_s) * PACED_DIVISOR
         half = dataclasses.replace(load, rate_per_s=offered, messages=max(1, count))
         figures.append(run_cases(["paced"], half)[0].as_dict())
     more = {
         "offered_per_s": round(statistics.median(maxima) / 2),
-        "achieved_per_s": middle(figures, "messages_per_s"),
-        "p50_ms": middle(figures, "p50_ms"),
+        "achieved_per_s": median_of(figures, "messages_per_s"),
+        "p50_ms": median_of(figures, "p50_ms"),
         "max_ms": max(float(str(entry["max_ms"])) for entry in figures),
     }
     name = "send at half of the maximum rate, 1 KiB"
-    yield line(name, "p99_ms", middle(figures, "p99_ms"), 15, True, **more)
+    yield line(name, "p99_ms", median_of(figures, "p99_ms"), 15, True, **more)
 
 
-def one_a_request(
+def unbatched_sends(
     size: int, goal: float, cluster: LocalCluster, options: argparse.Namespace
 ) -> Lines:
     """Yield the rate with one message per request, as official clients send."""
@@ -273,7 +273,7 @@ def one_a_request(
         rates.append(
             asyncio.run(single_send_throughput.send(address, topic, shape))["messages_per_s"]
         )
-    ceiling, rate = middle(ceilings, "megabytes_per_s"), statistics.median(rates)
+    ceiling, rate = median_of(ceilings, "megabytes_per_s"), statistics.median(rates)
     more = {
         "limit_megabytes_per_s": ceiling,
         "ratio_to_limit": round(rate * size / 1e6 / ceiling, 3),
@@ -285,7 +285,7 @@ def after_many(_: LocalCluster, options: argparse.Namespace) -> Lines:
     """Yield broker memory after many messages, on a separate cluster."""
     count, size = options.many, 128
     wanted = 3 * 2 * count * (size + STORED_OVERHEAD_BYTES)
-    machine.need_disk(Path(tempfile.gettempdir()), wanted, f"{count:,} messages")
+    machine.require_disk_space(Path(tempfile.gettempdir()), wanted, f"{count:,} messages")
     with fresh_cluster() as cluster:
         load = Load(
             nameserver=cluster.nameserver,
@@ -335,8 +335,8 @@ ROWS: dict[str, Callable[[LocalCluster, argparse.Namespace], Lines]] = {
     "idle": at_rest,
     **{name: functools.partial(measure_row, row) for name, row in CASES.items()},
     "paced": paced,
-    "single-1k": functools.partial(one_a_request, 1024, 60_000),
-    "single-128": functools.partial(one_a_request, 128, 70_000),
+    "single-1k": functools.partial(unbatched_sends, 1024, 60_000),
+    "single-128": functools.partial(unbatched_sends, 128, 70_000),
     "leader-killed": leader_killed,
     "leader-silent": leader_silent,
     "outage": outage,
@@ -407,7 +407,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 def main() -> None:
     """Measure, print the table and save it as JSON."""
     options = parse()
-    machine.stop_when_told()
+    machine.interrupt_on_sigterm()
     about = machine.facts()
     lines = []
     with fresh_cluster() as cluster:

@@ -38,7 +38,7 @@ from dledger.client.credentials import (
     CREDENTIALS_VARIABLE,
     SECRET_KEY_VARIABLE,
 )
-from dledger.tls.certificates import make_authority, make_certificate
+from dledger.tls.certificates import make_ca, make_certificate
 from dledger.tls.config import VARIABLE
 
 Measure = Callable[[Load], Coroutine[Any, Any, Figures]]
@@ -48,10 +48,10 @@ USER, SECRET = "bench", "what only the load knows"
 
 def tls_settings(directory: Path) -> dict[str, Any]:
     """Create certificates for a loopback cluster and return the brokers' TLS settings."""
-    authority = make_authority("benchmark")
+    issuer = make_ca("benchmark")
     certificate, ca = directory / "server.pem", directory / "ca.pem"
-    certificate.write_bytes(make_certificate(authority, "server", ["127.0.0.1"]).pem)
-    ca.write_bytes(authority.certificate)
+    certificate.write_bytes(make_certificate(issuer, "server", ["127.0.0.1"]).pem)
+    ca.write_bytes(issuer.certificate)
     # Permissive mode admits the harness's plaintext readiness probes. Replicas still use TLS with
     # each other.
     return {"tls": {"mode": "permissive", "certificate": str(certificate), "ca": str(ca)}}

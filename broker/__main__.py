@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import Any
 
 from broker import import_pysyncobj  # noqa: F401 - before anything loads pysyncobj
-from broker.cluster.environment_checks import watch_surroundings
-from broker.cluster.local_addresses import listen_host, wait_known
+from broker.cluster.environment_checks import monitor_environment
+from broker.cluster.local_addresses import listen_host, wait_resolvable
 from broker.cluster.plan import load_plan
 from broker.config import BrokerConfig, load_broker_config
 from broker.server import Broker
@@ -45,15 +45,15 @@ from dledger.errors import (
 from dledger.net.descriptors import raise_limit
 from dledger.runtime.logs import limit_repeated_lines, log_to_standard_error
 from dledger.runtime.systemd import ServiceManager, log_to_journal
-from store.reserved_descriptors import SPARE
+from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
 logger = logging.getLogger("broker")
 
 EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_USAGE = 2
-EXIT_LEFT = 3
-NO_MEMBER = (ReplicaRemovedError, ReplicaReplacedError)
+EXIT_REMOVED = 3
+MEMBERSHIP_ERRORS = (ReplicaRemovedError, ReplicaReplacedError)
 # A sync thread needs the GIL briefly between two syncs, and by default a busy event loop makes it
 # wait for 5 ms. With a shorter switch interval, benchmarks/produce.py shows 5-13 % more messages
 # and an 8 % lower p99. Cyclic garbage is rare, and the default GC threshold of 700 would traverse
@@ -92,7 +92,7 @@ def main(
     except ConfigError as error:
         named = error.field == "config file"  # this message already names the file
         file = options.config or options.cluster
-        return _complain(str(error) if named else f"{file}: {error}", EXIT_USAGE)
+        return _report_error(str(error) if named else f"{file}: {error}", EXIT_USAGE)
     log_to_journal()
     limit_repeated_lines()
     try:
@@ -100,10 +100,10 @@ def main(
             log_audit(config.data_directory, config.access.audit_bytes_max)
         return _run(_serve(config, make_broker))
     except DLedgerError as error:
-        return _complain(f"{config.replica_id} cannot start: {error}", _exit_code(error))
+        return _report_error(f"{config.replica_id} cannot start: {error}", _exit_code(error))
     except OSError as error:
         what = f"{config.data_directory}: {error.strerror or error}"
-        return _complain(f"{config.replica_id} cannot start: {what}", EXIT_FAILED)
+        return _report_error(f"{config.replica_id} cannot start: {what}", EXIT_FAILED)
 
 
 def _load(options: argparse.Namespace) -> BrokerConfig:
@@ -111,7 +111,7 @@ def _load(options: argparse.Namespace) -> BrokerConfig:
         return load_broker_config(options.config)
     plan = load_plan(options.cluster)
     replica = plan.replica(options.replica)
-    wait_known(replica.host)
+    wait_resolvable(replica.host)
     return plan.config(
         replica,
         listen_host=listen_host(replica.host),
@@ -123,7 +123,7 @@ def _load(options: argparse.Namespace) -> BrokerConfig:
 async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Broker]) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_limit()
-    SPARE.keep()
+    RESERVED_DESCRIPTORS.keep()
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -132,14 +132,14 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
     manager = ServiceManager()
     await broker.start()
     manager.ready()
-    beside = (
+    background = (
         asyncio.ensure_future(manager.report(lambda: _describe(broker))),
         asyncio.ensure_future(
-            watch_surroundings(
+            monitor_environment(
                 config,
                 broker.raft,
                 clocks_ahead_s=broker.counters.clocks_ahead_s,
-                expiry=broker.entrance.expiry,
+                expiry=broker.acceptor.expiry,
             )
         ),
     )
@@ -160,13 +160,13 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
         logger.error("not stopped cleanly: %s", error)
         return EXIT_FAILED
     finally:
-        for task in beside:
+        for task in background:
             task.cancel()
     return EXIT_DONE if broker.failure is None else _exit_code(broker.failure)
 
 
 def _exit_code(failure: BaseException) -> int:
-    return EXIT_LEFT if isinstance(failure, NO_MEMBER) else EXIT_FAILED
+    return EXIT_REMOVED if isinstance(failure, MEMBERSHIP_ERRORS) else EXIT_FAILED
 
 
 def _describe(broker: Broker) -> str:
@@ -193,7 +193,7 @@ def _run(coroutine: Coroutine[Any, Any, int]) -> int:
         return runner.run(coroutine)
 
 
-def _complain(text: str, code: int) -> int:
+def _report_error(text: str, code: int) -> int:
     sys.stderr.write(f"error: {text}\n")
     return code
 

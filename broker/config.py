@@ -17,16 +17,16 @@ from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
 from dledger.config import config_keys, load_config
 from dledger.errors import ConfigError
 from dledger.net.addresses import (
-    is_misspelt_ipv4,
+    canonical_address,
+    is_invalid_ipv4,
     join_address,
-    same_address,
     split_address,
     split_list,
 )
 from dledger.raft.config import RaftConfig
 from dledger.tls.config import TlsSection
 from dledger.tls.proxy_protocol import Balancers
-from store.state.producer_state import LaneLimits
+from store.state.producer_state import DeduplicationLimits
 
 NAME = re.compile(r"[A-Za-z0-9_-]{1,127}")
 # Replica IDs appear in file names and logs, which restricts their characters.
@@ -52,7 +52,7 @@ GROUP_SETTINGS = frozenset(
     }
 )
 # Settings that are accepted but left out of the documentation, because they need no tuning.
-SETTLED = frozenset(
+INTERNAL_SETTINGS = frozenset(
     {
         "digest_entries",
         "idempotence.batches_max",
@@ -96,7 +96,7 @@ def parse_address(text: str, name: str = "address") -> tuple[str, int]:
     """
     address = split_address(text)
     if address is None:
-        if is_misspelt_ipv4(text.strip().rpartition(":")[0]):
+        if is_invalid_ipv4(text.strip().rpartition(":")[0]):
             raise ConfigError(name, text, "must have four numbers of at most 255 before the port")
         rule = "must be host:port (IPv6: [host]:port) with a port of at most 65535"
         raise ConfigError(name, text, rule)
@@ -458,7 +458,7 @@ class BrokerConfig:
     transactions: TransactionsSection = field(default_factory=TransactionsSection)
     tls: TlsSection = field(default_factory=TlsSection)
     access: AccessSection = field(default_factory=AccessSection)
-    idempotence: LaneLimits = field(default_factory=LaneLimits)
+    idempotence: DeduplicationLimits = field(default_factory=DeduplicationLimits)
 
     def __post_init__(self) -> None:
         for name in ("cluster_name", "broker_name"):
@@ -480,7 +480,7 @@ class BrokerConfig:
         object.__setattr__(self, "nameservers", nameservers)
         for nameserver in self.nameservers:
             parse_address(nameserver, "nameservers")
-        if len(set(map(same_address, self.nameservers))) != len(self.nameservers):
+        if len(set(map(canonical_address, self.nameservers))) != len(self.nameservers):
             raise ConfigError("nameservers", self.nameservers, "must not contain duplicates")
         _at_least("digest_entries", self.digest_entries, 1)
         _at_least("young_queue_bytes", self.young_queue_bytes, 0)
@@ -526,7 +526,7 @@ class BrokerConfig:
         if len(set(ids)) != len(ids):
             raise ConfigError("replicas", ids, "must have different ids")
         addresses = [r.address for r in self.replicas] + [r.raft_address for r in self.replicas]
-        fixed = [same_address(address) for address in addresses if not address.endswith(":0")]
+        fixed = [canonical_address(address) for address in addresses if not address.endswith(":0")]
         if len(set(fixed)) != len(fixed):
             raise ConfigError("replicas", addresses, "must have different addresses")
         if len(self.replicas) > 1 and len(fixed) != len(addresses):
@@ -584,10 +584,10 @@ def load_broker_config(path: str | Path) -> BrokerConfig:
     return load_config(BrokerConfig, path, env_prefix=_PREFIX)
 
 
-def changed_settled(config: BrokerConfig) -> list[str]:
+def changed_internal_settings(config: BrokerConfig) -> list[str]:
     """Return the keys in `INTERNAL_SETTINGS` whose values differ from their defaults."""
     changed = []
-    for key in sorted(SETTLED):
+    for key in sorted(INTERNAL_SETTINGS):
         section, _, name = key.rpartition(".")
         record = getattr(config, section) if section else config
         default = next(each.default for each in fields(record) if each.name == name)

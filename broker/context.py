@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from broker.access.authorizer import Guard
+from broker.access.authorizer import Authorizer
 from broker.access.permissions import SEE_ALL
 from broker.append.appender import Appender
 from broker.append.write_gate import WriteGate
@@ -19,7 +19,7 @@ from broker.runtime.long_polls import LongPolls
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
 from broker.tasks import Tasks
-from dledger.access.policies import Need
+from dledger.access.policies import RequiredPermission
 from dledger.clock import Clock
 from dledger.errors import (
     CorruptRecordError,
@@ -59,7 +59,7 @@ class BrokerContext:
         grpc_address: The `host:port` advertised to gRPC clients; empty without a gRPC port.
         activity: Recent consumer activity, for diagnostics.
         quotas: Rate limits of topics and consumer groups.
-        guard: The authorizer; None if access control is off.
+        authorizer: The authorizer; None if access control is off.
         pid: The process ID shown to operators.
         counters: Event counters shown in the runtime information.
         shared_host: Returns the packed shared address while this replica holds it.
@@ -84,26 +84,26 @@ class BrokerContext:
     grpc_address: str = ""
     activity: Activity = field(default_factory=Activity)
     quotas: Quotas = field(default_factory=Quotas)
-    guard: Guard | None = None
+    authorizer: Authorizer | None = None
     pid: int = field(default_factory=os.getpid)
     counters: Counters = field(default_factory=Counters)
     shared_host: Callable[[], bytes] = bytes
 
-    def require(self, command: Command, *needs: Need) -> None:
+    def require(self, command: Command, *needs: RequiredPermission) -> None:
         """Check permissions that the handler could determine only from the request's contents.
 
         Raises:
             PermissionDeniedError: The request's principal lacks one of the permissions.
         """
-        if self.guard is not None:
-            self.guard.require(command, *needs)
+        if self.authorizer is not None:
+            self.authorizer.require(command, *needs)
 
-    def may(self, command: Command, need: Need) -> bool:
+    def may(self, command: Command, need: RequiredPermission) -> bool:
         """Return whether the request's principal has a permission."""
-        return self.guard is None or self.guard.may(command, need)
+        return self.authorizer is None or self.authorizer.may(command, need)
 
     def visible(
-        self, command: Command, names: Iterable[str], need: Callable[[str], Need]
+        self, command: Command, names: Iterable[str], need: Callable[[str], RequiredPermission]
     ) -> list[str]:
         """Return the topic or consumer group names that the request's principal may see.
 

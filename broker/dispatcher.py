@@ -6,10 +6,10 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from broker.access.authorizer import Guard
+from broker.access.authorizer import Authorizer
 from broker.context import FATAL_ERRORS
 from broker.forwarding import SENDS, Forwarder
-from broker.handler_registry import Handle, HandleAsync, Place, Route
+from broker.handler_registry import Handle, HandleAsync, HandledBy, Route
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode
 from dledger.errors import (
@@ -34,16 +34,16 @@ class Dispatcher:
         is_serving: Callable[[], bool],
         tasks: Tasks,
         on_fatal: Callable[[BaseException], None],
-        guard: Guard | None = None,
-        release_gathered: Callable[[], None] = lambda: None,
-        apply_answered: Callable[[], None] = lambda: None,
+        authorizer: Authorizer | None = None,
+        flush_offset_commits: Callable[[], None] = lambda: None,
+        apply_deferred: Callable[[], None] = lambda: None,
     ) -> None:
         self._is_serving = is_serving
         self._tasks = tasks
         self._on_fatal = on_fatal
-        self._guard = guard
-        self._release_gathered = release_gathered
-        self._apply_answered = apply_answered
+        self._authorizer = authorizer
+        self._flush_offset_commits = flush_offset_commits
+        self._apply_deferred = apply_deferred
         self._routes: Mapping[int, Route] = {}
         self._forwarder: Forwarder | None = None
 
@@ -60,27 +60,27 @@ class Dispatcher:
             code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
             connection.reply(command, code, {EXT_OUTCOME: OUTCOME_REFUSED}, remark)
             return
-        if self._guard is not None and command.code != RequestCode.AUTHENTICATE:
+        if self._authorizer is not None and command.code != RequestCode.AUTHENTICATE:
             try:
-                self._guard.check(connection, command, route.needs)
+                self._authorizer.check(connection, command, route.needs)
             except DLedgerError as error:
                 connection.reply_error(command, error)
                 return
         # Read barrier: a send may be acknowledged before it is applied. Other sends need no
         # barrier, because the appender tracks the offsets and ids of unapplied messages.
         if command.code not in SENDS:
-            self._apply_answered()
-        if route.place is Place.LEADER and not self._is_serving():
+            self._apply_deferred()
+        if route.handled_by is HandledBy.LEADER and not self._is_serving():
             self.redirect(connection, command)
             return
         try:
             route.handle(connection, command)
         except Exception as error:
-            self._fail(connection, command, error, route.place)
+            self._fail(connection, command, error, route.handled_by)
 
     def redirect(self, connection: Connection, command: Command) -> None:
         """Forward a request that had no effect here to the leader, or reject it."""
-        self._release_gathered()  # earlier offset commits must reach the leader first
+        self._flush_offset_commits()  # earlier offset commits must reach the leader first
         if self._forwarder is None:
             connection.reply_error(command, NotLeaderError())
             return
@@ -89,7 +89,7 @@ class Dispatcher:
         except DLedgerError as error:
             connection.reply_error(command, error)
 
-    def background(self, handle: HandleAsync, place: Place = Place.LEADER) -> Handle:
+    def background(self, handle: HandleAsync, handled_by: HandledBy = HandledBy.LEADER) -> Handle:
         """Wrap a coroutine function in a handler that starts one task per request."""
 
         async def run(connection: Connection, command: Command) -> None:
@@ -100,7 +100,7 @@ class Dispatcher:
                 connection.reply_error(command, error)
                 raise
             except Exception as error:
-                self._fail(connection, command, error, place)
+                self._fail(connection, command, error, handled_by)
 
         def start(connection: Connection, command: Command) -> None:
             name = f"request-{command.code}-{connection.id}-{command.opaque}"
@@ -109,12 +109,12 @@ class Dispatcher:
         return start
 
     def _fail(
-        self, connection: Connection, command: Command, error: Exception, place: Place
+        self, connection: Connection, command: Command, error: Exception, handled_by: HandledBy
     ) -> None:
         if command.answered:
             logger.error("request failed after responding: code=%d", command.code, exc_info=error)
         elif isinstance(error, NotLeaderError) or (
-            place is Place.HERE_THEN_LEADER
+            handled_by is HandledBy.HERE_THEN_LEADER
             and isinstance(error, RequestError)
             and not isinstance(error, PermissionDeniedError)
             and not self._is_serving()

@@ -59,10 +59,10 @@ logger = logging.getLogger(__name__)
 # Leader changes arrive as events. Polling covers a leader that is known but not serving yet.
 RETRY_PAUSE_S: Final = 0.1
 FIRST: Final = 8
-PER_TURN: Final = 32
+WAKE_BATCH: Final = 32
 
 
-class QueueOfWaiting:
+class LeaderWaitQueue:
     """Queue of requests that wait for a leader. Call on the event loop.
 
     Retrying thousands of requests in one loop iteration would delay heartbeats and trigger another
@@ -72,7 +72,7 @@ class QueueOfWaiting:
     def __init__(self) -> None:
         self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._timer: asyncio.TimerHandle | None = None
-        self._to_follow = 0
+        self._to_wake = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -80,50 +80,50 @@ class QueueOfWaiting:
     async def wait(self, timeout_s: float) -> None:
         """Wait until it is time to retry, or until the timeout expires."""
         loop = asyncio.get_running_loop()
-        turn: asyncio.Future[None] = loop.create_future()
-        self._waiting[turn] = None
+        waiter: asyncio.Future[None] = loop.create_future()
+        self._waiting[waiter] = None
         if self._timer is None:
-            self._timer = loop.call_later(RETRY_PAUSE_S, self._next_pause)
-        end = loop.call_later(timeout_s, _begin, turn)
+            self._timer = loop.call_later(RETRY_PAUSE_S, self._on_retry_timer)
+        end = loop.call_later(timeout_s, _wake_waiter, waiter)
         try:
-            await turn
+            await waiter
         finally:
             end.cancel()
-            self._waiting.pop(turn, None)
+            self._waiting.pop(waiter, None)
 
-    def let_first_try(self) -> None:
+    def wake_first(self) -> None:
         """Wake the first few requests to probe for a leader."""
-        self._let(FIRST)
+        self._wake(FIRST)
 
-    def let_all_follow(self) -> None:
+    def wake_all(self) -> None:
         """Wake all waiting requests, one batch per loop iteration."""
-        is_under_way = self._to_follow > 0
-        self._to_follow = len(self._waiting)
-        if not is_under_way:
-            self._follow()
+        is_waking = self._to_wake > 0
+        self._to_wake = len(self._waiting)
+        if not is_waking:
+            self._wake_batch()
 
-    def _follow(self) -> None:
-        count = min(self._to_follow, PER_TURN)
-        self._let(count)
-        self._to_follow = min(self._to_follow - count, len(self._waiting))
-        if self._to_follow:
-            asyncio.get_running_loop().call_soon(self._follow)
+    def _wake_batch(self) -> None:
+        count = min(self._to_wake, WAKE_BATCH)
+        self._wake(count)
+        self._to_wake = min(self._to_wake - count, len(self._waiting))
+        if self._to_wake:
+            asyncio.get_running_loop().call_soon(self._wake_batch)
 
-    def _let(self, count: int) -> None:
-        for turn in list(itertools.islice(self._waiting, count)):
-            del self._waiting[turn]
-            _begin(turn)
+    def _wake(self, count: int) -> None:
+        for waiter in list(itertools.islice(self._waiting, count)):
+            del self._waiting[waiter]
+            _wake_waiter(waiter)
 
-    def _next_pause(self) -> None:
+    def _on_retry_timer(self) -> None:
         self._timer = None
         if self._waiting:
-            self._timer = asyncio.get_running_loop().call_later(RETRY_PAUSE_S, self._next_pause)
-            self.let_first_try()
+            self._timer = asyncio.get_running_loop().call_later(RETRY_PAUSE_S, self._on_retry_timer)
+            self.wake_first()
 
 
-def _begin(turn: asyncio.Future[None]) -> None:
-    if not turn.done():
-        turn.set_result(None)
+def _wake_waiter(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 EXT_BORN_HOST = "dlBornHost"
@@ -131,7 +131,7 @@ EXT_LANGUAGE = "dlLanguage"
 EXT_ONCE = "dlOnce"
 _ID_MARK = f"{Property.UNIQUE_KEY}\x01"
 # Grace period for a former leader's responses. A paused process would never respond.
-LAST_ANSWERS_S = 0.5
+OLD_LEADER_GRACE_S = 0.5
 _PULLS = (RequestCode.PULL_MESSAGE, RequestCode.LITE_PULL_MESSAGE)
 # Fields that hold the long-poll time of pulls and pops, in milliseconds.
 _HOLD_FIELDS = ("suspendTimeoutMillis", "pollTime")
@@ -201,9 +201,9 @@ class Forwarder:
         self._count = 0
         self._polls = 0  # counted separately, because they may wait for long
         self._bytes = 0
-        self._asked: dict[str, int] = {}  # number of in-flight requests by address
-        self._waiting = QueueOfWaiting()
-        self._is_anybody_held = False  # reset when a forward succeeds
+        self._in_flight: dict[str, int] = {}  # number of in-flight requests by address
+        self._waiting = LeaderWaitQueue()
+        self._has_waiters = False  # reset when a forward succeeds
 
     def forward(self, connection: Connection, command: Command) -> None:
         """Forward a request in the background and relay the response.
@@ -215,7 +215,7 @@ class Forwarder:
         """
         ext = command.ext
         if ext.get(EXT_FORWARDED) or ext.get(EXT_NO_FORWARD):
-            self.refuse(connection, command)
+            self.reject(connection, command)
             return
         size = len(command.body)
         is_poll = command.code in LONG_POLLS
@@ -227,13 +227,13 @@ class Forwarder:
         self._bytes += size
         if is_poll:
             self._polls += 1
-            connection.set_aside(command)
+            connection.park(command)
         else:
             self._count += 1
         name = f"forward-{connection.id}-{command.opaque}"
         self._tasks.spawn(self._run(connection, command, size), name)
 
-    def refuse(self, connection: Connection, command: Command) -> None:
+    def reject(self, connection: Connection, command: Command) -> None:
         """Respond with "not the leader", including the leader's address if known."""
         error = NotLeaderError(self._raft.leader_id, self._raft.term)
         ext: dict[str, object] = {
@@ -248,7 +248,7 @@ class Forwarder:
 
     def on_serving(self, term: int) -> None:
         """Wake all waiting requests, because this replica now leads."""
-        self._waiting.let_all_follow()
+        self._waiting.wake_all()
 
     def on_stopped_serving(self) -> None:
         """Do nothing: there is no new leader yet."""
@@ -256,18 +256,18 @@ class Forwarder:
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Probe the new leader, and abandon requests to the old one after a grace period."""
         if leader_id is not None:
-            self._waiting.let_first_try()
-            if self._asked:
+            self._waiting.wake_first()
+            if self._in_flight:
                 loop = asyncio.get_running_loop()
-                loop.call_later(LAST_ANSWERS_S, self._leave_silent, leader_id)
+                loop.call_later(OLD_LEADER_GRACE_S, self._abandon_old_leaders, leader_id)
 
     # --- internals --------------------------------------------------------------------------
 
-    def _leave_silent(self, leader_id: str) -> None:
+    def _abandon_old_leaders(self, leader_id: str) -> None:
         """Fail the requests still in flight to former leaders. Their outcome is unknown."""
         if self._raft.leader_id == leader_id:
             address_now = self._address_of(leader_id)
-            for address in [address for address in self._asked if address != address_now]:
+            for address in [address for address in self._in_flight if address != address_now]:
                 self._client.give_up(address, "another replica leads")
 
     async def _run(self, connection: Connection, command: Command, size: int) -> None:
@@ -288,35 +288,35 @@ class Forwarder:
         unknown: LeadershipLostError | None = None
         term = -1  # the term of the last attempt with an unknown outcome
         while True:
-            may_ask = self._raft.term > term
-            if self._raft.is_serving and may_ask:
+            may_send = self._raft.term > term
+            if self._raft.is_serving and may_send:
                 self._handle_here(connection, command)
                 return
             address = self._address_of(self._raft.leader_id)
             # If this replica is the leader but not serving, its no-op entry is not applied yet.
             elsewhere = self._raft.leader_id != self._replica_id
-            if address and elsewhere and may_ask:
-                asked_in = self._raft.term
+            if address and elsewhere and may_send:
+                sent_in_term = self._raft.term
                 try:
                     if await self._attempt(address, connection, command):
-                        if self._is_anybody_held:
-                            self._is_anybody_held = False
-                            self._waiting.let_all_follow()
+                        if self._has_waiters:
+                            self._has_waiters = False
+                            self._waiting.wake_all()
                         return
                 except LeadershipLostError as error:
                     if _is_known_by_id(command):
                         _store_once(command)
                     elif command.code not in _ACKNOWLEDGEMENTS:
                         raise
-                    unknown, term = error, asked_in
+                    unknown, term = error, sent_in_term
                     deadline = loop.time() + self._limits.wait_s
             remaining = deadline - loop.time()
             if remaining <= 0:
                 if unknown is not None:
                     raise unknown
-                self.refuse(connection, command)
+                self.reject(connection, command)
                 return
-            self._is_anybody_held |= may_ask
+            self._has_waiters |= may_send
             await self._waiting.wait(remaining)
 
     async def _attempt(self, address: str, connection: Connection, command: Command) -> bool:
@@ -330,15 +330,15 @@ class Forwarder:
             if command.is_oneway:
                 await self._client.send_oneway(address, command.code, ext, command.body)
                 return True
-            self._asked[address] = self._asked.get(address, 0) + 1
+            self._in_flight[address] = self._in_flight.get(address, 0) + 1
             try:
-                answer = await self._client.request(
-                    address, command.code, ext, command.body, self._patience_s(command)
+                response = await self._client.request(
+                    address, command.code, ext, command.body, self._timeout_s(command)
                 )
             finally:
-                self._asked[address] -= 1
-                if not self._asked[address]:
-                    del self._asked[address]
+                self._in_flight[address] -= 1
+                if not self._in_flight[address]:
+                    del self._in_flight[address]
         except (ConnectionLostError, RequestTimeoutError) as error:
             if command.code in _PULLS:
                 return False
@@ -351,27 +351,27 @@ class Forwarder:
             if not error.definite:
                 raise
             return False
-        if self._is_stale_leader(answer):
+        if self._is_stale_leader(response):
             return False
         self._counters.forwarded += 1
-        fields = {name: value for name, value in answer.ext.items() if name != EXT_LEADER_ADDRESS}
-        connection.reply(command, answer.code, fields, answer.remark or None, answer.body)
+        fields = {name: value for name, value in response.ext.items() if name != EXT_LEADER_ADDRESS}
+        connection.reply(command, response.code, fields, response.remark or None, response.body)
         return True
 
-    def _patience_s(self, command: Command) -> float:
+    def _timeout_s(self, command: Command) -> float:
         """Return the response timeout for a forwarded request."""
-        patience_s = self._limits.timeout_s
+        timeout_s = self._limits.timeout_s
         if command.code in LONG_POLLS:
             wanted_ms = max(map(_number, map(command.ext.get, _HOLD_FIELDS)))
-            patience_s += min(wanted_ms / 1000, self._limits.hold_max_s)
-        return patience_s
+            timeout_s += min(wanted_ms / 1000, self._limits.hold_max_s)
+        return timeout_s
 
-    def _is_stale_leader(self, answer: Command) -> bool:
+    def _is_stale_leader(self, response: Command) -> bool:
         """Return whether the response says that the replica is not the leader."""
         return (
-            answer.code == ResponseCode.SERVICE_NOT_AVAILABLE
-            and answer.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
-            and EXT_TERM in answer.ext
+            response.code == ResponseCode.SERVICE_NOT_AVAILABLE
+            and response.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
+            and EXT_TERM in response.ext
         )
 
 

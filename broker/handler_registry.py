@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import Enum
 from typing import Any, NamedTuple, TypeVar
 
-from broker.access.permissions import Touch
+from broker.access.permissions import Requirement
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, NotLeaderError, invariant
 from dledger.remoting.commands import Command
@@ -21,7 +21,7 @@ Method = TypeVar("Method", bound=Callable[..., Awaitable[None] | None])
 _MARK = "_handles"
 
 
-class Place(Enum):
+class HandledBy(Enum):
     """The replicas that may handle a request."""
 
     HERE = "any replica"
@@ -32,12 +32,12 @@ class Place(Enum):
 class Route(NamedTuple):
     """The routing policy, handler and required permissions of a request code."""
 
-    place: Place
+    handled_by: HandledBy
     handle: Handle
-    needs: Sequence[Touch]
+    needs: Sequence[Requirement]
 
 
-class Answering(NamedTuple):
+class HandlerInfo(NamedTuple):
     """Description of a method decorated with `handles`.
 
     Attributes:
@@ -49,13 +49,13 @@ class Answering(NamedTuple):
 
     name: str
     codes: tuple[RequestCode, ...]
-    place: Place
-    needs: tuple[Touch, ...]
+    handled_by: HandledBy
+    needs: tuple[Requirement, ...]
     is_coroutine: bool
     about: str
 
 
-def settle(
+def respond(
     connection: Connection,
     command: Command,
     error: DLedgerError | None,
@@ -73,7 +73,9 @@ def settle(
         connection.reply_error(command, error)
 
 
-def answers(*codes: RequestCode, at: Place, needs: Sequence[Touch]) -> Callable[[Method], Method]:
+def handles(
+    *codes: RequestCode, at: HandledBy, needs: Sequence[Requirement]
+) -> Callable[[Method], Method]:
     """Mark a method as the handler of the given request codes.
 
     `at` selects the replicas that may handle the request, and `needs` declares the required
@@ -92,7 +94,7 @@ def answers(*codes: RequestCode, at: Place, needs: Sequence[Touch]) -> Callable[
 
 
 def routes_of(
-    processors: Iterable[object], background: Callable[[HandleAsync, Place], Handle]
+    processors: Iterable[object], background: Callable[[HandleAsync, HandledBy], Handle]
 ) -> dict[int, Route]:
     """Build the routing table, keyed by request code.
 
@@ -103,24 +105,26 @@ def routes_of(
     routes: dict[int, Route] = {}
     for processor in processors:
         kind: Any = type(processor)
-        for method in answering(kind):
+        for method in handlers_of(kind):
             for code in method.codes:
                 invariant(code not in routes, "two handlers for one request code", code=int(code))
                 handle = getattr(processor, method.name)
                 if method.is_coroutine:
-                    handle = background(handle, method.place)
-                routes[int(code)] = Route(method.place, handle, method.needs)
+                    handle = background(handle, method.handled_by)
+                routes[int(code)] = Route(method.handled_by, handle, method.needs)
     return routes
 
 
 @functools.cache  # the inspection takes longer than the rest of a broker's startup
-def answering(type_: type) -> list[Answering]:
+def handlers_of(type_: type) -> list[HandlerInfo]:
     """Return the handler methods of a class, including undecorated overrides of handlers."""
     found = []
     for name, method in inspect.getmembers_static(type_, inspect.isfunction):
         marks = (getattr(vars(base).get(name), _MARK, None) for base in type_.__mro__)
         if (mark := next(filter(None, marks), None)) is not None:
-            codes, place, needs = mark
+            codes, handled_by, needs = mark
             is_coroutine = inspect.iscoroutinefunction(method)
-            found.append(Answering(name, codes, place, needs, is_coroutine, method.__doc__ or ""))
+            found.append(
+                HandlerInfo(name, codes, handled_by, needs, is_coroutine, method.__doc__ or "")
+            )
     return found

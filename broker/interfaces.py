@@ -9,7 +9,7 @@ from dledger.errors import DLedgerError
 from dledger.model import Role
 from dledger.raft.group_configuration import Configuration
 from dledger.raft.interfaces import Identity, LogEntry, RaftListener
-from dledger.raft.membership_changes import Changes
+from dledger.raft.membership_changes import MembershipChanges
 
 
 class RaftView(Protocol):
@@ -37,7 +37,7 @@ class RaftView(Protocol):
     def pending_bytes(self) -> int: ...  # noqa: D102
 
     @property
-    def changes(self) -> Changes: ...  # noqa: D102
+    def changes(self) -> MembershipChanges: ...  # noqa: D102
     @property
     def configuration(self) -> Configuration: ...  # noqa: D102
     @property
@@ -75,7 +75,7 @@ class RaftView(Protocol):
         """Transfer leadership to another replica."""
         ...
 
-    def apply_answered(self) -> None:
+    def apply_deferred(self) -> None:
         """Apply the entries that were acknowledged before being applied."""
         ...
 

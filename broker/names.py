@@ -43,7 +43,7 @@ FORBIDDEN_SEND_TOPICS = frozenset(
 )
 
 # Topics that store messages on behalf of other topics.
-HIDING_TOPICS = frozenset(
+CARRIER_TOPICS = frozenset(
     {SCHEDULE_TOPIC, TIMER_TOPIC, "RMQ_SYS_TRANS_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
 

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 
-from broker.append.write_gate import leave_full_disk
-from broker.cluster.leadership import hand_over, prefer_leader
-from broker.cluster.peer_status import PeerQuestions
+from broker.append.write_gate import transfer_leadership_when_full
+from broker.cluster.leadership import prefer_leader, transfer_before_stop
+from broker.cluster.peer_status import PeerStatusClient
 from broker.cluster.raft_setup import make_raft, raise_level
 from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
@@ -27,7 +27,7 @@ from broker.forwarding import Forwarder, ForwarderLimits
 from broker.grpc.listener import GrpcListener
 from broker.handler_registry import routes_of
 from broker.monitoring.health import Health
-from broker.monitoring.metrics_server import EVERYBODY, MetricsServer, watchers_of
+from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.change_events import AppliedEffects
 from broker.replicated.commands import encode_digest
@@ -54,7 +54,7 @@ from dledger.raft.transport import TcpTransport
 from dledger.remoting.client import ClientConnection, RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.exposure_warning import warn_if_open
 from store.filesystem import FileSystem, OsFileSystem
 from store.log.commit_log import CommitLog
@@ -115,7 +115,7 @@ class Broker:
         self._engine_class = engine_class
         self._transport_class = transport_class
         self._tasks = Tasks(self._on_fatal)
-        self._parts: Services | None = None
+        self._services: Services | None = None
         self._dispatcher: Dispatcher | None = None
         self._grpc: GrpcListener | None = None
         self._metrics = MetricsServer(tuple)  # replaced in `_connect` if metrics are enabled
@@ -128,14 +128,14 @@ class Broker:
             connections_max=limits.connections_max,
             idle_timeout_s=timing.idle_timeout_s,
         )
-        self._watchers = watchers_of(config)
-        self.entrance = Entrance(
+        self._watchers = metrics_access_of(config)
+        self.acceptor = Acceptor(
             config.tls,
             directory=config.data_directory,
             names=[config.advertised_address(0)[0]],
             balancers=config.balancers,
         )
-        self._server = RemotingServer(self, server_config, self.entrance)
+        self._server = RemotingServer(self, server_config, self.acceptor)
 
     @property
     def port(self) -> int:
@@ -208,43 +208,43 @@ class Broker:
             # Bind before starting Raft: a replica that clients cannot reach must not lead.
             await self._server.start(config.listen_host, config.port)
             has_users = config.access.credentials is not None
-            is_watched_by_all = config.metrics_port is not None and self._watchers is EVERYBODY
+            is_watched_by_all = config.metrics_port is not None and self._watchers is OPEN_ACCESS
             warn_if_open(
                 config.listen_host,
                 config.tls,
-                asks_for_users=has_users,
-                names_without="a token for metrics" if is_watched_by_all else "",
+                requires_login=has_users,
+                missing_for_names="a token for metrics" if is_watched_by_all else "",
             )
             await self._serve_vip_port()
-            parts = self._parts = self._assemble(stores)
+            services = self._services = self._assemble(stores)
             if self._grpc is not None and config.grpc_port is not None:
                 await self._grpc.start(config.listen_host, config.grpc_port)
                 self._server.grpc_port = self._grpc.port
             if config.metrics_port is not None:
-                await self._metrics.start(config.listen_host, config.metrics_port, self.entrance)
-            await self._start_raft(parts)
+                await self._metrics.start(config.listen_host, config.metrics_port, self.acceptor)
+            await self._start_raft(services)
         except BaseException as error:
             await self._stop_listening(0)
             await self._tasks.close()
-            if self._parts is not None:
+            if self._services is not None:
                 await self._metrics.stop()
-                await self._parts.client.close()
+                await self._services.client.close()
             self._maintenance.close()
             if stores is not None:
                 if isinstance(error, DiskFailureError):
                     stores.store.distrust()
                 stores.close(clean=self._failure is None and not isinstance(error, StoreError))
             raise
-        self._spawn_housekeeping(parts)
-        self._spawn_leadership(parts)
-        self._tasks.spawn(parts.transactions.run(), "transactions")
-        parts.registrar.start()
+        self._spawn_housekeeping(services)
+        self._spawn_leadership(services)
+        self._tasks.spawn(services.transactions.run(), "transactions")
+        services.registrar.start()
         logger.info(
             "broker ready: replica=%s address=%s raft_address=%s applied_index=%d",
             config.replica_id,
-            parts.context.address,
+            services.context.address,
             config.replica.raft_address,
-            parts.store.applied_index,
+            services.store.applied_index,
         )
 
     async def _serve_vip_port(self) -> None:
@@ -260,40 +260,40 @@ class Broker:
 
         After a fatal error, the state is not marked as cleanly closed.
         """
-        parts = self._parts
-        if parts is None:
+        services = self._services
+        if services is None:
             return
         if self._failure is None:
             # Clients are still served; leader-only requests are forwarded to the new leader.
             if self._grpc is not None:
                 self._grpc.leave()
-            await hand_over(parts.raft)
-            await parts.registrar.stop(UNREGISTER_S)
-        await self._end(parts, is_orderly=self._failure is None)
+            await transfer_before_stop(services.raft)
+            await services.registrar.stop(UNREGISTER_S)
+        await self._shut_down(services, is_orderly=self._failure is None)
 
     async def crash(self) -> None:
         """Stop like a killed process, without notifying peers or a clean close. For tests."""
-        if self._parts is not None:
-            self._parts.raft.crash()
-            await self._end(self._parts, is_orderly=False)
+        if self._services is not None:
+            self._services.raft.crash()
+            await self._shut_down(self._services, is_orderly=False)
 
-    async def _end(self, parts: Services, *, is_orderly: bool) -> None:
-        parts.pulls.close()
-        parts.pops.close()
-        parts.holds.close()
-        parts.commits.close()
-        parts.timers.close()
-        parts.clients.close()
+    async def _shut_down(self, services: Services, *, is_orderly: bool) -> None:
+        services.pulls.close()
+        services.pops.close()
+        services.holds.close()
+        services.commits.close()
+        services.timers.close()
+        services.clients.close()
         await self._stop_listening(self.config.timing.drain_s if is_orderly else 0)
-        await parts.raft.stop()
+        await services.raft.stop()
         await self._tasks.close()
         await self._metrics.stop()
-        await parts.client.close()
-        await parts.installer.close()
+        await services.client.close()
+        await services.installer.close()
         # A snapshot in progress reads the state, so wait for it before closing the stores.
         self._maintenance.close()
-        parts.stores.close(clean=is_orderly)
-        self._parts = None
+        services.stores.close(clean=is_orderly)
+        self._services = None
         logger.info("broker stopped: replica=%s", self.config.replica_id)
 
     async def _stop_listening(self, drain_s: float) -> None:
@@ -314,23 +314,23 @@ class Broker:
 
     def connection_lost(self, connection: Connection) -> None:
         """Drop the long polls and group memberships of a closed connection."""
-        parts = self._parts
-        if parts is not None:
-            parts.pulls.connection_lost(connection)
-            parts.pops.connection_lost(connection)
-            parts.clients.connection_lost(connection)
+        services = self._services
+        if services is not None:
+            services.pulls.connection_lost(connection)
+            services.pops.connection_lost(connection)
+            services.clients.connection_lost(connection)
 
     # --- RaftListener -------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
         """Create missing system topics and notify the members of all consumer groups."""
-        parts = self._parts
-        if parts is None:
+        services = self._services
+        if services is None:
             return
-        for topic in parts.catalog.system_topics():
-            if parts.store.topic(topic.name) is None:
-                parts.catalog.ensure_topic_soon(topic)
-        parts.clients.notify_all()
+        for topic in services.catalog.system_topics():
+            if services.store.topic(topic.name) is None:
+                services.catalog.ensure_topic_soon(topic)
+        services.clients.notify_all()
 
     def on_stopped_serving(self) -> None:
         """Do nothing: each service is a listener itself."""
@@ -341,17 +341,17 @@ class Broker:
     # --- internals --------------------------------------------------------------------------
 
     def _require(self) -> Services:
-        if self._parts is None:
+        if self._services is None:
             raise BrokerNotReadyError("the broker is not running")
-        return self._parts
+        return self._services
 
     def _on_fatal(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
             logger.critical("stopping: %s", error)
             self._failed.set()
-            if self._parts is not None and isinstance(error, DiskFailureError):
-                self._parts.store.distrust()
+            if self._services is not None and isinstance(error, DiskFailureError):
+                self._services.store.distrust()
 
     def _open_stores(self) -> Stores:
         return open_stores(
@@ -409,18 +409,18 @@ class Broker:
             credentials=None if own is None else partial(read_credentials, own),
         )
         catalog = Catalog(lambda: context.config, stores.store, raft, context.gate, context.clients)
-        commits = OffsetCommits(raft, context.gate, gather_ms=config.timing.offset_gather_ms)
+        commits = OffsetCommits(raft, context.gate, linger_ms=config.timing.offset_gather_ms)
         dispatcher = Dispatcher(
             is_serving=lambda: raft.is_serving,
             tasks=self._tasks,
             on_fatal=self._on_fatal,
-            guard=context.guard,
-            release_gathered=commits.flush,
-            apply_answered=raft.apply_answered,
+            authorizer=context.authorizer,
+            flush_offset_commits=commits.flush,
+            apply_deferred=raft.apply_deferred,
         )
         forwarder = self._make_forwarder(context, raft, client, dispatcher)
         shared = SharedAddress(config.shared_address, self._server, self._tasks)
-        context.shared_host = lambda: shared.held_packed
+        context.shared_host = lambda: shared.bound_address_packed
         services = make_services(
             context,
             raft,
@@ -455,11 +455,11 @@ class Broker:
         if config.grpc_port is not None:
             self._grpc = GrpcListener(
                 services,
-                self.entrance,
+                self.acceptor,
                 handle=dispatcher.handle,
                 connection_lost=self.connection_lost,
             )
-        self._server.take_run = services.sends.short.take
+        self._server.fast_path = services.sends.fast_path.take
         stores.store.rows.on_replaced(self._on_replaced)
         if config.metrics_port is not None:
             self._metrics = self._metrics_server(context, client)
@@ -470,8 +470,8 @@ class Broker:
 
         metrics = BrokerMetrics(context)
         return MetricsServer(
-            lambda: chain(metrics.pieces(), self.entrance.metrics()),
-            Health(context, PeerQuestions(client, context.address_of)).why_not_ready,
+            lambda: chain(metrics.pieces(), self.acceptor.metrics()),
+            Health(context, PeerStatusClient(client, context.address_of)).why_not_ready,
             self._watchers,
             rocketmq_pieces=metrics.rocketmq_pieces,
         )
@@ -481,12 +481,12 @@ class Broker:
 
         Caches that only need invalidating subscribe to `RowReader.on_replaced` themselves.
         """
-        parts = self._parts
-        if parts is not None:
-            self._settings_changed(parts)
-            parts.registrar.topics_changed()
-            parts.pulls.state_replaced()
-            parts.pops.topics_changed()
+        services = self._services
+        if services is not None:
+            self._settings_changed(services)
+            services.registrar.topics_changed()
+            services.pulls.state_replaced()
+            services.pops.topics_changed()
 
     def _make_forwarder(
         self,
@@ -513,88 +513,88 @@ class Broker:
             ),
         )
 
-    async def _start_raft(self, parts: Services) -> None:
+    async def _start_raft(self, services: Services) -> None:
         try:
-            await parts.raft.start()
+            await services.raft.start()
         except OSError as error:
             address = self.config.replica.raft_address
             raise ConfigError("raft_address", address, f"cannot listen: {error}") from error
 
     def _on_applied(self, effects: AppliedEffects) -> None:
         """Notify the services of applied changes. Called on the event loop."""
-        parts = self._parts
-        if parts is None:
+        services = self._services
+        if services is None:
             return
         if effects.queues:
-            parts.pulls.queues_grew(effects.queues)
-            parts.pops.queues_grew(effects.queues)
+            services.pulls.queues_grew(effects.queues)
+            services.pops.queues_grew(effects.queues)
         if effects.checkpoint is not None:
             # Deferred, because proposing is not allowed during an apply.
             asyncio.get_running_loop().call_soon(self._log_digest, *effects.checkpoint)
         if effects.timers_due_ms is not None:
-            parts.timers.parked(effects.timers_due_ms)
+            services.timers.parked(effects.timers_due_ms)
         if effects.group_ms is not None:
-            parts.context.group_clock.applied(effects.group_ms)
+            services.context.group_clock.applied(effects.group_ms)
         if effects.settings:
-            self._settings_changed(parts)
+            self._settings_changed(services)
         if effects.resets or effects.topics or effects.groups:
-            parts.pulls.queues_reset(effects.resets)
+            services.pulls.queues_reset(effects.resets)
         if effects.topics:
-            parts.registrar.topics_changed(effects.topics)
-            parts.pulls.topics_changed()
-            parts.pops.topics_changed()
+            services.registrar.topics_changed(effects.topics)
+            services.pulls.topics_changed()
+            services.pops.topics_changed()
 
     @staticmethod
-    def _settings_changed(parts: Services) -> None:
-        parts.context.config = parts.live.current()
-        if parts.context.guard is not None:
-            parts.context.guard.users_changed()
-            parts.registrar.users_changed()
+    def _settings_changed(services: Services) -> None:
+        services.context.config = services.live.current()
+        if services.context.authorizer is not None:
+            services.context.authorizer.users_changed()
+            services.registrar.users_changed()
             # Waiting long polls were authorized under the old rules, so end them.
-            parts.pulls.release()
-            parts.pops.release()
+            services.pulls.release()
+            services.pops.release()
 
     def _log_digest(self, index: int, digest: bytes) -> None:
         """On the leader, propose the digest at `index` for all replicas to compare."""
-        parts = self._parts
-        if parts is None or not parts.raft.is_serving:
+        services = self._services
+        if services is None or not services.raft.is_serving:
             return
         with contextlib.suppress(DLedgerError):  # the next checkpoint makes up for it
-            parts.raft.propose(encode_digest(index, digest), lambda _result, _error: None)
+            services.raft.propose(encode_digest(index, digest), lambda _result, _error: None)
 
     def _on_client_connection_lost(self, connection: ClientConnection) -> None:
-        if self._parts is not None:
-            self._parts.registrar.connection_lost(connection.address)
+        if self._services is not None:
+            self._services.registrar.connection_lost(connection.address)
 
-    def _spawn_leadership(self, parts: Services) -> None:
-        config, gate = self.config, parts.context.gate
-        has_room = PeerQuestions(parts.client, parts.context.address_of).has_room
-        leaving = leave_full_disk(
-            parts.raft, lambda: gate.has_room_to_lead, has_room, config.timing.disk_check_s
+    def _spawn_leadership(self, services: Services) -> None:
+        config, gate = self.config, services.context.gate
+        has_space = PeerStatusClient(services.client, services.context.address_of).has_space
+        leaving = transfer_leadership_when_full(
+            services.raft, lambda: gate.has_space_to_lead, has_space, config.timing.disk_check_s
         )
         self._tasks.spawn(leaving, "leave-full-disk")
         if config.preferred_leader is not None:
             stable_s = config.timing.preferred_leader_stable_s
             preferred = prefer_leader(
-                parts.raft, config.preferred_leader, self._clock, stable_s, has_room
+                services.raft, config.preferred_leader, self._clock, stable_s, has_space
             )
             self._tasks.spawn(preferred, "prefer-leader")
 
-    def _spawn_housekeeping(self, parts: Services) -> None:
-        self._tasks.spawn(watch_disk(parts.context, self._fs), "watch-disk")
-        self._tasks.spawn(expire_clients(parts.clients), "expire-clients")
-        self._tasks.spawn(sample_statistics(parts.context), "statistics")
-        self._tasks.spawn(parts.topics.run(), "topics")
-        self._tasks.spawn(raise_level(parts.raft, parts.store), "raise-level")
-        snapshotter = Snapshotter(parts.stores, self._maintenance)
+    def _spawn_housekeeping(self, services: Services) -> None:
+        self._tasks.spawn(watch_disk(services.context, self._fs), "watch-disk")
+        self._tasks.spawn(expire_clients(services.clients), "expire-clients")
+        self._tasks.spawn(sample_statistics(services.context), "statistics")
+        self._tasks.spawn(services.topics.run(), "topics")
+        self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
+        snapshotter = Snapshotter(services.stores, self._maintenance)
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s), "snapshots")
         retention = Retention(
-            parts.context,
-            parts.stores,
+            services.context,
+            services.stores,
             snapshotter,
             self._maintenance,
             self._fs,
-            PeerQuestions(parts.client, parts.context.address_of).wall_clocks,
+            PeerStatusClient(services.client, services.context.address_of).wall_clocks,
         )
         self._tasks.spawn(retention.run(self.config.timing.retention_check_s), "retention")

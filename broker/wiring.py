@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from broker.access.authorizer import guard_of
+from broker.access.authorizer import make_authorizer
 from broker.admin.replicas import ReplicaProcessor
 from broker.admin.settings import SettingsProcessor
 from broker.admin.users import AccessProcessor
 from broker.append.appender import Appender, AppenderConfig
-from broker.append.deduplication import MessageIds
-from broker.append.validation import MessageIntake
+from broker.append.deduplication import MessageIdDeduplicator
+from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
 from broker.clients.assignment import AssignmentProcessor
 from broker.clients.client_queries import RelayProcessor
@@ -21,7 +21,7 @@ from broker.clients.connection_lists import ConnectionLists
 from broker.clients.heartbeats import ClientProcessor
 from broker.clients.queue_locks import LockProcessor
 from broker.clients.remote_consumers import OtherReplicas
-from broker.clients.remote_producers import ProducersElsewhere
+from broker.clients.remote_producers import RemoteProducers
 from broker.cluster.registration import Registrar
 from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
@@ -33,18 +33,18 @@ from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
 from broker.monitoring.consume_stats import StatisticsProcessor
-from broker.monitoring.consumer_status import StandingProcessor
+from broker.monitoring.consumer_status import ConsumerStatusProcessor
 from broker.monitoring.inspection import InspectionProcessor
-from broker.monitoring.pending_messages import WaitingProcessor
+from broker.monitoring.pending_messages import PendingMessagesProcessor
 from broker.monitoring.runtime_info import InfoProcessor
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetProcessor
 from broker.offsets.resets import ResetProcessor
-from broker.pop.acks import PopAckProcessor, PopBurials
+from broker.pop.acks import PopAckProcessor, PopDeadLetterProcessor
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopProcessor
-from broker.pop.leases import PopHolds
-from broker.pop.pending_acks import PopAcks, UnderWay
+from broker.pop.leases import PopLeases
+from broker.pop.pending_acks import PendingChanges, PopAcks
 from broker.pull.handler import PullProcessor
 from broker.pull.queries import QueryProcessor
 from broker.replicated.group_clock import GroupClock
@@ -95,7 +95,7 @@ class Services:
     live: LiveSettings
     topics: TopicChanges
     commits: OffsetCommits
-    intake: MessageIntake
+    intake: MessageEncoder
     timers: TimerDelivery
     transactions: TransactionService
     lock_clock: LockClock
@@ -104,7 +104,7 @@ class Services:
     sends: SendProcessor
     pulls: PullProcessor
     pops: PopProcessor
-    holds: PopHolds
+    holds: PopLeases
     handlers: tuple[object, ...]
 
     @property
@@ -175,7 +175,7 @@ def make_context(
     )
     group_clock = GroupClock(stores.store, clock, partial(newest_stamp, stores.log))
     raft.add_listener(group_clock)  # first, because other listeners read the clock
-    message_ids = MessageIds(stores.store, MessageReader(stores.store, stores.log))
+    message_ids = MessageIdDeduplicator(stores.store, MessageReader(stores.store, stores.log))
     context: BrokerContext = BrokerContext(
         config=config,
         clock=clock,
@@ -202,7 +202,7 @@ def make_context(
         port=port,
         boot_ms=clock.wall_ms(),
         statistics=Statistics(clock.monotonic(), clock.wall_ms()),
-        guard=guard_of(config.access, stores.store.rows, clock),
+        authorizer=make_authorizer(config.access, stores.store.rows, clock),
     )
     return context
 
@@ -229,12 +229,12 @@ def make_services(
     context.config = live.current()
     reader = MessageReader(store, stores.log)
     store_host = pack_store_host(context.host, context.port)
-    intake = MessageIntake(
+    intake = MessageEncoder(
         cluster_name=config.cluster_name, store_host=store_host, new_unique_key=unique_keys
     )
     resets = ResetProcessor(context, catalog, reader, commits)
     clients = ClientProcessor(context, catalog)
-    producers = ProducersElsewhere(context, clients, client)
+    producers = RemoteProducers(context, clients, client)
     delays = Delays(config.timers, store, context.clock, broker_name=config.broker_name)
     timers = TimerDelivery(
         store, raft, context.appender, context.clock, gate=context.gate, on_fatal=context.on_fatal
@@ -280,8 +280,8 @@ def make_services(
         AssignmentProcessor(context, catalog, client, clients.shares_changed),
         StatisticsProcessor(context, reader),
         InspectionProcessor(context, reader),
-        StandingProcessor(context, reader),
-        WaitingProcessor(context),
+        ConsumerStatusProcessor(context, reader),
+        PendingMessagesProcessor(context),
         RelayProcessor(context, reader, clients, others),
         ConnectionLists(context, others),
         SettingsProcessor(context, live),
@@ -323,24 +323,24 @@ def _make_pop_handlers(
     *,
     store_host: bytes,
     redirect: Callable[[Connection, Command], None],
-) -> tuple[PopProcessor, PopAckProcessor, PopHolds, PopBurials]:
-    under_way = UnderWay(context.raft, context.log)
-    acks = PopAcks(context.raft, context.gate, under_way)
+) -> tuple[PopProcessor, PopAckProcessor, PopLeases, PopDeadLetterProcessor]:
+    in_flight = PendingChanges(context.raft, context.log)
+    acks = PopAcks(context.raft, context.gate, in_flight)
     pops = PopProcessor(context, catalog, reader, resets, redirect=redirect)
     dead_letters = pops.dead_letters = PopDeadLetters(
-        context, catalog, under_way, store_host=store_host, on_buried=pops.visibility_changed
+        context, catalog, in_flight, store_host=store_host, on_dead_lettered=pops.visibility_changed
     )
     processor = PopAckProcessor(
         context,
         acks,
         dead_letters,
-        under_way,
+        in_flight,
         on_acknowledged=pops.acknowledged,
         on_visibility=pops.visibility_changed,
         redirect=redirect,
     )
-    holds = PopHolds(context, on_visibility=pops.visibility_changed, redirect=redirect)
-    burials = PopBurials(context, dead_letters, redirect=redirect)
+    holds = PopLeases(context, on_visibility=pops.visibility_changed, redirect=redirect)
+    burials = PopDeadLetterProcessor(context, dead_letters, redirect=redirect)
     return pops, processor, holds, burials
 
 

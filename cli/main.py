@@ -50,12 +50,12 @@ from dledger.version import VERSION
 
 # The base class of the parser's errors. typer vendors click in a private module, so find the class
 # among the bases of the public BadParameter.
-_LINE_ERRORS: tuple[type[Exception], ...] = tuple(
+_PARSER_ERRORS: tuple[type[Exception], ...] = tuple(
     kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException"
 )
 
 # Raised when standard output is redirected to a file on a full disk.
-_NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 app = typer.Typer(
     name="dledger",
@@ -134,8 +134,8 @@ def run(arguments: Sequence[str]) -> int:
 def _run(arguments: Sequence[str]) -> int:
     try:
         return int(app(list(arguments), prog_name="dledger", standalone_mode=False) or 0)
-    except _LINE_ERRORS as error:
-        return _misused(error)
+    except _PARSER_ERRORS as error:
+        return _report_usage_error(error)
     except CommandError as error:
         return _fail(error, error.exit_code)
     except ConfigError as error:
@@ -151,7 +151,7 @@ def _run(arguments: Sequence[str]) -> int:
         _drop_output()
         return ExitCode.FAILED
     except OSError as error:
-        if error.errno in _NO_ROOM:
+        if error.errno in _DISK_FULL_ERRNOS:
             _drop_output()
             return _fail(CommandError(f"cannot write: {error.strerror}"), ExitCode.FAILED)
         return _fail(CommandError(_explain(error)), ExitCode.FAILED)
@@ -159,7 +159,7 @@ def _run(arguments: Sequence[str]) -> int:
         return 130
 
 
-def _misused(error: Exception) -> int:
+def _report_usage_error(error: Exception) -> int:
     """Report a usage error from the command-line parser."""
     context = getattr(error, "ctx", None)
     text = error.format_message() if hasattr(error, "format_message") else str(error)

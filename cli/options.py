@@ -24,7 +24,7 @@ NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 TLS_VARIABLE, CREDENTIALS_VARIABLE = "DLEDGER_TLS", "DLEDGER_CREDENTIALS"
 # A cluster plan is searched for in the working directory first, then in /etc/dledger.
 PLAN_NAME = "dledger.toml"
-PLAN_PLACES = (Path(PLAN_NAME), Path("/etc/dledger") / PLAN_NAME)
+PLAN_PATHS = (Path(PLAN_NAME), Path("/etc/dledger") / PLAN_NAME)
 
 NameserverOption = Annotated[
     str | None,
@@ -33,7 +33,7 @@ NameserverOption = Annotated[
         metavar="HOST:PORT[;...]",
         help=(
             f"Nameserver addresses. Default: ${NAMESERVER_VARIABLE}, else those in "
-            f"./{DEFAULT_DATA}, ./{PLAN_NAME} or {PLAN_PLACES[1]}, else "
+            f"./{DEFAULT_DATA}, ./{PLAN_NAME} or {PLAN_PATHS[1]}, else "
             f"{HOST}:{DEFAULT_PORT_BASE}."
         ),
     ),
@@ -71,16 +71,16 @@ def nameservers(option: str | None, data: Path = DEFAULT_DATA) -> str:
     if layout is not None:
         return layout.nameserver_addresses
     path = find_plan()
-    addresses = "" if path is None else trusted(hosts_plan(path)).nameserver_addresses
+    addresses = "" if path is None else use_plan_credentials(read_plan(path)).nameserver_addresses
     return addresses or f"{HOST}:{DEFAULT_PORT_BASE}"
 
 
 def find_plan() -> Path | None:
     """Return the path of the cluster plan, or None if no standard location has one."""
-    return next((path.absolute() for path in PLAN_PLACES if path.is_file()), None)
+    return next((path.absolute() for path in PLAN_PATHS if path.is_file()), None)
 
 
-def hosts_plan(path: Path) -> ClusterPlan:
+def read_plan(path: Path) -> ClusterPlan:
     """Load a cluster plan.
 
     Raises:
@@ -96,20 +96,20 @@ def hosts_plan(path: Path) -> ClusterPlan:
         raise ConfigError(f"{path}: {error.field}", error.value, error.rule) from error
 
 
-def trusted(plan: ClusterPlan) -> ClusterPlan:
+def use_plan_credentials(plan: ClusterPlan) -> ClusterPlan:
     """Make this process's clients use the plan's CA and credentials. Return the plan."""
     tls, access = plan.broker.get("tls", {}), plan.broker.get("access", {})
-    _let_in(tls.get("ca"), access.get("credentials"), tls.get("mode"))
+    _export_credentials(tls.get("ca"), access.get("credentials"), tls.get("mode"))
     return plan
 
 
-def trusted_replica(settings: BrokerConfig) -> BrokerConfig:
+def use_replica_credentials(settings: BrokerConfig) -> BrokerConfig:
     """Make this process's clients use a replica's CA and credentials. Return the settings."""
-    _let_in(settings.tls.ca, settings.access.credentials, settings.tls.mode)
+    _export_credentials(settings.tls.ca, settings.access.credentials, settings.tls.mode)
     return settings
 
 
-def _let_in(ca: object, credentials: object, mode: str | None) -> None:
+def _export_credentials(ca: object, credentials: object, mode: str | None) -> None:
     """Export a cluster's CA and credentials files to this process's environment.
 
     A file is used only if it is readable, as it is for root on the cluster's hosts. Variables that
@@ -120,24 +120,24 @@ def _let_in(ca: object, credentials: object, mode: str | None) -> None:
         CREDENTIALS_VARIABLE: ("DLEDGER_ACCESS_KEY", credentials),
     }
     for variable, (other, file) in wanted.items():
-        is_said = any(name.startswith((variable, other)) for name in os.environ)
-        if file and not is_said and os.access(str(file), os.R_OK):
+        is_set = any(name.startswith((variable, other)) for name in os.environ)
+        if file and not is_set and os.access(str(file), os.R_OK):
             os.environ[variable] = str(file)
             if other == TLS_VARIABLE and mode != "enforcing":
                 os.environ[other] = "permissive"  # other hosts may have no certificate yet
 
 
-def named_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan | None:
+def selected_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan | None:
     """Return the cluster plan if it describes the cluster that `nameservers` selects."""
     path = None if option else find_plan()
     if path is None:
         return None
-    plan = hosts_plan(path)
+    plan = read_plan(path)
     own = {entry.address for entry in plan.nameservers}
-    return trusted(plan) if own & set(nameserver_list(option, data)) else None
+    return use_plan_credentials(plan) if own & set(nameserver_list(option, data)) else None
 
 
-def local_plan(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | None:
+def selected_layout(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | None:
     """Return the layout in `data` if it describes the cluster that `nameservers` selects."""
     layout = None if option else load_layout(data)
     variable = os.environ.get(NAMESERVER_VARIABLE, "").strip()
@@ -153,7 +153,7 @@ def check_data(data: Path) -> Path:
     Raises:
         UsageError: `data` is the default, but DLEDGER_NAMESERVER selects another cluster.
     """
-    if load_layout(data) is not None and local_plan(None, data) is None:
+    if load_layout(data) is not None and selected_layout(None, data) is None:
         raise UsageError(
             f"{NAMESERVER_VARIABLE} names another cluster than the one in {data.absolute()}: "
             "unset it, or give --data with this full path"

@@ -13,7 +13,7 @@ from typing import Any
 from dledger.escaping import escape_json, escape_line, escape_text
 
 _is_closed = False  # standard output was closed at startup
-_FOLDED_ROWS_MAX = 200  # rich takes half a millisecond per row
+_WRAPPED_ROWS_MAX = 200  # rich takes half a millisecond per row
 
 
 def print_line(text: str) -> None:
@@ -21,7 +21,7 @@ def print_line(text: str) -> None:
     _print(escape_text(text))
 
 
-def say_body(body: bytes) -> None:
+def print_body(body: bytes) -> None:
     """Print a message body. Control characters are escaped only on a terminal."""
     text = body.decode("utf-8", "backslashreplace")
     _print(escape_text(text) if sys.stdout.isatty() else text)
@@ -83,13 +83,13 @@ def print_notice(text: str) -> None:
     sys.stderr.flush()
 
 
-def say_json(content: Any) -> None:
+def print_json(content: Any) -> None:
     """Print a result as one line of JSON."""
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
     _print(escape_json(text))
 
 
-def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> None:
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> None:
     """Print a table with numbers right-aligned and `None` as a dash. Markup is not parsed."""
     columns = [escape_line(name) for name in columns]
     cells = [list(row) for row in rows]
@@ -98,8 +98,8 @@ def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: s
         for n in range(len(columns))
     ]
     texts = [[_cell(value) for value in row] for row in cells]
-    if sys.stdout.isatty() and len(texts) <= _FOLDED_ROWS_MAX:
-        _say_folded(columns, texts, numbers, title)
+    if sys.stdout.isatty() and len(texts) <= _WRAPPED_ROWS_MAX:
+        _print_wrapped(columns, texts, numbers, title)
         return
     # Do not wrap cells: a program may parse the output, or wrapping would be too slow.
     widths = [max(map(_width, column)) for column in zip(columns, *texts, strict=True)]
@@ -123,13 +123,13 @@ def duration(seconds: float | None) -> str | None:
     return " ".join(parts[:2])
 
 
-def confirm(question: str) -> bool:
+def confirm(prompt: str) -> bool:
     """Prompt for confirmation and return whether it was given.
 
     If standard input is closed, or is not a terminal and is at its end (as in a scheduled job), the
     command counts as confirmed.
     """
-    sys.stderr.write(f"{escape_text(question)} [y/N]: ")
+    sys.stderr.write(f"{escape_text(prompt)} [y/N]: ")
     sys.stderr.flush()
     answer = sys.stdin.readline() if sys.stdin is not None else ""
     if not answer.endswith("\n"):
@@ -149,7 +149,7 @@ def _print(text: str) -> None:
     sys.stdout.flush()
 
 
-def _say_folded(
+def _print_wrapped(
     columns: Sequence[str], rows: list[list[str]], numbers: list[bool], title: str
 ) -> None:
     """Print a table with its cells wrapped to the width of the terminal."""

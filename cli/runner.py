@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class _Account:
+class _Unreachable:
     """The broker groups that the current command could not reach.
 
     Attributes:
@@ -37,12 +37,12 @@ class _Account:
     changes: bool = False
 
 
-_account = _Account()
+_unreachable = _Unreachable()
 
 
-def ask(
+def run_admin(
     nameserver: str | None,
-    question: Callable[[PartialAdmin], Awaitable[T]],
+    operation: Callable[[PartialAdmin], Awaitable[T]],
     *,
     changes: bool = False,
     needs: Collection[str] | None = None,
@@ -61,11 +61,11 @@ def ask(
         async with PartialAdmin(nameserver=nameservers(nameserver)) as admin:
             missing = await admin.look()
             try:
-                found = await question(admin)
+                found = await operation(admin)
             except DLedgerError:
-                note_missing(missing)
+                record_unreachable(missing)
                 raise
-            note_missing(
+            record_unreachable(
                 {name: why for name, why in missing.items() if needs is None or name in needs},
                 changes=changes,
             )
@@ -74,24 +74,24 @@ def ask(
     return asyncio.run(run())
 
 
-def note_unreached(nameserver: str | None) -> None:
+def check_broker_groups(nameserver: str | None) -> None:
     """Record the unreachable broker groups, for a command that has read from the others."""
 
     async def nothing(_admin: PartialAdmin) -> None:
         pass
 
-    ask(nameserver, nothing)
+    run_admin(nameserver, nothing)
 
 
-def note_missing(groups: Mapping[str, str], *, changes: bool = False) -> None:
+def record_unreachable(groups: Mapping[str, str], *, changes: bool = False) -> None:
     """Record required broker groups that the command could not reach.
 
     Args:
         groups: The reason for each unreachable broker group.
         changes: Whether the command changed the other broker groups.
     """
-    _account.missing.update(groups)
-    _account.changes = _account.changes or changes
+    _unreachable.missing.update(groups)
+    _unreachable.changes = _unreachable.changes or changes
 
 
 def finish(code: int) -> int:
@@ -101,8 +101,8 @@ def finish(code: int) -> int:
         The exit code: `code`, except that success becomes failure if a required broker group
         was unreachable.
     """
-    global _account
-    missing, changes, _account = _account.missing, _account.changes, _Account()
+    global _unreachable
+    missing, changes, _unreachable = _unreachable.missing, _unreachable.changes, _Unreachable()
     if not missing:
         return code
     text = ", ".join(

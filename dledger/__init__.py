@@ -104,7 +104,7 @@ __all__ = [
     "errors",
 ]
 
-_HOMES = {
+_EXPORTS = {
     "dledger.client.admin.client": ("AsyncAdmin",),
     "dledger.client.admin.dead_letters": ("ReplayTarget",),
     "dledger.client.application": ("AsyncApplication",),
@@ -158,7 +158,7 @@ _HOMES = {
 def __getattr__(name: str) -> object:
     if name == "errors":
         return import_module("dledger.errors")
-    for home, names in _HOMES.items():
+    for home, names in _EXPORTS.items():
         if name in names:
             value = getattr(import_module(home), name)
             globals()[name] = value

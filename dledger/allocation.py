@@ -41,12 +41,12 @@ def allocate_average(
     if me not in order:
         return []
     ranked = sorted(set(queues))
-    mine, spare = order.index(me), len(ranked) % len(order)
+    mine, remainder = order.index(me), len(ranked) % len(order)
     if len(ranked) <= len(order):
         size, start = 1, mine
     else:
-        size = len(ranked) // len(order) + (1 if mine < spare else 0)
-        start = mine * size + (0 if mine < spare else spare)
+        size = len(ranked) // len(order) + (1 if mine < remainder else 0)
+        start = mine * size + (0 if mine < remainder else remainder)
     return ranked[start : start + size]
 
 
@@ -80,11 +80,11 @@ def allocate_consistent_hash(
         return []
     # On a hash collision the later member wins, as in the RocketMQ clients.
     ring = {_ring_hash(f"{name}-{n}"): name for name in order for n in range(virtual_nodes)}
-    places = sorted(ring)
+    positions = sorted(ring)
 
     def owner(queue: MessageQueue) -> str:
-        at = bisect.bisect_left(places, _ring_hash(_java_text(queue)))
-        return ring[places[at % len(places)]]
+        at = bisect.bisect_left(positions, _ring_hash(_java_text(queue)))
+        return ring[positions[at % len(positions)]]
 
     return [queue for queue in sorted(set(queues)) if owner(queue) == me]
 
@@ -105,10 +105,10 @@ def allocate_machine_room(
     if me not in order:
         return []
     near = [queue for queue in sorted(set(queues)) if _room(queue) in rooms]
-    size, spare = divmod(len(near), len(order))
+    size, remainder = divmod(len(near), len(order))
     mine = order.index(me)
     share = near[mine * size : (mine + 1) * size]
-    if mine < spare:
+    if mine < remainder:
         share.append(near[size * len(order) + mine])
     return share
 

@@ -244,11 +244,11 @@ EXT_ONLY = "dlOnly"
 ONLY_FIRST, ONLY_HIGHER = "first", "higher"
 EXT_KEPT = "dlKept"
 EXT_WALL_MS = "dlWallMs"
-EXT_PATIENCE_MS = "dlPatienceMs"
+EXT_LINGER_MS = "dlPatienceMs"
 # The user and client address on whose behalf a replica forwards a request. Trusted only if the
 # sender is one of the cluster's own servers.
-EXT_ASKER = "dlAsker"
-EXT_ASKER_HOST = "dlAskerHost"
+EXT_PRINCIPAL = "dlAsker"
+EXT_PRINCIPAL_HOST = "dlAskerHost"
 OUTCOME_REFUSED = "refused"
 OUTCOME_UNKNOWN = "unknown"
 

@@ -39,7 +39,7 @@ _SCHEMA: Final = "https://opentelemetry.io/schemas/1.44.0"
 _TRACEPARENT: Final = "traceparent"
 # Property space reserved for the property names, the unique key, and the properties that brokers
 # add on redelivery.
-_SPARE_BYTES: Final = 1024
+_RESERVED_BYTES: Final = 1024
 _DELAYS: Final = (
     Property.DELAY,
     Property.TIMER_DELAY_SECONDS,
@@ -104,10 +104,10 @@ class OpenTelemetry:
             work.messages = [_with_context(work.messages[0], span)]
         with self._measured(span, attributes, self._operation_s):
             yield
-            self._sent.add(len(work.messages), _few(attributes))
+            self._sent.add(len(work.messages), _metric_attributes(attributes))
             if work.results and span.is_recording():
                 result = work.results[0]
-                span.set_attributes(_place(result.offset_message_id))
+                span.set_attributes(_server_attributes(result.offset_message_id))
                 span.set_attribute("messaging.destination.partition.id", str(result.queue.queue_id))
                 if not is_batch:
                     span.set_attribute("messaging.message.id", result.message_id)
@@ -129,7 +129,7 @@ class OpenTelemetry:
                 parent = context_of(message)
         links = [Link(found) for message in work.messages if (found := _sender(message))]
         kind = SpanKind.CONSUMER if work.has_handler else SpanKind.CLIENT
-        self._consumed.add(len(work.messages), _few(attributes))
+        self._consumed.add(len(work.messages), _metric_attributes(attributes))
         duration = self._process_s if work.has_handler else self._operation_s
         span = self._tracer.start_span(
             _name(operation, attributes), parent, kind, attributes, links
@@ -165,7 +165,7 @@ class OpenTelemetry:
     ) -> Iterator[None]:
         """End the span when the block exits, recording the duration and any error."""
         began = time.perf_counter()
-        few = _few(attributes)
+        few = _metric_attributes(attributes)
         try:
             yield
         except BaseException as error:
@@ -269,7 +269,7 @@ def _with_context(message: Message, span: Span) -> Message:
         fields[Property.TRACE_CONTEXT] = fields[_TRACEPARENT]
     taken = _size({**own, Property.TAGS: message.tags, Property.KEYS: " ".join(_keys(message))})
     for dispensable in ("baggage", "tracestate", ""):
-        if taken + _size(fields) <= PROPERTIES_BYTES_MAX - _SPARE_BYTES:
+        if taken + _size(fields) <= PROPERTIES_BYTES_MAX - _RESERVED_BYTES:
             return msgspec.structs.replace(message, properties={**own, **fields})
         fields.pop(dispensable, None)
     return message
@@ -351,7 +351,7 @@ def _text(value: object) -> str:
     return str(value).encode(errors="replace").decode()
 
 
-def _place(offset_message_id: str) -> _Attributes:
+def _server_attributes(offset_message_id: str) -> _Attributes:
     """Return the server address attributes encoded in an offset message id."""
     try:
         host, port, _ = parse_offset_message_id(offset_message_id.partition(",")[0])
@@ -360,7 +360,7 @@ def _place(offset_message_id: str) -> _Attributes:
     return {"server.address": host, "server.port": port}
 
 
-def _few(attributes: _Attributes) -> _Attributes:
+def _metric_attributes(attributes: _Attributes) -> _Attributes:
     """Return the low-cardinality attributes, for use in metrics."""
     names = (
         "messaging.system",

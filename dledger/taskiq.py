@@ -27,8 +27,8 @@ from typing import Any, Final
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from dledger.client.config import SessionConfig, SimpleConsumerConfig
-from dledger.client.consumer.lease_renewal import Ending, Held, Holds
-from dledger.client.consumer.pop_requests import is_lasting
+from dledger.client.consumer.lease_renewal import Disposition, Lease, LeaseManager
+from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.consumer.simple_consumer import COUNT_MAX, AsyncSimpleConsumer
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.retry import backoff_s
@@ -87,7 +87,7 @@ class DLedgerBroker(AsyncBroker):
         self.queue_name = queue_name
         self._lease_s = lease_s
         self._prefetch = prefetch
-        self._place: dict[str, Any] = {
+        self._client_arguments: dict[str, Any] = {
             "nameserver": nameserver,
             "tls": tls,
             "access_key": access_key,
@@ -95,7 +95,7 @@ class DLedgerBroker(AsyncBroker):
         }
         self._producer: AsyncProducer | None = None
         self._consumer: AsyncSimpleConsumer | None = None
-        self._holds = Holds(lease_s)
+        self._holds = LeaseManager(lease_s)
         self._opening = asyncio.Lock()
 
     # --- lifecycle ----------------------------------------------------------------------------
@@ -142,7 +142,7 @@ class DLedgerBroker(AsyncBroker):
     async def _sender(self) -> AsyncProducer:
         async with self._opening:
             if self._producer is None:
-                producer = AsyncProducer(self.queue_name, **self._place)
+                producer = AsyncProducer(self.queue_name, **self._client_arguments)
                 await producer.start()
                 self._producer = producer
             return self._producer
@@ -160,7 +160,7 @@ class DLedgerBroker(AsyncBroker):
             except DLedgerError as error:
                 if consumer is not self._consumer:
                     return
-                if is_lasting(error):
+                if is_permanent(error):
                     raise
                 failures += 1
                 logger.info(
@@ -177,7 +177,7 @@ class DLedgerBroker(AsyncBroker):
                     yield AckableMessage(data=task.message.body, ack=_Ack(self, holds, task))
             finally:
                 for task in held:  # release the tasks that were never yielded
-                    holds.end(task, Ending.AGAIN)
+                    holds.end(task, Disposition.REQUEUE)
 
     async def _take(self, consumer: AsyncSimpleConsumer) -> list[ReceivedMessage]:
         """Receive available messages. If there are none, wait and return an empty list."""
@@ -185,20 +185,20 @@ class DLedgerBroker(AsyncBroker):
         try:
             found = await asyncio.shield(taking)
         except asyncio.CancelledError:
-            taking.add_done_callback(partial(self._give_back, consumer))  # already leased
+            taking.add_done_callback(partial(self._release, consumer))  # already leased
             raise
         if not found:
             await consumer.wait_messages()
         return found
 
-    def _give_back(
+    def _release(
         self, consumer: AsyncSimpleConsumer, taking: asyncio.Task[list[ReceivedMessage]]
     ) -> None:
         if not taking.cancelled() and taking.exception() is None:
             for message in taking.result():
                 held = self._holds.add(consumer, message)
                 if held is not None:
-                    self._holds.end(held, Ending.AGAIN)
+                    self._holds.end(held, Disposition.REQUEUE)
 
     async def _receiver(self) -> AsyncSimpleConsumer:
         async with self._opening:
@@ -208,10 +208,10 @@ class DLedgerBroker(AsyncBroker):
                     self.queue_name,
                     subscriptions={self.queue_name: "*"},
                     config=config,
-                    **self._place,
+                    **self._client_arguments,
                 )
                 await consumer.start()
-                self._consumer, self._holds = consumer, Holds(self._lease_s)
+                self._consumer, self._holds = consumer, LeaseManager(self._lease_s)
             return self._consumer
 
 
@@ -226,7 +226,7 @@ class _Ack:
     the dead-letter queue, from which it can be replayed.
     """
 
-    def __init__(self, broker: AsyncBroker, holds: Holds, held: Held) -> None:
+    def __init__(self, broker: AsyncBroker, holds: LeaseManager, held: Lease) -> None:
         self._broker = broker
         self._holds = holds
         self._held = held
@@ -235,7 +235,7 @@ class _Ack:
     async def __call__(self) -> None:
         """Acknowledge the task and wait for the broker's confirmation."""
         await self._holds.acknowledge(
-            self._held, Ending.DONE if self._is_runnable() else Ending.DEAD
+            self._held, Disposition.ACK if self._is_runnable() else Disposition.DEAD_LETTER
         )
 
     def _is_runnable(self) -> bool:

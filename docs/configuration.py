@@ -14,13 +14,13 @@ from unittest.mock import MagicMock
 
 import typer.main
 
-from broker.config import SETTLED, BrokerConfig, ReplicaConfig
+from broker.config import INTERNAL_SETTINGS, BrokerConfig, ReplicaConfig
 from broker.monitoring.metrics import BrokerMetrics
 from broker.replicated.live_settings import CHANGEABLE
-from broker.runtime.statistics import Times
-from cli.main import app
+from broker.runtime.statistics import LatencyHistogram
+from cli.__main__ import app
 from dledger.errors import ConfigError
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
 from interop.table import markdown_row
 
@@ -130,7 +130,7 @@ def _keys(record: object, prefix: str = "") -> str:
         value = getattr(record, each.name)
         if dataclasses.is_dataclass(value) or each.name == "replicas":
             continue
-        if prefix + each.name in SETTLED:
+        if prefix + each.name in INTERNAL_SETTINGS:
             continue
         needed = each.default is dataclasses.MISSING and each.default_factory is dataclasses.MISSING
         default = "*required*" if needed else _shown(value, each.name)
@@ -169,7 +169,7 @@ def _subcommands(command: Any) -> Sequence[tuple[str, Any]]:
 def _metrics() -> str:
     """Return a table of the broker's metrics."""
     context: Any = MagicMock()  # an empty broker
-    context.statistics.put_times = Times()
+    context.statistics.put_times = LatencyHistogram()
     rows = {
         family.name + {"counter": "_total", "info": "_info"}.get(family.type, ""): (
             ", ".join(family.samples[0].labels if family.type == "info" else family._labelnames),
@@ -177,7 +177,7 @@ def _metrics() -> str:
         )
         for family in BrokerMetrics(context).collect()
     }
-    for line in b"".join(Entrance(TlsSection()).metrics()).decode().splitlines():
+    for line in b"".join(Acceptor(TlsSection()).metrics()).decode().splitlines():
         if line.startswith("# HELP "):
             name, _, text = line.removeprefix("# HELP ").partition(" ")
             rows[name] = ("port, outcome", text)
@@ -221,7 +221,7 @@ def _allowed(record: object, field: dataclasses.Field[object], value: object) ->
         try:
             dataclasses.replace(record, **{field.name: extreme})  # type: ignore[type-var]
         except ConfigError as error:
-            limits = re.fullmatch(r"must lie in (\d+)\.\.(\d+)", error.rule)
+            limits = re.fullmatch(r"must be from (\d+) to (\d+)", error.rule)
             if error.field == field.name and limits:
                 low, high = (_number(int(each), field.name) for each in limits.groups())
                 return f" From {low} to {high}."

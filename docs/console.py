@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from dledger.testing import LocalCluster
-from tests.support.browser import browser, looking, served
+from tests.support.browser import browser, open_page, served
 from tests.support.stuck import Stuck
 
 FOLDER: Final = Path(__file__).with_name("console")
@@ -32,7 +32,7 @@ def main() -> None:
         served(cluster.nameserver) as address,
     ):
         for name, (path, words, window) in PICTURES.items():
-            with looking(chromium, address, **window) as page:
+            with open_page(chromium, address, **window) as page:
                 page.goto(path)
                 page.get_by_role("cell").filter(has_text=words).wait_for()
                 page.screenshot(path=FOLDER / f"{name}.png")

@@ -10,26 +10,26 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import broker
-from broker.grpc.service import TELEMETRY, Called, called
+from broker.grpc.service import TELEMETRY, RpcDeclaration, rpc_declarations
 from broker.grpc.telemetry import NEEDS
-from broker.handler_registry import Answering, answering
+from broker.handler_registry import HandlerInfo, handlers_of
 from dledger.codes import RequestCode
-from nameserver.authorizer import RIGHTS
+from nameserver.authorizer import REQUIREMENTS
 
 PAGE = Path(__file__).with_name("security.md")
 BEGIN, END = "<!-- rights: begin -->\n", "<!-- rights: end -->\n"
 
 
-def every_answer() -> dict[RequestCode, Answering]:
+def every_answer() -> dict[RequestCode, HandlerInfo]:
     """Return the remoting request handlers by request code."""
     return {
-        code: method for each in _classes() for method in answering(each) for code in method.codes
+        code: method for each in _classes() for method in handlers_of(each) for code in method.codes
     }
 
 
-def every_call() -> dict[str, Called]:
+def every_call() -> dict[str, RpcDeclaration]:
     """Return the gRPC handlers by method name."""
-    return {method.name: method for each in _classes() for method in called(each)}
+    return {method.name: method for each in _classes() for method in rpc_declarations(each)}
 
 
 def table() -> str:
@@ -57,7 +57,7 @@ def table() -> str:
 def nameserver_table() -> str:
     """Return a table of the nameserver requests, grouped by required permission."""
     rows: dict[str, list[str]] = {}
-    for code, right in sorted(RIGHTS.items()):
+    for code, right in sorted(REQUIREMENTS.items()):
         rows.setdefault(right.text, []).append(f"{RequestCode(code).name} ({code:d})")
     lines = [
         "At nameservers with `--access reads`, where Get on the cluster shows every topic:\n",

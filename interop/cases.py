@@ -66,7 +66,7 @@ KEY_CASES: Final[dict[str, str]] = {
     "revoked": "Disabled while connected",
     "no-permission": "No permission",
 }
-DOOR_CASES: Final[dict[str, str]] = {
+TLS_CASES: Final[dict[str, str]] = {
     "plain": "Plain text",
     "tls": "TLS",
     "authority": "Another authority's certificate",
@@ -106,7 +106,7 @@ CASES: Final[dict[Family, dict[str, str]]] = {
     "remoting": REMOTING_CASES,
     "grpc": GRPC_CASES,
     "admin": ADMIN_CASES,
-    "guest": {**KEY_CASES, **DOOR_CASES},
+    "guest": {**KEY_CASES, **TLS_CASES},
     "team": TEAM_CASES,
     "product": PRODUCT_CASES,
 }
@@ -115,7 +115,7 @@ KILLING: Final = "leader-killed"
 # Not in the table: the runner measures downtime from the program's output.
 STANDSTILL: Final = "standstill"
 # Not in the table: the program executes commands that the runner writes to its stdin.
-TOLD: Final = "told"
+COMMAND_CASE: Final = "told"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,36 +27,36 @@ from dledger import AsyncAdmin, Message, Producer
 from dledger.access.credentials import make_credentials, make_secret, write_credentials
 from dledger.client.admin.users import UserRule
 from dledger.errors import DLedgerError
-from dledger.tls.certificates import make_authority, make_certificate
-from interop.cases import DOOR_CASES, TOLD, Verdict
+from dledger.tls.certificates import make_ca, make_certificate
+from interop.cases import COMMAND_CASE, TLS_CASES, Verdict
 from interop.programs import GUESTS, PORTS, Guest, ProgramError
 from interop.records import record
-from interop.run import create_topics, say, whole
+from interop.run import create_topics, print_verdict, whole
 from interop.session import Session
 
 ANSWER_S: Final = 90.0
 # Time allowed for a replica to rejoin its broker group.
 JOINS_S: Final = 10.0
 # Receive timeouts for authorized and unauthorized clients.
-WELCOME_S: Final = 40
-UNWELCOME_S: Final = 8
+ALLOWED_WAIT_S: Final = 40
+DENIED_WAIT_S: Final = 8
 FEED_S: Final = 0.5
 # Followers apply a user change a few milliseconds later, and a pending pull gets one more response.
 KNOWN_S: Final = 2.0
 EXPIRED_DAYS: Final = -0.001  # certificates are valid from five minutes ago
 HOSTS: Final = ("127.0.0.1", "127.0.0.2", "localhost")
-WELCOME: Final = frozenset({"not-asked", "right-key", "tls"})
+ACCEPTED_CASES: Final = frozenset({"not-asked", "right-key", "tls"})
 # Verifying the server certificate is up to the client, so either outcome is accepted.
 CERTIFICATES: Final = frozenset({"authority", "expired", "host"})
 _HARNESS_ONLY: Final = ("DLEDGER_CREDENTIALS", "DLEDGER_TLS")
 
 
-class Authority:
+class CertificateAuthority:
     """A CA that issues valid and invalid server certificates, reloaded at each handshake."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
-        self._own, self._other = make_authority("interop"), make_authority("another")
+        self._own, self._other = make_ca("interop"), make_ca("another")
         self.ca = directory / "ca.pem"
         self.ca.write_bytes(self._own.certificate)
         self.shown = directory / "server.pem"
@@ -85,7 +85,7 @@ class Caller:
         scratch: Path,
         topic_prefix: str,
         *,
-        authority: Authority | None = None,
+        authority: CertificateAuthority | None = None,
         key: str = "",
         secret: str = "",
         **more: str,
@@ -96,7 +96,7 @@ class Caller:
         endpoints = cluster.grpc if is_grpc else cluster.nameserver
         environment = environment_of(guest, authority, key, secret, **more)
         command = [*environment, *program.command(home)]
-        self._session = Session([*command, endpoints, topic_prefix, TOLD], home / "log")
+        self._session = Session([*command, endpoints, topic_prefix, COMMAND_CASE], home / "log")
 
     def __enter__(self) -> Caller:
         self._session.__enter__()
@@ -105,11 +105,11 @@ class Caller:
     def __exit__(self, *exc: object) -> None:
         self._session.__exit__(*exc)
 
-    def ask(self, line: str, *, tries: int) -> tuple[bool, str]:
+    def execute(self, line: str, *, tries: int) -> tuple[bool, str]:
         """Run a command with retries. Return whether it succeeded, and its result or last error."""
         why = ""
         for _ in range(tries):
-            self._session.tell(line)
+            self._session.write_line(line)
             answers = (each for each in self._session.records(ANSWER_S) if "event" in each)
             answer = next(answers, None)
             if answer is None:
@@ -119,25 +119,29 @@ class Caller:
             why = " ".join(str(answer["why"]).split())
         return False, why
 
-    def verdict(self, case: str, *, welcome: bool, receives: bool = True) -> Verdict:
+    def verdict(self, case: str, *, expect_success: bool, receives: bool = True) -> Verdict:
         """Make the client send and receive, and return the verdict."""
         # On a busy machine, a JVM may time out while it is still starting.
-        tries = 5 if welcome else 3
-        sent, why = self.ask("send", tries=tries)
+        tries = 5 if expect_success else 3
+        sent, why = self.execute("send", tries=tries)
         why = "" if sent else why
         if receives:
-            limit_s = WELCOME_S if welcome else UNWELCOME_S
-            came, why_not = self.ask(f"receive {limit_s}", tries=1)
+            limit_s = ALLOWED_WAIT_S if expect_success else DENIED_WAIT_S
+            came, why_not = self.execute(f"receive {limit_s}", tries=1)
             if came != sent:
                 why = f"only {'receives' if came else 'sends'}: {why or why_not}"
-                sent = not welcome  # a mismatch always fails the case
+                sent = not expect_success  # a mismatch always fails the case
             elif not came:
                 why = f"{why}; receiving: {why_not}"
         return Verdict(case=case, verdict="yes" if sent else "no", detail=why)
 
 
 def environment_of(
-    guest: Guest, authority: Authority | None, key: str = "", secret: str = "", **more: str
+    guest: Guest,
+    authority: CertificateAuthority | None,
+    key: str = "",
+    secret: str = "",
+    **more: str,
 ) -> list[str]:
     """Return the `env` command prefix that sets a client's credentials and TLS options."""
     variables = {"TLS": "true" if authority else "false", **more}
@@ -177,7 +181,7 @@ def cluster_of(
     scratch: Path,
     name: str,
     mode: str,
-    authority: Authority,
+    authority: CertificateAuthority,
     *,
     replicas: int,
     credentials: Path | None = None,
@@ -203,7 +207,7 @@ def try_keys(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdi
     found: dict[str, list[Verdict]] = {}
     credentials = scratch / "credentials.toml"
     write_credentials(credentials, make_credentials())
-    authority = Authority(scratch / "for-keys")
+    authority = CertificateAuthority(scratch / "for-keys")
     with cluster_of(
         scratch, "keys", "permissive", authority, replicas=3, credentials=credentials
     ) as cluster:
@@ -214,16 +218,16 @@ def try_keys(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdi
 
 
 def _keys_of(
-    name: str, guest: Guest, cluster: LocalCluster, scratch: Path, authority: Authority
+    name: str, guest: Guest, cluster: LocalCluster, scratch: Path, authority: CertificateAuthority
 ) -> list[Verdict]:
     prefix = name.replace(".", "_")
-    topic, group = f"{prefix}-{TOLD}", f"{prefix}-{TOLD}-group"
-    allowed, stranger, secret = f"{prefix}-allowed", f"{prefix}-stranger", make_secret()
+    topic, group = f"{prefix}-{COMMAND_CASE}", f"{prefix}-{COMMAND_CASE}-group"
+    allowed, unauthorized, secret = f"{prefix}-allowed", f"{prefix}-stranger", make_secret()
 
     async def prepare() -> None:
         async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
             await admin.create_topic(topic)
-            for user in (allowed, stranger):
+            for user in (allowed, unauthorized):
                 await admin.users().create(user, secret)
             rules = [
                 UserRule(resource=f"Topic:{topic}", actions=("Pub", "Sub")),
@@ -242,36 +246,36 @@ def _keys_of(
     found: list[Verdict] = []
 
     def note(verdict: Verdict) -> None:
-        say(guest.program, verdict)
+        print_verdict(guest.program, verdict)
         found.append(verdict)
 
     asyncio.run(prepare())
     with feeding(cluster.nameserver, [topic]):
         with caller(allowed, make_secret()) as one:
-            note(one.verdict("wrong-key", welcome=False))
+            note(one.verdict("wrong-key", expect_success=False))
         with caller() as one:
-            note(one.verdict("no-key", welcome=False))
-        with caller(stranger, secret) as one:
-            note(one.verdict("no-permission", welcome=False))
+            note(one.verdict("no-key", expect_success=False))
+        with caller(unauthorized, secret) as one:
+            note(one.verdict("no-permission", expect_success=False))
         with caller(allowed, secret) as one:
-            note(one.verdict("right-key", welcome=True))
+            note(one.verdict("right-key", expect_success=True))
             asyncio.run(disable())
             time.sleep(KNOWN_S)
-            note(one.verdict("revoked", welcome=False))
+            note(one.verdict("revoked", expect_success=False))
     return found
 
 
-def try_doors(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
+def try_certificates(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
     """Run the certificate cases for each client against a TLS-only cluster."""
     found: dict[str, list[Verdict]] = {name: [] for name in (*guests, "metrics")}
-    authority = Authority(scratch / "for-doors")
+    authority = CertificateAuthority(scratch / "for-doors")
     port = free_port_base(1)
     # Use one replica, because replicas could not reconnect while the certificate is invalid.
     with cluster_of(
         scratch, "doors", "enforcing", authority, replicas=1, metrics_port=port
     ) as cluster:
-        create_topics(cluster, [f"{name.replace('.', '_')}-{TOLD}" for name in guests])
-        for case in DOOR_CASES:
+        create_topics(cluster, [f"{name.replace('.', '_')}-{COMMAND_CASE}" for name in guests])
+        for case in TLS_CASES:
             authority.show(case, authority.shown)
             found["metrics"].append(scrape(port, authority, case))
             for name, guest in guests.items():
@@ -281,13 +285,13 @@ def try_doors(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verd
                 given = None if case == "plain" else authority
                 prefix = name.replace(".", "_")
                 with Caller(guest, cluster, scratch, prefix, authority=given) as one:
-                    verdict = one.verdict(case, welcome=case == "tls", receives=False)
+                    verdict = one.verdict(case, expect_success=case == "tls", receives=False)
                 found[name].append(verdict)
-                say(guest.program, verdict)
+                print_verdict(guest.program, verdict)
     return found
 
 
-def scrape(port: int, authority: Authority, case: str) -> Verdict:
+def scrape(port: int, authority: CertificateAuthority, case: str) -> Verdict:
     """Check whether curl can fetch a broker's metrics."""
     scheme = "http" if case == "plain" else "https"
     command = [
@@ -308,13 +312,13 @@ def try_replica(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Ve
     """Check with which certificates a replica can rejoin its broker group."""
     del guests  # the replica is the client here
     found = []
-    authority = Authority(scratch / "for-replicas")
+    authority = CertificateAuthority(scratch / "for-replicas")
     shown = authority.shown.with_name("guest.pem")
     with cluster_of(scratch, "replicas", "enforcing", authority, replicas=3) as cluster:
         *_, (_, guest) = cluster.layout.replicas()
         settings = cluster.directory / guest.id / "broker.toml"
         text = settings.read_text().replace(str(authority.shown), str(shown))
-        for case in DOOR_CASES:
+        for case in TLS_CASES:
             cluster.stop_one(guest.id)
             authority.show(case, shown)
             plain = 'raft = "disabled"\n' if case == "plain" else ""
@@ -331,7 +335,7 @@ def try_replica(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Ve
     return {"replica": found}
 
 
-def try_unasked(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
+def try_without_auth(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
     """Check that clients without TLS or keys work on a cluster that requires neither."""
     found: dict[str, list[Verdict]] = {}
     spec = ClusterSpec(port_base=free_port_base(ClusterSpec().port_count))
@@ -339,13 +343,13 @@ def try_unasked(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Ve
         for name, guest in guests.items():
             if guest.tries_keys:
                 prefix = name.replace(".", "_")
-                create_topics(cluster, [f"{prefix}-{TOLD}"])
+                create_topics(cluster, [f"{prefix}-{COMMAND_CASE}"])
                 with (
-                    feeding(cluster.nameserver, [f"{prefix}-{TOLD}"]),
+                    feeding(cluster.nameserver, [f"{prefix}-{COMMAND_CASE}"]),
                     Caller(guest, cluster, scratch, prefix) as one,
                 ):
-                    found[name] = [one.verdict("not-asked", welcome=True)]
-                say(guest.program, found[name][-1])
+                    found[name] = [one.verdict("not-asked", expect_success=True)]
+                print_verdict(guest.program, found[name][-1])
     return found
 
 
@@ -354,13 +358,13 @@ def is_right(name: str, verdict: Verdict) -> bool:
     is_theirs = name in GUESTS and name != "own"
     if verdict.verdict == "absent" or (is_theirs and verdict.case in CERTIFICATES):
         return True
-    return (verdict.verdict == "yes") == (verdict.case in WELCOME)
+    return (verdict.verdict == "yes") == (verdict.case in ACCEPTED_CASES)
 
 
 ATTEMPTS: Final = {
-    "unasked": try_unasked,
+    "unasked": try_without_auth,
     "keys": try_keys,
-    "doors": try_doors,
+    "doors": try_certificates,
     "replica": try_replica,
 }
 

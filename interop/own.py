@@ -198,12 +198,14 @@ async def main(nameserver: str, prefix: str) -> None:
         try:
             saw = await own.do(line)
         except DLedgerError as error:
-            say("refused", why=f"{type(error).__name__}: {error}")
+            print_event("refused", why=f"{type(error).__name__}: {error}")
         else:
-            say("done" if saw else "refused", why="" if saw else "nothing comes", saw=str(saw))
+            print_event(
+                "done" if saw else "refused", why="" if saw else "nothing comes", saw=str(saw)
+            )
 
 
-def say(event: str, **more: str) -> None:
+def print_event(event: str, **more: str) -> None:
     """Print an event as one line of JSON."""
     print(json.dumps({"event": event, **more}), flush=True)
 

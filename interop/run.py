@@ -102,7 +102,7 @@ def whole(status: ClusterStatus) -> bool:
     )
 
 
-def say(program: Program, verdict: Verdict) -> None:
+def print_verdict(program: Program, verdict: Verdict) -> None:
     """Print a verdict."""
     line = f"{program.name:12} {verdict.case:18} {verdict.verdict:7} {verdict.detail}"
     print(line, flush=True)
@@ -185,12 +185,12 @@ class Runner:
                 tally.changed()
                 goes_on = self._follow(session, tally, lambda: tally.goes_on)
                 self._make_whole()
-            session.tell("stop")
+            session.write_line("stop")
             if goes_on:
                 self._follow(session, tally, lambda: tally.is_complete)
                 tally.follow(session.records(REPEATS_S), lambda: False)
         verdict = tally.verdict(case, goes_on=goes_on, is_exact=program.is_exact)
-        say(program, verdict)
+        print_verdict(program, verdict)
         return verdict
 
     @staticmethod
@@ -230,18 +230,18 @@ class Runner:
         with self._session(program, prefix, cases) as session:
             for line in session.records(timeout_s):
                 if "event" in line:
-                    self._answer(line, session)
+                    self._handle_event(line, session)
                 elif line.get("case") in cases:
                     verdict = msgspec.convert(line, Verdict)
                     found[verdict.case] = verdict
-                    say(program, verdict)
+                    print_verdict(program, verdict)
         missing = [case for case in cases if case not in found]
         for case in missing:
             found[case] = Verdict(case=case, verdict="no", detail="no verdict in time")
-            say(program, found[case])
+            print_verdict(program, found[case])
         return [found[case] for case in cases]
 
-    def _answer(self, record: Mapping[str, Any], session: Session) -> None:
+    def _handle_event(self, record: Mapping[str, Any], session: Session) -> None:
         event = record["event"]
         if event == "kill-leader":
             self._kill_leader(self._cluster.layout.groups[0].name)
@@ -255,7 +255,7 @@ class Runner:
         elif event == "dead-letters":
             nameserver = self._cluster.nameserver
             found = asyncio.run(dead_letters(nameserver, record["group"], SETTLE_TIMEOUT_S))
-            session.tell(",".join(found))
+            session.write_line(",".join(found))
 
     def _kill_leader(self, group: str) -> None:
         leader = self._cluster.leader(group)

@@ -55,7 +55,7 @@ class Session:
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.close()
 
-    def tell(self, line: str) -> None:
+    def write_line(self, line: str) -> None:
         """Write a line to the program's stdin."""
         if self._process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):

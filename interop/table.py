@@ -10,11 +10,11 @@ import msgspec
 
 from interop.cases import (
     CASES,
-    DOOR_CASES,
     KEY_CASES,
     PRODUCT_CASES,
     READING,
     TEAM_CASES,
+    TLS_CASES,
     Family,
     Standstill,
     Verdict,
@@ -156,7 +156,7 @@ def results_page(records: Mapping[str, ClientRecord]) -> str:
     parts |= {
         "Standing still when a leader is killed": standstill_table(records),
         "Who is let in by a key": guest_table(records, KEY_CASES),
-        "Who is let in by a certificate": guest_table(records, DOOR_CASES),
+        "Who is let in by a certificate": guest_table(records, TLS_CASES),
         "Two teams": team_table(records),
     }
     return "\n\n".join(f"## {title}\n\n{content}" for title, content in parts.items()) + "\n"

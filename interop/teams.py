@@ -34,24 +34,24 @@ from dledger import (
 from dledger.access.credentials import make_credentials, make_secret, write_credentials
 from dledger.client.admin.users import UserRule
 from dledger.message.trace import TRACE_TOPIC
-from interop.cases import CASES, KILLING, READING, TEAM_CASES, TOLD, Verdict
-from interop.guests import Authority, Caller, cluster_of, environment_of, feeding
+from interop.cases import CASES, COMMAND_CASE, KILLING, READING, TEAM_CASES, Verdict
+from interop.guests import Caller, CertificateAuthority, cluster_of, environment_of, feeding
 from interop.programs import PROGRAMS, TEAM_GUESTS, Guest, ProgramError
 from interop.records import record
-from interop.run import Runner, create_topics, say
+from interop.run import Runner, create_topics, print_verdict
 
 OWNER, OTHER, READER = "bills", "orders", "audit"
 # Permissions that a team's applications need. The read-only user has separate consumer groups.
-RIGHTS: Final = {
+PERMISSIONS: Final = {
     team: {f"Topic:{team}*": ("Pub", "Sub"), f"Group:{team}*": ("Sub",)} for team in (OWNER, OTHER)
 } | {READER: {f"Topic:{OWNER}*": ("Sub",), f"Topic:{OTHER}*": ("Sub",), "Group:audit*": ("Sub",)}}
 BODY: Final = "what only bills may read"
 KEY: Final = "bill-1"
 # Transaction check-backs start early and continue for the whole run.
-QUESTIONS: Final = {"immunity_s": 1, "check_interval_s": 2, "check_max": 10_000}
+CHECK_BACK_SETTINGS: Final = {"immunity_s": 1, "check_interval_s": 2, "check_max": 10_000}
 # Receive timeouts for authorized and unauthorized users.
-WELCOME_S: Final = 40
-UNWELCOME_S: Final = 8
+ALLOWED_WAIT_S: Final = 40
+DENIED_WAIT_S: Final = 8
 STORED_S: Final = 20.0
 TRIES: Final = 3  # on a busy machine, a JVM may time out while it is still starting
 WRITING: Final = frozenset({"send", "ordered", "delayed", "batch", "oneway", "transaction"})
@@ -66,12 +66,12 @@ class Outcome(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Place:
+class TeamCluster:
     """A cluster with the users of both teams."""
 
     cluster: LocalCluster
     scratch: Path
-    authority: Authority
+    authority: CertificateAuthority
     secrets: Mapping[str, str]
 
     def caller(self, guest: Guest, topic_prefix: str, user: str, group: str) -> Caller:
@@ -99,7 +99,7 @@ class Place:
 
 
 @contextmanager
-def two_teams(scratch: Path, access: str = "reads") -> Iterator[Place]:
+def two_teams(scratch: Path, access: str = "reads") -> Iterator[TeamCluster]:
     """Yield a production-like cluster: three replicas, TLS only, and users.
 
     Args:
@@ -109,12 +109,12 @@ def two_teams(scratch: Path, access: str = "reads") -> Iterator[Place]:
     """
     credentials = scratch / "credentials.toml"
     write_credentials(credentials, make_credentials())
-    authority = Authority(scratch / "authority")
-    secrets = {user: make_secret() for user in RIGHTS}
+    authority = CertificateAuthority(scratch / "authority")
+    secrets = {user: make_secret() for user in PERMISSIONS}
 
     async def create(nameserver: str) -> None:
         async with AsyncAdmin(nameserver=nameserver) as admin:
-            for user, rights in RIGHTS.items():
+            for user, rights in PERMISSIONS.items():
                 await admin.users().create(user, secrets[user])
                 rules = [UserRule(resource=name, actions=rights[name]) for name in rights]
                 await admin.users().grant(user, rules)
@@ -128,17 +128,17 @@ def two_teams(scratch: Path, access: str = "reads") -> Iterator[Place]:
             authority,
             replicas=3,
             credentials=credentials,
-            transactions=QUESTIONS,
+            transactions=CHECK_BACK_SETTINGS,
         ) as cluster,
     ):
         asyncio.run(create(cluster.nameserver))
-        yield Place(cluster, scratch, authority, secrets)
+        yield TeamCluster(cluster, scratch, authority, secrets)
 
 
-def try_names(name: str, guest: Guest, place: Place) -> list[Verdict]:
+def try_names(name: str, guest: Guest, place: TeamCluster) -> list[Verdict]:
     """Run a client's operations on one team's resources as each user, and return verdicts."""
     prefix = f"{OWNER}-{name.replace('.', '_')}"
-    topic = f"{prefix}-{TOLD}"
+    topic = f"{prefix}-{COMMAND_CASE}"
     operations = [case for case in TEAM_CASES if case in guest.operations]
     nameserver = place.cluster.nameserver
     create_topics(place.cluster, [topic], [GroupConfig(name=f"{topic}-group")])
@@ -150,7 +150,7 @@ def try_names(name: str, guest: Guest, place: Place) -> list[Verdict]:
         arguments = {"by-key": KEY, "by-id": asking}
         owner = stack.enter_context(place.caller(guest, prefix, OWNER, f"{topic}-group"))
         if "recall" in operations:
-            _, arguments["recall"] = owner.ask("later", tries=TRIES)
+            _, arguments["recall"] = owner.execute("later", tries=TRIES)
         for user in (OTHER, READER, OWNER):
             group = f"{user}-{name}-group".replace(".", "_")
             with ExitStack() as one:
@@ -161,7 +161,7 @@ def try_names(name: str, guest: Guest, place: Place) -> list[Verdict]:
                     case: _tried(caller, case, arguments.get(case, ""), may(user, case))
                     for case in operations
                 }
-    _look_at_what_is_stored(place, topic, found)
+    _verify_stored(place, topic, found)
     if "traced" in operations:
         text = found[OWNER]["traced"].text
         found[OWNER]["traced"] = Outcome(_is_traced(nameserver, text), f"trace of {text}")
@@ -173,14 +173,14 @@ def may(user: str, case: str) -> bool:
     return user == OWNER or (user == READER and case in READING)
 
 
-def _tried(caller: Caller, case: str, argument: str, is_welcome: bool) -> Outcome:
+def _tried(caller: Caller, case: str, argument: str, is_allowed: bool) -> Outcome:
     if case in WAITING:
-        argument = str(WELCOME_S if is_welcome else UNWELCOME_S)
-    return Outcome(*caller.ask(f"{case} {argument}".strip(), tries=TRIES if is_welcome else 2))
+        argument = str(ALLOWED_WAIT_S if is_allowed else DENIED_WAIT_S)
+    return Outcome(*caller.execute(f"{case} {argument}".strip(), tries=TRIES if is_allowed else 2))
 
 
 @contextmanager
-def _open_transaction(place: Place, topic: str) -> Iterator[str]:
+def _open_transaction(place: TeamCluster, topic: str) -> Iterator[str]:
     """Leave one transaction open, commit a message with a key, and yield that message's id."""
     with TransactionProducer(
         f"{topic}-group-producer",
@@ -221,7 +221,7 @@ def _is_traced(nameserver: str, message_id: str) -> bool:
     return False
 
 
-def _look_at_what_is_stored(place: Place, topic: str, found: dict[str, dict[str, Outcome]]) -> None:
+def _verify_stored(place: TeamCluster, topic: str, found: dict[str, dict[str, Outcome]]) -> None:
     """Correct the send outcomes from the topic's contents, as a client's report may be wrong."""
     wanted = {f"{case} by {OWNER}" for case in found[OWNER] if case in WRITING}
     deadline = time.monotonic() + STORED_S
@@ -248,7 +248,7 @@ def _judged(case: str, outcomes: Mapping[str, Outcome]) -> Verdict:
     return Verdict(case=case, verdict="no" if wrong else "yes", detail=detail)
 
 
-def try_everything(guest: Guest, place: Place) -> Verdict:
+def try_everything(guest: Guest, place: TeamCluster) -> Verdict:
     """Run a client's regular cases with the names and permissions of a team."""
     user = OTHER
     environment = environment_of(guest, place.authority, user, place.secrets[user])
@@ -287,7 +287,7 @@ def main() -> int:
             if options.only != "names" and guest.program.name in PROGRAMS:
                 verdicts.append(try_everything(guest, place))
             for verdict in verdicts:
-                say(guest.program, verdict)
+                print_verdict(guest.program, verdict)
             is_good = is_good and all(verdict.verdict == "yes" for verdict in verdicts)
             if not options.dry_run:
                 record(f"team-{name}", f"{guest.program.client}{guest.note}", "team", verdicts)

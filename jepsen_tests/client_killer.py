@@ -12,11 +12,11 @@ from jepsen_tests.run_log import RunLog
 from jepsen_tests.worker_pool import WorkerPool, WorkerProcess
 from jepsen_tests.workloads.plan import WorkerPlan
 
-_LIFE_S = (4.0, 9.0)
+_LIFETIME_S = (4.0, 9.0)
 _FIRST_INDEX, _INDEX_MAX = 20, 89
 
 
-class Mortality:
+class ClientKiller:
     """Nemesis that periodically kills a random worker and replaces it."""
 
     def __init__(
@@ -24,7 +24,7 @@ class Mortality:
         pool: WorkerPool,
         log: RunLog,
         kinds: Collection[str],
-        chance: random.Random,
+        rng: random.Random,
         plan: Callable[[str, int, str], WorkerPlan],
     ) -> None:
         """Schedule the first kill.
@@ -37,21 +37,21 @@ class Mortality:
         self._pool = pool
         self._log = log
         self._kinds = kinds
-        self._chance = chance
+        self._rng = rng
         self._plan = plan
         self._next_index = itertools.count(_FIRST_INDEX)
-        self._due = time.monotonic() + chance.uniform(*_LIFE_S)
+        self._due = time.monotonic() + rng.uniform(*_LIFETIME_S)
 
     def tick(self) -> WorkerProcess | None:
         """Kill a worker if a kill is due, and return its replacement. Call frequently."""
         if not self._kinds or time.monotonic() < self._due:
             return None
-        self._due = time.monotonic() + self._chance.uniform(*_LIFE_S)
-        mortals = [w for w in self._pool.workers if w.is_running and w.plan.kind in self._kinds]
+        self._due = time.monotonic() + self._rng.uniform(*_LIFETIME_S)
+        candidates = [w for w in self._pool.workers if w.is_running and w.plan.kind in self._kinds]
         index = next(self._next_index)
-        if not mortals or index > _INDEX_MAX:
+        if not candidates or index > _INDEX_MAX:
             return None
-        victim = self._chance.choice(mortals)
+        victim = self._rng.choice(candidates)
         injection = Injection(f"kill {victim.plan.kind}", [victim.plan.host])
         fault_id = self._log.begin_fault("client-kill", injection, time.monotonic_ns())
         victim.kill()

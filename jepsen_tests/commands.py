@@ -16,7 +16,7 @@ import typer
 
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.options import JsonOption
-from cli.output import print_line, say_json
+from cli.output import print_json, print_line
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def run(
     from jepsen_tests.hosts.shell import HarnessError
     from jepsen_tests.nemeses.registry import parse_nemeses
     from jepsen_tests.options import RunOptions
-    from jepsen_tests.runner import exit_code, say_to_stderr
+    from jepsen_tests.runner import exit_code, report_to_stderr
     from jepsen_tests.runner import run as do_run
     from jepsen_tests.workloads.registry import find_workload
 
@@ -143,7 +143,7 @@ def run(
         keep_data=keep_data,
     )
     able = None if nameserver else _prepare(hosts)
-    result = do_run(options, say_to_stderr, capabilities=able)
+    result = do_run(options, report_to_stderr, capabilities=able)
     _show_run(result, json_output)
     raise typer.Exit(exit_code(result))
 
@@ -162,13 +162,13 @@ def matrix(
         raise UsageError(f"--tier must be smoke or full, not {tier}")
     able = _prepare(hosts)
     from jepsen_tests import matrix as cells
-    from jepsen_tests.runner import say_to_stderr
+    from jepsen_tests.runner import report_to_stderr
 
-    results = cells.run_matrix(tier, seed, out, able, say_to_stderr)
+    results = cells.run_matrix(tier, seed, out, able, report_to_stderr)
     if json_output:
-        say_json({"cells": [result.to_json() for result in results]})
+        print_json({"cells": [result.to_json() for result in results]})
     else:
-        _say_table(cells.table(results))
+        _print_rows(cells.table(results))
         for result in results:
             for reason in result.reasons:
                 print_line(f"{result.cell.name}: {result.outcome}: {reason}")
@@ -190,26 +190,26 @@ def controls(
 ) -> None:
     """Plant bugs that the checkers must find: exit 0 all caught, 4 one missed, 5 one not run."""
     from jepsen_tests import controls as planted
-    from jepsen_tests.runner import say_to_stderr
+    from jepsen_tests.runner import report_to_stderr
 
     try:
         wanted = planted.chosen(only or [])
     except LookupError as error:
         raise UsageError(str(error)) from None
     able = _prepare(hosts)
-    results = planted.run_controls(wanted, seed, out, able, say_to_stderr)
+    results = planted.run_controls(wanted, seed, out, able, report_to_stderr)
     if json_output:
-        say_json({"controls": [result.to_json() for result in results]})
+        print_json({"controls": [result.to_json() for result in results]})
     elif markdown:
         rows = planted.table(results)
         lines = [f"| {' | '.join(row)} |" for row in rows]
         print_line("\n".join([lines[0], f"|{' --- |' * len(rows[0])}", *lines[1:]]))
     else:
-        _say_table(planted.table(results))
+        _print_rows(planted.table(results))
     raise typer.Exit(planted.exit_code(results))
 
 
-def _say_table(rows: list[tuple[str, ...]]) -> None:
+def _print_rows(rows: list[tuple[str, ...]]) -> None:
     widths = [max(len(row[at]) for row in rows) for at in range(len(rows[0]))]
     for row in rows:
         print_line(
@@ -239,7 +239,7 @@ def _prepare(hosts: str) -> Capabilities:
 
 def _show_run(result: RunResult, json_output: bool) -> None:
     if json_output:
-        say_json(result.to_json())
+        print_json(result.to_json())
         return
     shown = "\n".join(result.verdict.lines()) if result.verdict is not None else ""
     if shown:
@@ -330,7 +330,7 @@ def sim(
     progress.end()
     if json_output:
         facts = summary.to_dict(job)
-        say_json({"layer": layer, "first": first, "control": control, **facts})
+        print_json({"layer": layer, "first": first, "control": control, **facts})
     else:
         _show_simulation(summary, job)
     raise typer.Exit(ExitCode.VIOLATION if summary.violating else ended)
@@ -433,10 +433,10 @@ def check(
     json_output: JsonOption = False,
 ) -> None:
     """Check a recorded history: exit 0 valid, 4 violated, 5 unknown."""
-    from jepsen_tests.checkers import judge_file
+    from jepsen_tests.checkers import check_file
 
     try:
-        verdict = judge_file(history)
+        verdict = check_file(history)
     except OSError as error:
         raise CommandError(f"cannot read {history}: {error.strerror}", ExitCode.USAGE) from None
     show_verdict(verdict, json_output)
@@ -446,7 +446,7 @@ def check(
 def show_verdict(verdict: Verdict, json_output: bool) -> None:
     """Print a verdict as text or as one line of JSON."""
     if json_output:
-        say_json(verdict.to_dict())
+        print_json(verdict.to_dict())
     else:
         print_line("\n".join(verdict.lines()))
 

@@ -269,8 +269,8 @@ def run_controls(
     controls: Sequence[Control],
     seed: int,
     out: Path,
-    able: Capabilities,
-    say: Callable[[str], None],
+    capabilities: Capabilities,
+    report: Callable[[str], None],
 ) -> list[ControlResult]:
     """Run controls sequentially.
 
@@ -279,16 +279,20 @@ def run_controls(
     """
     results: list[ControlResult] = []
     for number, control in enumerate(controls, start=1):
-        say(f"=== {number}/{len(controls)} {control.name} {control.title}")
-        results.append(_run_one(control, seed, out, able, say))
+        report(f"=== {number}/{len(controls)} {control.name} {control.title}")
+        results.append(_run_one(control, seed, out, capabilities, report))
         result = results[-1]
         outcome = f"caught by {result.caught_by}" if result.caught_by else f"MISSED {result.text}"
-        say(f"=== {control.name}: {outcome}")
+        report(f"=== {control.name}: {outcome}")
     return results
 
 
 def _run_one(
-    control: Control, seed: int, out: Path, able: Capabilities, say: Callable[[str], None]
+    control: Control,
+    seed: int,
+    out: Path,
+    capabilities: Capabilities,
+    report: Callable[[str], None],
 ) -> ControlResult:
     options = RunOptions(
         workload=control.workload,
@@ -303,8 +307,8 @@ def _run_one(
 
     def work() -> RunResult:
         if control.workload == STOCK:
-            return _run_stock(control, out, say)
-        return run(options, say, capabilities=able)
+            return _run_stock(control, out, report)
+        return run(options, report, capabilities=capabilities)
 
     done = attempt(work)
     if done.result is None:
@@ -313,10 +317,10 @@ def _run_one(
     return ControlResult(control, caught_by, text, done.seconds, str(done.result.folder))
 
 
-def _run_stock(control: Control, out: Path, say: Callable[[str], None]) -> RunResult:
+def _run_stock(control: Control, out: Path, report: Callable[[str], None]) -> RunResult:
     folder = (out / f"{time.strftime('%Y%m%d-%H%M%S')}-{control.name}").absolute()
     out.mkdir(parents=True, exist_ok=True)
-    verdict = stock_library.run_stock(folder, stock_library.interpreter(out.absolute()), say)
+    verdict = stock_library.run_stock(folder, stock_library.interpreter(out.absolute()), report)
     return RunResult(folder=folder, outcome=verdict.outcome, verdict=verdict)
 
 

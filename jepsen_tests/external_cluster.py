@@ -14,7 +14,7 @@ from typing import Any
 
 from cli.cluster import probe
 from dledger.client.config import nameserver_addresses
-from jepsen_tests.client_killer import Mortality
+from jepsen_tests.client_killer import ClientKiller
 from jepsen_tests.history import Meta
 from jepsen_tests.hosts.cleanup import CleanUp
 from jepsen_tests.hosts.cluster import new_run_id
@@ -31,7 +31,7 @@ _ENDS = ((15.0, Stage.LOAD), (120.0, Stage.SETTLE), (100.0, Stage.DRAIN))
 _FINAL_S = 120.0
 
 
-class Here:
+class LocalHost:
     """The local machine, as the host of all workers."""
 
     def command_prefix(self, host: str) -> tuple[str, ...]:
@@ -39,22 +39,22 @@ class Here:
         return ()
 
 
-class ForeignRun:
+class ExternalRun:
     """One run against an external cluster."""
 
     def __init__(
-        self, options: RunOptions, workload: Workload, folder: Path, say: Callable[[str], None]
+        self, options: RunOptions, workload: Workload, folder: Path, report: Callable[[str], None]
     ) -> None:
         self.options = options
         self.workload = workload
         self.folder = folder
-        self._say = say
+        self._report = report
         self.topic = f"jepsen-{new_run_id()}"
         self.log = RunLog(folder / "faults.jsonl")
         self.problems: list[str] = []
         self.figures: dict[str, Any] = {}
         self.masters = self._find_masters()
-        self.pool = WorkerPool(Here(), folder / "workers")
+        self.pool = WorkerPool(LocalHost(), folder / "workers")
 
     def _find_masters(self) -> dict[str, str]:
         for address in nameserver_addresses(self.options.nameserver):
@@ -74,14 +74,14 @@ class ForeignRun:
             kinds = enumerate(self.workload.workers, 1)
             self.pool.start(*(self._plan(kind, number) for number, kind in kinds))
             deaths = random.Random(f"{self.options.seed}-deaths")
-            mortality = Mortality(
+            client_killer = ClientKiller(
                 self.pool,
                 self.log,
-                self.workload.mortal,
+                self.workload.killable,
                 deaths,
                 lambda kind, index, _host: self._plan(kind, index),
             )
-            self._wait(time.monotonic() + self.options.time_s, mortality)
+            self._wait(time.monotonic() + self.options.time_s, client_killer)
             end_ns = self.log.phase("heal")
             self.figures["loadSeconds"] = round((end_ns - begin_ns) / 1e9, 3)
             for timeout_s, stage in _ENDS:
@@ -95,7 +95,7 @@ class ForeignRun:
         self.figures["operations"] = total
         self.figures["operationsPerSecond"] = round(total / self.figures["loadSeconds"], 1)
 
-    def judge(self, versions: dict[str, str]) -> Path:
+    def write_history(self, versions: dict[str, str]) -> Path:
         """Merge the partial histories and return the path of the result."""
         self.log.close()
         parts = [self.log.path, *sorted((self.folder / "workers").glob("history-*.jsonl"))]
@@ -129,14 +129,14 @@ class ForeignRun:
             retry_max=self.workload.retry_max,
         )
 
-    def _wait(self, until: float, mortality: Mortality) -> None:
+    def _wait(self, until: float, client_killer: ClientKiller) -> None:
         begin = time.monotonic()
         while (now := time.monotonic()) < until:
             reason = self.pool.failed()
             if reason:
                 raise HarnessError(reason)
-            mortality.tick()
+            client_killer.tick()
             counts = self.pool.counts()
             done = sum(n for name, n in counts.items() if name.endswith("-ok"))
-            self._say(f"[{now - begin:6.1f} s] {done:,} ok")
+            self._report(f"[{now - begin:6.1f} s] {done:,} ok")
             time.sleep(min(_PROGRESS_S, until - now))

@@ -42,7 +42,7 @@ class ClientCall(Stream):
     """A call in flight. Iterating yields its response messages and raises if the call fails."""
 
     connection: ClientConnection
-    is_answered = False  # the response headers have arrived
+    has_headers = False  # the response headers have arrived
 
     def __init__(self, connection: ClientConnection, stream_id: int) -> None:
         super().__init__(connection, stream_id)
@@ -50,7 +50,7 @@ class ClientCall(Stream):
         self._messages: deque[bytes] = deque()
         self._error: DLedgerError | None = None
         self._has_ended = False
-        self._news: asyncio.Future[None] | None = None
+        self._waiter: asyncio.Future[None] | None = None
 
     def write(self, message: bytes) -> None:
         """Send a request message."""
@@ -84,11 +84,11 @@ class ClientCall(Stream):
                 if self._error is not None:
                     raise self._error
                 raise StopAsyncIteration
-            self._news = asyncio.get_running_loop().create_future()
-            await self._news
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
         return self._messages.popleft()
 
-    def came(self, messages: list[bytes]) -> None:
+    def add_messages(self, messages: list[bytes]) -> None:
         """Queue received response messages."""
         self._messages.extend(messages)
         self._wake()
@@ -101,9 +101,9 @@ class ClientCall(Stream):
             self._wake()
 
     def _wake(self) -> None:
-        news, self._news = self._news, None
-        if news is not None and not news.done():
-            news.set_result(None)
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)
 
 
 class ClientConnection(Connection[ClientCall]):
@@ -111,7 +111,7 @@ class ClientConnection(Connection[ClientCall]):
 
     def __init__(self, authority: str, scheme: str) -> None:
         super().__init__()
-        self._is_greeted = True  # the server's preface is an ordinary SETTINGS frame
+        self._has_preface = True  # the server's preface is an ordinary SETTINGS frame
         self._lost: asyncio.Future[None] = self._loop.create_future()
         self._next_id = 1
         self._calls_max = WINDOW_MAX  # until the server sets MAX_CONCURRENT_STREAMS
@@ -222,23 +222,23 @@ class ClientConnection(Connection[ClientCall]):
         call = self.streams.get(stream_id)
         if call is None:
             return
-        answer = dict(fields)
-        if not call.is_answered and answer.get(":status") != "200":
-            text = f"{self.peer} responded with HTTP status {answer.get(':status')}"
+        response = dict(fields)
+        if not call.has_headers and response.get(":status") != "200":
+            text = f"{self.peer} responded with HTTP status {response.get(':status')}"
             call.ended(RemoteProtocolError(text))
-        call.is_answered = True
+        call.has_headers = True
         if is_last:
-            number = answer.get("grpc-status", "")
+            number = response.get("grpc-status", "")
             if number == "0":
                 error = None
             else:
                 status = int(number) if number.isdecimal() else GrpcStatus.UNKNOWN
-                error = GrpcError(status, decode_status_text(answer.get("grpc-message", "")))
+                error = GrpcError(status, decode_status_text(response.get("grpc-message", "")))
             self._end(call, error)
 
     def _on_data(self, stream: ClientCall, data: bytes, is_last: bool) -> None:
         if stream.decoder is not None:
-            stream.came(stream.decoder.receive(data))
+            stream.add_messages(stream.decoder.receive(data))
         if is_last:
             self._end(stream, RemoteProtocolError(f"{self.peer} ended a call without a status"))
 
@@ -249,7 +249,7 @@ class ClientConnection(Connection[ClientCall]):
             stream.ended(GrpcError(GrpcStatus.UNAVAILABLE, f"{self.peer} reset the call: {code}"))
 
     def _end(self, call: ClientCall, error: DLedgerError | None) -> None:
-        call.has_heard_all = True
+        call.is_remote_closed = True
         if call.is_over and not call.unwritten_bytes:
             self._forget(call)
         else:  # the server responded before the request was complete

@@ -18,7 +18,7 @@ from jepsen_tests.runner import attempt, run
 
 SMOKE_BUDGET_S = 360.0
 OVERHEAD_S = 8.0  # per run: startup, drain, final read and shutdown
-SPARE_S = 10.0  # kept back from the budget in case a run overruns
+RESERVE_S = 10.0  # kept back from the budget in case a run overruns
 LOAD_MIN_S = 11.0  # enough for one fault with quiet periods before and after
 
 
@@ -108,7 +108,7 @@ def cells(tier: str) -> list[Cell]:
     return [*found, Cell("W1", ("F1", "F4", "F5", "F6"), 50, groups=2)]
 
 
-def fitted_s(todo: Sequence[Cell], left_s: float, overhead_s: float = OVERHEAD_S) -> float:
+def fit_load_s(todo: Sequence[Cell], left_s: float, overhead_s: float = OVERHEAD_S) -> float:
     """Return the load duration of the next run, scaled so that all runs fit the budget.
 
     Args:
@@ -122,7 +122,7 @@ def fitted_s(todo: Sequence[Cell], left_s: float, overhead_s: float = OVERHEAD_S
 
 
 def run_matrix(
-    tier: str, seed: int, out: Path, able: Capabilities, say: Callable[[str], None]
+    tier: str, seed: int, out: Path, capabilities: Capabilities, report: Callable[[str], None]
 ) -> list[CellResult]:
     """Run all cells of a tier sequentially and write the summary.
 
@@ -140,21 +140,21 @@ def run_matrix(
             # On a slow machine, shorten the loads to stay within the budget.
             beside = [done.seconds - done.cell.time_s for done in results]
             overhead_s = max(OVERHEAD_S, sum(beside) / max(1, len(beside)))
-            left_s = SMOKE_BUDGET_S - SPARE_S - elapsed_s
-            cell = replace(cell, time_s=round(fitted_s(todo[number:], left_s, overhead_s), 1))
-        say(
+            left_s = SMOKE_BUDGET_S - RESERVE_S - elapsed_s
+            cell = replace(cell, time_s=round(fit_load_s(todo[number:], left_s, overhead_s), 1))
+        report(
             f"=== {number + 1}/{len(todo)} {cell.name}, {cell.time_s:g} s; "
             f"{elapsed_s:.0f} s elapsed"
         )
-        results.append(_run_cell(cell, seed + number + 1, folder, able, say))
-        _write(folder, tier, seed, able, results)
-        say(f"=== {cell.name}: {results[-1].outcome.upper()} {'; '.join(results[-1].reasons)}")
-    say(f"=== {len(todo)} runs in {time.monotonic() - begin:.0f} s; {folder}")
+        results.append(_run_cell(cell, seed + number + 1, folder, capabilities, report))
+        _write(folder, tier, seed, capabilities, results)
+        report(f"=== {cell.name}: {results[-1].outcome.upper()} {'; '.join(results[-1].reasons)}")
+    report(f"=== {len(todo)} runs in {time.monotonic() - begin:.0f} s; {folder}")
     return results
 
 
 def _run_cell(
-    cell: Cell, seed: int, folder: Path, able: Capabilities, say: Callable[[str], None]
+    cell: Cell, seed: int, folder: Path, capabilities: Capabilities, report: Callable[[str], None]
 ) -> CellResult:
     options = RunOptions(
         workload=cell.workload,
@@ -166,7 +166,7 @@ def _run_cell(
         target=cell.target,
         out=folder,
     )
-    done = attempt(lambda: run(options, say, capabilities=able))
+    done = attempt(lambda: run(options, report, capabilities=capabilities))
     result = done.result
     if result is None:
         return CellResult(cell, Outcome.UNKNOWN.value, done.seconds, (done.problem,))
@@ -207,11 +207,11 @@ def table(results: Sequence[CellResult]) -> list[tuple[str, ...]]:
 
 
 def _write(
-    folder: Path, tier: str, seed: int, able: Capabilities, results: Sequence[CellResult]
+    folder: Path, tier: str, seed: int, capabilities: Capabilities, results: Sequence[CellResult]
 ) -> None:
     summary = {
         "tier": tier,
-        "backend": able.backend.value,
+        "backend": capabilities.backend.value,
         "seed": seed,
         "exitCode": matrix_exit_code(results),
         "cells": [result.to_json() for result in results],

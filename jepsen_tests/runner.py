@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from dledger.errors import DLedgerError
-from jepsen_tests.checkers import Outcome, judge_file
-from jepsen_tests.client_killer import Mortality
-from jepsen_tests.external_cluster import ForeignRun
+from jepsen_tests.checkers import Outcome, check_file
+from jepsen_tests.client_killer import ClientKiller
+from jepsen_tests.external_cluster import ExternalRun
 from jepsen_tests.history import Meta
 from jepsen_tests.hosts.addressing import Addressing, HostAddressing, ProxyAddressing
 from jepsen_tests.hosts.capabilities import (
@@ -33,11 +33,11 @@ from jepsen_tests.hosts.network import NamespaceNetwork, Network
 from jepsen_tests.hosts.proxies import ProxyNetwork
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.hosts.volumes import FolderVolumes, ImageVolumes, Volumes, remove_tree
-from jepsen_tests.nemeses.base import Bench, Nemesis
-from jepsen_tests.nemeses.leader_monitor import Monitor
-from jepsen_tests.nemeses.partitions import ToothlessNemesis
+from jepsen_tests.nemeses.base import Nemesis, NemesisContext
+from jepsen_tests.nemeses.leader_monitor import LeaderMonitor
+from jepsen_tests.nemeses.partitions import IneffectiveNemesis
 from jepsen_tests.nemeses.registry import make_nemeses
-from jepsen_tests.nemeses.resource_limits import remove_groups
+from jepsen_tests.nemeses.resource_limits import remove_cgroups
 from jepsen_tests.options import RunOptions
 from jepsen_tests.planted_faults.brokers import PLANTS
 from jepsen_tests.report.writer import write_report
@@ -61,10 +61,12 @@ _PROGRESS_S = 1.0
 _HARNESS_BROKER = "jepsen_tests.hosts.broker"
 _SETTINGS: dict[str, Any] = {"store": {"segment_bytes": 16 * 1024 * 1024}}
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
-def run(options: RunOptions, say: Say, *, capabilities: Capabilities | None = None) -> RunResult:
+def run(
+    options: RunOptions, report: Reporter, *, capabilities: Capabilities | None = None
+) -> RunResult:
     """Execute one run and return its result.
 
     Args:
@@ -77,16 +79,16 @@ def run(options: RunOptions, say: Say, *, capabilities: Capabilities | None = No
         RunStoppedError: A signal stopped the run. Cleanup has completed.
     """
     workload = find_workload(options.workload)
-    if options.nameserver and not workload.foreign:
+    if options.nameserver and not workload.supports_external:
         text = f"{workload.name} needs a cluster of its own: leave out --nameserver"
         raise HarnessError(text)
     folder = _make_folder(options)
-    able = capabilities or probe_capabilities()
+    machine = capabilities or probe_capabilities()
     if options.nameserver:
-        return _run_foreign(ForeignRun(options, workload, folder, say), able)
-    nemeses, skipped = make_nemeses(options.nemeses, able)
+        return _run_external(ExternalRun(options, workload, folder, report), machine)
+    nemeses, skipped = make_nemeses(options.nemeses, machine)
     if options.plant == "K19":
-        nemeses = [ToothlessNemesis()]
+        nemeses = [IneffectiveNemesis()]
     if options.nemeses and not nemeses:
         result = _not_available(
             folder, options, ("none of the requested nemeses can run on this machine")
@@ -94,9 +96,9 @@ def run(options: RunOptions, say: Say, *, capabilities: Capabilities | None = No
         result.skipped = skipped
         return result
     with CleanUp() as clean_up:
-        one = _Run(options, workload, nemeses, folder, able, say, clean_up)
-        one.execute()
-    return one.conclude(skipped)
+        current_run = _Run(options, workload, nemeses, folder, machine, report, clean_up)
+        current_run.execute()
+    return current_run.conclude(skipped)
 
 
 @dataclass(frozen=True)
@@ -124,20 +126,28 @@ def attempt(work: Callable[[], RunResult]) -> Attempt:
     return Attempt(time.monotonic() - begin, result)
 
 
-def _run_foreign(one: ForeignRun, able: Capabilities) -> RunResult:
-    one.execute()
-    history = one.judge(versions())
-    verdict = judge_file(history)
+def _run_external(current_run: ExternalRun, machine: Capabilities) -> RunResult:
+    current_run.execute()
+    history = current_run.write_history(versions())
+    verdict = check_file(history)
     result = RunResult(
-        folder=one.folder,
+        folder=current_run.folder,
         outcome=verdict.outcome,
         verdict=verdict,
-        reasons=[*one.problems, *(f"{r.code}: {r.text}" for r in verdict.reasons)],
-        figures=one.figures,
+        reasons=[*current_run.problems, *(f"{r.code}: {r.text}" for r in verdict.reasons)],
+        figures=current_run.figures,
     )
-    if one.problems and result.outcome is Outcome.VALID:
+    if current_run.problems and result.outcome is Outcome.VALID:
         result.outcome = Outcome.UNKNOWN
-    write_report(result, one.options, able, one.log, history, sorted(one.masters), versions())
+    write_report(
+        result,
+        current_run.options,
+        machine,
+        current_run.log,
+        history,
+        sorted(current_run.masters),
+        versions(),
+    )
     return result
 
 
@@ -150,31 +160,31 @@ class _Run:
         workload: Workload,
         nemeses: list[Nemesis],
         folder: Path,
-        able: Capabilities,
-        say: Say,
+        machine: Capabilities,
+        report: Reporter,
         clean_up: CleanUp,
     ) -> None:
         self.options = options
         self.workload = workload
         self.nemeses = nemeses
         self.folder = folder
-        self.able = able
+        self.machine = machine
         self.clean_up = clean_up
-        self._say_line = say
+        self._report_line = report
         self.run_id = new_run_id()
         self.log = RunLog(folder / "faults.jsonl")
         self.problems: list[str] = []
         self.figures: dict[str, Any] = {}
         self._begin_ns = time.monotonic_ns()
         self._shown_at = 0.0
-        self.mortality: Mortality | None = None  # set only during the load
+        self.client_killer: ClientKiller | None = None  # set only during the load
         self._build()
 
     def _build(self) -> None:
         options = self.options
         clocks = any(nemesis.needs_clock for nemesis in self.nemeses)
         plant = ("--plant", options.plant) if options.plant in PLANTS else ()
-        is_proxy = self.able.backend is Backend.PROXY
+        is_proxy = self.machine.backend is Backend.PROXY
         plan = ClusterPlan(
             groups=options.groups,
             replicas=options.replicas,
@@ -191,13 +201,13 @@ class _Run:
             plan, self.network, addressing, self.volumes, self.folder / "nodes"
         )
         self.pool = WorkerPool(self.network, self.folder / "workers")
-        self.monitor = Monitor(self.cluster, self.log.note)
+        self.monitor = LeaderMonitor(self.cluster, self.log.note)
 
     def _make_network(self, plan: ClusterPlan, hosts: list[str]) -> tuple[Network, Addressing]:
-        if self.able.backend is Backend.PROXY:
+        if self.machine.backend is Backend.PROXY:
             proxies = ProxyNetwork(hosts, self.clean_up)
-            chance = random.Random(self.run_id)
-            return proxies, ProxyAddressing(proxies, plan.all_replicas(), chance)
+            rng = random.Random(self.run_id)
+            return proxies, ProxyAddressing(proxies, plan.all_replicas(), rng)
         network = NamespaceNetwork(self.run_id, hosts, self.clean_up)
         return network, HostAddressing(network)
 
@@ -215,10 +225,10 @@ class _Run:
         self.cluster.prepare()
         self.clean_up.add("cluster", self.cluster.stop_all)
         self.clean_up.add("workers", self.pool.kill)
-        self.clean_up.add("limits", partial(remove_groups, self.run_id))
+        self.clean_up.add("limits", partial(remove_cgroups, self.run_id))
         self.cluster.start_all()
         self.cluster.wait_serving()
-        self.say(f"serving: {self.options.replicas} replicas on {self.able.backend.value}")
+        self.report(f"serving: {self.options.replicas} replicas on {self.machine.backend.value}")
         self.pool.run(self._plan("setup", 0, self.clients[0]), 30.0)
         self.monitor.start()
         self.clean_up.add("monitor", self.monitor.stop)
@@ -228,7 +238,7 @@ class _Run:
             self._final()
         except HarnessError as error:
             self.problems.append(str(error))
-            self.say(f"harness: {error}")
+            self.report(f"harness: {error}")
             # Stop gracefully: a killed client leaves unrecorded sends, which look like phantoms.
             self.pool.stop(_BREAK_OFF_S, *Stage)
         self.monitor.stop()
@@ -238,30 +248,30 @@ class _Run:
     def _load(self) -> None:
         kinds = zip(self.workload.workers, self.clients, strict=True)
         self.pool.start(*(self._plan(kind, n, host) for n, (kind, host) in enumerate(kinds, 1)))
-        bench = Bench(
+        context = NemesisContext(
             cluster=self.cluster,
             network=self.network,
-            capabilities=self.able,
+            capabilities=self.machine,
             monitor=self.monitor,
-            chance=random.Random(f"{self.options.seed}-targets"),
+            rng=random.Random(f"{self.options.seed}-targets"),
             run_id=self.run_id,
             client_hosts=self.clients,
             worker_pids=self.pool.pids,
             target=self.options.target,
         )
-        self.mortality = Mortality(
+        self.client_killer = ClientKiller(
             self.pool,
             self.log,
-            self.workload.mortal,
+            self.workload.killable,
             random.Random(f"{self.options.seed}-deaths"),
             self._plan,
         )
-        chance = random.Random(f"{self.options.seed}-times")
-        schedule = Schedule(bench, self.log, self.nemeses, chance, self.say, self._tick)
+        rng = random.Random(f"{self.options.seed}-times")
+        schedule = Schedule(context, self.log, self.nemeses, rng, self.report, self._tick)
         self.load_begin_ns = self.log.phase("load")
         schedule.run(time.monotonic() + self.options.time_s)
-        self.mortality = None
-        bench.cuts.clear()
+        self.client_killer = None
+        context.cuts.clear()
 
     def _heal(self) -> None:
         load_end_ns = self.log.phase("heal")
@@ -283,7 +293,7 @@ class _Run:
 
     def _final(self) -> None:
         self.log.phase("final")
-        self.say("final read of every queue from every replica")
+        self.report("final read of every queue from every replica")
         self.pool.run(self._plan("final", FINAL_INDEX, self.clients[0]), _FINAL_S)
 
     def _plan(self, kind: str, index: int, host: str) -> WorkerPlan:
@@ -323,17 +333,20 @@ class _Run:
 
     # --- progress ------------------------------------------------------------------------------
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         """Report a line of progress, prefixed with the time since the load started."""
         at = (time.monotonic_ns() - getattr(self, "load_begin_ns", self._begin_ns)) / 1e9
-        self._say_line(f"[{at:6.1f} s] {text}")
+        self._report_line(f"[{at:6.1f} s] {text}")
 
     def _tick(self) -> None:
         reason = self.pool.failed()
         if reason:
             raise HarnessError(reason)
-        if self.mortality is not None and (born := self.mortality.tick()) is not None:
-            self.say(f"killed and replaced: {born.plan.kind} (now pid {born.pid})")
+        if (
+            self.client_killer is not None
+            and (replacement := self.client_killer.tick()) is not None
+        ):
+            self.report(f"killed and replaced: {replacement.plan.kind} (now pid {replacement.pid})")
         now = time.monotonic()
         if now - self._shown_at < _PROGRESS_S:
             return
@@ -348,7 +361,7 @@ class _Run:
             for group in self.cluster.plan.group_names()
             if (seen := self.monitor.current(group)) is not None
         )
-        self.say(
+        self.report(
             f"{shown['ok']:,} ok, {shown['info']:,} indeterminate, {shown['fail']:,} "
             f"failed; leader {leaders or '?'}"
         )
@@ -365,7 +378,7 @@ class _Run:
             part.unlink(missing_ok=True)
         self.figures["historyBytes"] = size
         begin = time.monotonic()
-        verdict = judge_file(history)
+        verdict = check_file(history)
         self.figures["judgeSeconds"] = round(time.monotonic() - begin, 3)
         result = RunResult(
             folder=self.folder,
@@ -380,7 +393,7 @@ class _Run:
             result.reasons += [f"{name}: {reason}" for name, reason in skipped.items()]
             result.outcome = Outcome.UNKNOWN
         write_report(
-            result, self.options, self.able, self.log, history, self.cluster.replicas, versions()
+            result, self.options, self.machine, self.log, history, self.cluster.replicas, versions()
         )
         if result.outcome is not Outcome.VIOLATED and not self.options.keep_data:
             remove_tree(self.folder / "data")
@@ -404,7 +417,7 @@ class _Run:
             versions=versions(),
             details={
                 "cluster": self.cluster.describe(),
-                "capabilities": self.able.to_json(),
+                "capabilities": self.machine.to_json(),
                 "skipped": skipped,
                 "figures": self.figures,
                 "target": options.target,
@@ -456,7 +469,7 @@ def _not_available(folder: Path, options: RunOptions, reason: str) -> RunResult:
     return result
 
 
-def say_to_stderr(text: str) -> None:
+def report_to_stderr(text: str) -> None:
     """Write a line of progress to stderr."""
     sys.stderr.write(text + "\n")
     sys.stderr.flush()
@@ -467,4 +480,4 @@ def exit_code(result: RunResult) -> int:
     return {Outcome.VALID: 0, Outcome.VIOLATED: 4, Outcome.UNKNOWN: 5}[result.outcome]
 
 
-__all__ = ["RunOptions", "RunResult", "exit_code", "run", "say_to_stderr", "versions"]
+__all__ = ["RunOptions", "RunResult", "exit_code", "report_to_stderr", "run", "versions"]

@@ -44,7 +44,7 @@ class _Inode:
             self.data[:kept] = view[:kept]
         self.pending.append((-1, b"", size_bytes))
 
-    def settle(self) -> None:
+    def sync(self) -> None:
         """Make the content and length durable."""
         if self.has_lost:
             for position, written, size_bytes in self.pending:
@@ -168,14 +168,14 @@ class SimulatedFileSystem:
         if size_bytes:
             inode.resize(size_bytes)
         self._change(_NameChange(path, inode))
-        return self._hand_out(path, inode)
+        return self._new_descriptor(path, inode)
 
     def open(self, path: Path) -> int:
         """Open a file and return its descriptor."""
         self._check_power()
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
-        return self._hand_out(path, self._names[path])
+        return self._new_descriptor(path, self._names[path])
 
     def close(self, file: int) -> None:
         """Close a file."""
@@ -219,7 +219,7 @@ class SimulatedFileSystem:
             inode.lose()
             raise
         if not self.ignores_sync:
-            inode.settle()
+            inode.sync()
 
     def truncate(self, file: int, size_bytes: int) -> None:
         """Truncate or extend a file."""
@@ -288,7 +288,7 @@ class SimulatedFileSystem:
         if self.free_bytes(Path()) < size_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _hand_out(self, path: Path, inode: _Inode) -> int:
+    def _new_descriptor(self, path: Path, inode: _Inode) -> int:
         file, self._next_file = self._next_file, self._next_file + 1
         self._open[file] = (path, inode)
         return file

@@ -69,7 +69,7 @@ class WorkerProcess:
             if self._child.poll() is not None or time.monotonic() >= deadline:
                 raise HarnessError(f"{self._log.stem} did not start: {self.tail()}")
 
-    def ask_stop(self) -> None:
+    def request_stop(self) -> None:
         """Signal the worker to exit once its operations in flight complete."""
         if self._child.stdin is not None:
             with contextlib.suppress(OSError):
@@ -88,7 +88,7 @@ class WorkerProcess:
         if self._child.poll() is None:
             self._child.kill()
             self._child.wait(5.0)
-        self.ask_stop()  # closes the stdin pipe
+        self.request_stop()  # closes the stdin pipe
 
     @property
     def is_running(self) -> bool:
@@ -183,7 +183,7 @@ class WorkerPool:
             if worker.is_running and stage_of(worker.plan.kind) in stages
         ]
         for worker in running:
-            worker.ask_stop()
+            worker.request_stop()
         deadline = time.monotonic() + timeout_s
         bad: dict[str, str] = {}
         for worker in running:

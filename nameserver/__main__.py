@@ -123,9 +123,9 @@ async def _serve(config: NameserverConfig) -> None:
         loop.add_signal_handler(number, stopping.set)
     server, manager = NameserverServer(config), ServiceManager()
     await server.start()
-    place = join_address(config.host, server.port)
-    reporting = asyncio.ensure_future(manager.report(lambda: f"nameserver at {place}"))
-    logger.info("nameserver ready address=%s", place)
+    endpoint = join_address(config.host, server.port)
+    reporting = asyncio.ensure_future(manager.report(lambda: f"nameserver at {endpoint}"))
+    logger.info("nameserver ready address=%s", endpoint)
     manager.ready()
     try:
         await stopping.wait()

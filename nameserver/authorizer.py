@@ -22,8 +22,8 @@ from typing import Final, Literal, NamedTuple
 
 from dledger.access.audit import Audit, shown_name
 from dledger.access.credentials import Credentials
-from dledger.access.policies import Action, Kind, Need
-from dledger.access.signing import ACCESS_KEY, NONCE, SIGNATURE, answers_login, is_signed
+from dledger.access.policies import Action, Kind, RequiredPermission
+from dledger.access.signing import ACCESS_KEY, NONCE, SIGNATURE, is_signed, verify_login
 from dledger.access.user_sync import SharedUser, decode_users
 from dledger.clock import Clock
 from dledger.codes import RequestCode
@@ -31,10 +31,10 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, FlowControlError, PermissionDeniedError
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from nameserver.read_access import EVERYTHING, KnownUser, Reader, Readers
+from nameserver.read_access import UNRESTRICTED, KnownUser, Principal, UserDirectory
 
 
-class Right(NamedTuple):
+class Requirement(NamedTuple):
     """The authorization requirement of a request.
 
     Attributes:
@@ -47,50 +47,54 @@ class Right(NamedTuple):
     """
 
     text: str
-    need: Callable[[Command], Need] | None = None
+    need: Callable[[Command], RequiredPermission] | None = None
     is_closed: bool = False
     servers_only: bool = False
     is_quiet: bool = False
 
 
-def _cluster(action: Action) -> Right:
-    need = Need(Kind.CLUSTER, "*", (action,))
-    return Right(f"{action} on the cluster", lambda _command: need, is_closed=True)
+def _cluster(action: Action) -> Requirement:
+    need = RequiredPermission(Kind.CLUSTER, "*", (action,))
+    return Requirement(f"{action} on the cluster", lambda _command: need, is_closed=True)
 
 
-def _deleted_topic(command: Command) -> Need:
-    return Need(Kind.TOPIC, command.ext.get("topic", "") or "*", (Action.DELETE,))
+def _deleted_topic(command: Command) -> RequiredPermission:
+    return RequiredPermission(Kind.TOPIC, command.ext.get("topic", "") or "*", (Action.DELETE,))
 
 
-ANYBODY: Final = Right("nothing: this is the login")
-_SERVERS: Final = Right("a server of the cluster", is_closed=True, servers_only=True)
-_OFTEN: Final = _SERVERS._replace(is_quiet=True)
-_USERS: Final = Right("any user")
-_SEEN: Final = Right("any user; lists the topics to which the user has a right")
+PUBLIC: Final = Requirement("nothing: this is the login")
+_SERVERS: Final = Requirement("a server of the cluster", is_closed=True, servers_only=True)
+_PERIODIC: Final = _SERVERS._replace(is_quiet=True)
+_USERS: Final = Requirement("any user")
+_FILTERED: Final = Requirement("any user; lists the topics to which the user has a right")
 _CHANGE: Final = _cluster(Action.UPDATE)
 
-RIGHTS: Final[Mapping[int, Right]] = {
-    Code.AUTHENTICATE: ANYBODY,
-    Code.REGISTER_BROKER: _OFTEN,
-    Code.BROKER_HEARTBEAT: _OFTEN,
-    Code.QUERY_DATA_VERSION: _OFTEN,
-    Code.PUT_USERS: _OFTEN,
+REQUIREMENTS: Final[Mapping[int, Requirement]] = {
+    Code.AUTHENTICATE: PUBLIC,
+    Code.REGISTER_BROKER: _PERIODIC,
+    Code.BROKER_HEARTBEAT: _PERIODIC,
+    Code.QUERY_DATA_VERSION: _PERIODIC,
+    Code.PUT_USERS: _PERIODIC,
     Code.UNREGISTER_BROKER: _SERVERS,
-    Code.GET_ROUTEINFO_BY_TOPIC: Right("any right on the topic; for some system topics any user"),
+    Code.GET_ROUTEINFO_BY_TOPIC: Requirement(
+        "any right on the topic; for some system topics any user"
+    ),
     Code.GET_BROKER_CLUSTER_INFO: _USERS,
     Code.GET_BROKER_MEMBER_GROUP: _USERS,
     Code.GET_SYSTEM_TOPIC_LIST_FROM_NAMESERVER: _USERS,
-    Code.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: _SEEN,
-    Code.GET_TOPICS_BY_CLUSTER: _SEEN,
-    Code.GET_KV_CONFIG: Right(
+    Code.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: _FILTERED,
+    Code.GET_TOPICS_BY_CLUSTER: _FILTERED,
+    Code.GET_KV_CONFIG: Requirement(
         "any right on the ordered topic; for names of broker groups any user; "
         "otherwise Get on the cluster"
     ),
-    Code.GET_KVLIST_BY_NAMESPACE: Right(
+    Code.GET_KVLIST_BY_NAMESPACE: Requirement(
         "any user for ordered topics, of which it lists those to which the user has a right, "
         "and for names of broker groups; otherwise Get on the cluster"
     ),
-    Code.DELETE_TOPIC_IN_NAMESRV: Right("Delete on the topic", _deleted_topic, is_closed=True),
+    Code.DELETE_TOPIC_IN_NAMESRV: Requirement(
+        "Delete on the topic", _deleted_topic, is_closed=True
+    ),
     Code.REGISTER_TOPIC_IN_NAMESRV: _CHANGE,
     Code.WIPE_WRITE_PERM_OF_BROKER: _CHANGE,
     Code.ADD_WRITE_PERM_OF_BROKER: _CHANGE,
@@ -121,11 +125,11 @@ class _Login:
     name: str
     nonce: str
     signature: str
-    version: int = -1  # `UserDirectory.version` when `reader` was computed
-    reader: Reader = EVERYTHING
+    version: int = -1  # `UserDirectory.version` when `principal` was computed
+    principal: Principal = UNRESTRICTED
 
 
-class Guard:
+class Authorizer:
     """The authorizer for the internal user and for the users that brokers have sent."""
 
     def __init__(self, credentials: Credentials, clock: Clock, access: Access = "changes") -> None:
@@ -140,7 +144,7 @@ class Guard:
         self._clock = clock
         self._access = access
         self._audit = Audit(clock)
-        self._readers = Readers()
+        self._users = UserDirectory()
         self._is_deciding = False
 
     # --- users ----------------------------------------------------------------------------------
@@ -149,7 +153,7 @@ class Guard:
         """Record a registration. Return whether the group's users are known, or None if unused."""
         if self._access == "changes":
             return None
-        return self._readers.registered(group, has_users=has_users, leads=leads)
+        return self._users.registered(group, has_users=has_users, leads=leads)
 
     def put_users(self, group: str, body: bytes | memoryview, *, leads: bool) -> None:
         """Decrypt and store the users from a PUT_USERS request.
@@ -168,11 +172,11 @@ class Guard:
             return KnownUser(tuple(held), user.is_super, user.rules)
 
         users = {user.name: opened(user) for user in decode_users(body)}
-        self._readers.put(group, users, leads=leads)
+        self._users.put(group, users, leads=leads)
 
     def keep_only(self, groups: Collection[str]) -> None:
         """Remove the users of all broker groups that are not in `groups`."""
-        self._readers.keep_only(groups)
+        self._users.keep_only(groups)
 
     # --- authentication -------------------------------------------------------------------------
 
@@ -191,10 +195,10 @@ class Guard:
         context.pop(_IS_OWN, None)
         context.pop(_LOGIN, None)
         if name == self._own.access_key:
-            if not isinstance(nonce, str) or not answers_login(
+            if not isinstance(nonce, str) or not verify_login(
                 self._own.secret_key, nonce, signature
             ):
-                self._refuse(name, connection, command, "user or secret are wrong")
+                self._deny(name, connection, command, "user or secret are wrong")
             context[_IS_OWN] = True
         elif isinstance(nonce, str):
             context[_LOGIN] = _Login(name, nonce, signature)
@@ -207,34 +211,34 @@ class Guard:
             and is_signed(self._own.secret_key, fields, command.body, version=command.version)
         )
 
-    def _reader(self, connection: Connection, command: Command) -> Reader:
+    def _principal(self, connection: Connection, command: Command) -> Principal:
         """Return a request's principal. A login is cached until users change or it expires."""
         context, fields = connection.context, command.ext
-        now_ms, readers = self._clock.wall_ms(), self._readers
+        now_ms, readers = self._clock.wall_ms(), self._users
         name, source = fields.get(ACCESS_KEY, ""), connection.peer_host
         if name:
 
             def is_signer(secret: str) -> bool:
                 return is_signed(secret, fields, command.body, version=command.version)
 
-            return readers.reader(name, source, is_signer, now_ms)
+            return readers.principal(name, source, is_signer, now_ms)
         login = context.get(_LOGIN)
         if not isinstance(login, _Login):
-            return readers.reader("", source, lambda _secret: False, now_ms)
-        held = login.reader
+            return readers.principal("", source, lambda _secret: False, now_ms)
+        held = login.principal
         is_old = login.version != readers.version or 0 < held.until_ms <= now_ms
         if is_old:
 
             def has_answered(secret: str) -> bool:
-                return answers_login(secret, login.nonce, login.signature)
+                return verify_login(secret, login.nonce, login.signature)
 
-            login.reader = held = readers.reader(login.name, source, has_answered, now_ms)
+            login.principal = held = readers.principal(login.name, source, has_answered, now_ms)
             login.version = readers.version
         return held
 
     # --- authorization --------------------------------------------------------------------------
 
-    def check(self, connection: Connection, command: Command) -> Reader:
+    def check(self, connection: Connection, command: Command) -> Principal:
         """Authorize a request and return its principal.
 
         Raises:
@@ -242,29 +246,35 @@ class Guard:
             FlowControlError: The brokers have not sent their users yet.
             UndecidedError: The request is provisionally denied and should be checked again.
         """
-        right = RIGHTS[command.code]
-        if right is ANYBODY:
-            return EVERYTHING
+        permission = REQUIREMENTS[command.code]
+        if permission is PUBLIC:
+            return UNRESTRICTED
         if self._is_own(connection, command):
-            if right.is_closed and not right.is_quiet:
-                self._allowed(self._own.access_key, connection, command, right.text)
-            return EVERYTHING
-        if self._access == "changes" or right.servers_only:
-            if right.is_closed:
-                self._refuse(_name(connection, command), connection, command, _NEEDS_OWN)
-            return EVERYTHING
-        reader = self._reader(connection, command)
-        if right.need is not None:
-            need = right.need(command)
-            if not reader.may(need):
-                self._refuse_reader(reader, connection, command, str(need))
-            self._allowed(reader.name, connection, command, str(need))
-        elif not reader.is_user:
-            self._refuse_reader(reader, connection, command, "")
-        return reader
+            if permission.is_closed and not permission.is_quiet:
+                self._allowed(self._own.access_key, connection, command, permission.text)
+            return UNRESTRICTED
+        if self._access == "changes" or permission.servers_only:
+            if permission.is_closed:
+                self._deny(_name(connection, command), connection, command, _NEEDS_OWN)
+            return UNRESTRICTED
+        principal = self._principal(connection, command)
+        if permission.need is not None:
+            need = permission.need(command)
+            if not principal.may(need):
+                self._deny_principal(principal, connection, command, str(need))
+            self._allowed(principal.name, connection, command, str(need))
+        elif not principal.is_user:
+            self._deny_principal(principal, connection, command, "")
+        return principal
 
     def require(
-        self, connection: Connection, command: Command, reader: Reader, *, allowed: bool, right: str
+        self,
+        connection: Connection,
+        command: Command,
+        principal: Principal,
+        *,
+        allowed: bool,
+        permission: str,
     ) -> None:
         """Enforce a handler's own permission check. In `report` mode, only log a denial.
 
@@ -272,11 +282,11 @@ class Guard:
             PermissionDeniedError: `allowed` is false.
         """
         if not allowed:
-            self._refuse_reader(reader, connection, command, right)
+            self._deny_principal(principal, connection, command, permission)
 
-    def shown_to(self, reader: Reader) -> Reader:
+    def shown_to(self, principal: Principal) -> Principal:
         """Return the principal to filter lists by: unrestricted unless the mode is `reads`."""
-        return reader if self._access == "reads" else EVERYTHING
+        return principal if self._access == "reads" else UNRESTRICTED
 
     @contextmanager
     def deciding(self) -> Iterator[None]:
@@ -287,36 +297,36 @@ class Guard:
         finally:
             self._is_deciding = False
 
-    def _refuse_reader(
-        self, reader: Reader, connection: Connection, command: Command, right: str
+    def _deny_principal(
+        self, principal: Principal, connection: Connection, command: Command, permission: str
     ) -> None:
-        if reader.name and not self._is_deciding and self._access == "reads":
+        if principal.name and not self._is_deciding and self._access == "reads":
             raise UndecidedError
-        if reader.is_early and reader.name:
+        if principal.is_early and principal.name:
             raise FlowControlError("no broker has sent its users yet; try again")
-        if not reader.name:
+        if not principal.name:
             why = "no user is named; this nameserver needs one"
-        elif not reader.known:
+        elif not principal.known:
             why = "user or secret are wrong"
         else:
-            what = RequestCode(command.code).name
-            text = f"user {shown_name(reader.name)} needs {right} for {what}"
-            self._refuse(reader.name, connection, command, f"it needs {right}", text)
+            request_name = RequestCode(command.code).name
+            text = f"user {shown_name(principal.name)} needs {permission} for {request_name}"
+            self._deny(principal.name, connection, command, f"it needs {permission}", text)
             return
-        self._refuse(reader.name, connection, command, why)
+        self._deny(principal.name, connection, command, why)
 
     def _allowed(self, name: str, connection: Connection, command: Command, text: str) -> None:
         self._audit.allowed(name, connection.peer_host, RequestCode(command.code).name, [text])
 
-    def _refuse(
+    def _deny(
         self, name: str, connection: Connection, command: Command, why: str, text: str = ""
     ) -> None:
-        passes = self._access == "report" and not RIGHTS[command.code].is_closed
-        what = RequestCode(command.code).name
-        self._audit.refused(name, connection.peer_host, what, why, passes=passes)
+        passes = self._access == "report" and not REQUIREMENTS[command.code].is_closed
+        request_name = RequestCode(command.code).name
+        self._audit.refused(name, connection.peer_host, request_name, why, passes=passes)
         if not passes:
             raise PermissionDeniedError(
-                text or f"{what} is refused for user {shown_name(name)}: {why}"
+                text or f"{request_name} is refused for user {shown_name(name)}: {why}"
             )
 
 

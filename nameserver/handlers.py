@@ -25,10 +25,10 @@ from dledger.remoting import nameserver_headers as headers
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
-from nameserver.authorizer import Guard, UndecidedError
-from nameserver.kv_handlers import DONE, KeptKeyValues, Reply
+from nameserver.authorizer import Authorizer, UndecidedError
+from nameserver.kv_handlers import DONE, KeyValueHandlers, Reply
 from nameserver.kv_store import KeyValueFile
-from nameserver.read_access import EVERYTHING, reader_of
+from nameserver.read_access import UNRESTRICTED, principal_of
 from nameserver.route_records import LEADER_ID, DataVersion, GroupRoute, Member, Registration
 from nameserver.route_table import RouteTable, address_is_valid
 
@@ -89,7 +89,7 @@ def topic_configs(topic: str, queues: Sequence[bodies.QueueData]) -> dict[str, T
 
 
 # Time for a new user or permission to reach the nameserver. A denial is rechecked after it.
-HEARD_S = 0.2
+USER_SYNC_GRACE_S = 0.2
 _CRC_MASK = 0x7FFF_FFFF
 
 
@@ -103,7 +103,7 @@ class NameserverProcessor:
         *,
         key_values: KeyValueFile | None = None,
         settings: Mapping[str, str] | None = None,
-        guard: Guard | None = None,
+        authorizer: Authorizer | None = None,
     ) -> None:
         """Load the key-value table and register the handlers.
 
@@ -112,13 +112,13 @@ class NameserverProcessor:
             clock: Supplies monotonic time for expiry.
             key_values: The key-value file, or `None` to keep the table in memory only.
             settings: The settings that GET_NAMESERVER_CONFIG returns.
-            guard: The authorizer, or `None` to allow all requests.
+            authorizer: The authorizer, or `None` to allow all requests.
         """
         self._routes = routes
         self._clock = clock
-        self._key_values = KeptKeyValues(key_values, guard)
+        self._key_values = KeyValueHandlers(key_values, authorizer)
         self._settings = dict(settings or {})
-        self._guard = guard
+        self._authorizer = authorizer
         routes.remember_wiped(self._key_values.write_wiped)
         self._handlers: dict[int, Callable[[Connection, Command], Reply]] = {
             RequestCode.AUTHENTICATE: self._log_in,
@@ -140,7 +140,7 @@ class NameserverProcessor:
             RequestCode.PUT_KV_CONFIG: self._key_values.put,
             RequestCode.GET_KV_CONFIG: self._key_values.get,
             RequestCode.DELETE_KV_CONFIG: self._key_values.delete,
-            RequestCode.GET_KVLIST_BY_NAMESPACE: self._key_values.listed,
+            RequestCode.GET_KVLIST_BY_NAMESPACE: self._key_values.list_namespace,
             RequestCode.GET_NAMESERVER_CONFIG: self._get_settings,
             RequestCode.UPDATE_NAMESERVER_CONFIG: self._update_settings,
         }
@@ -150,17 +150,17 @@ class NameserverProcessor:
     def handle(self, connection: Connection, command: Command) -> None:
         """Handle a request. If a named user is denied, recheck once after a short delay."""
         try:
-            self._answer(connection, command)
+            self._respond(connection, command)
         except UndecidedError:
             loop = asyncio.get_running_loop()
-            loop.call_later(HEARD_S, self._answer_for_good, connection, command)
+            loop.call_later(USER_SYNC_GRACE_S, self._respond_finally, connection, command)
 
-    def _answer_for_good(self, connection: Connection, command: Command) -> None:
-        if self._guard is not None:
-            with self._guard.deciding():
-                self._answer(connection, command)
+    def _respond_finally(self, connection: Connection, command: Command) -> None:
+        if self._authorizer is not None:
+            with self._authorizer.deciding():
+                self._respond(connection, command)
 
-    def _answer(self, connection: Connection, command: Command) -> None:
+    def _respond(self, connection: Connection, command: Command) -> None:
         handler = self._handlers.get(command.code)
         if handler is None:
             connection.reply(
@@ -170,8 +170,8 @@ class NameserverProcessor:
             )
             return
         try:
-            if self._guard is not None:
-                command.asker = self._guard.check(connection, command)
+            if self._authorizer is not None:
+                command.asker = self._authorizer.check(connection, command)
             ext, body = handler(connection, command)
         except UndecidedError:
             raise
@@ -190,7 +190,9 @@ class NameserverProcessor:
 
     def _log_in(self, connection: Connection, command: Command) -> Reply:
         """Handle AUTHENTICATE. Without an authorizer, return an empty response."""
-        return (None if self._guard is None else self._guard.log_in(connection, command)), b""
+        return (
+            None if self._authorizer is None else self._authorizer.log_in(connection, command)
+        ), b""
 
     # --- brokers --------------------------------------------------------------------------------
 
@@ -238,9 +240,9 @@ class NameserverProcessor:
                 header.term,
             )
         response = headers.RegisterBrokerResponse(takes_changes=True)
-        if self._guard is not None:
+        if self._authorizer is not None:
             leads = header.broker_id == LEADER_ID
-            response.knows_users = self._guard.registered(
+            response.knows_users = self._authorizer.registered(
                 header.broker_name, has_users=header.has_users, leads=leads
             )
         if header.broker_id != LEADER_ID:
@@ -291,13 +293,13 @@ class NameserverProcessor:
         header = command.header(headers.PutUsersHeader)
         group = self._routes.group(header.broker_name)
         # A delayed user list from an abandoned connection would undo newer changes.
-        if group is None or not self._routes.is_heard_on(
+        if group is None or not self._routes.is_current_connection(
             header.broker_name, header.broker_address, connection.id
         ):
             raise InvalidParameterError(f"{header.broker_address} has to register first")
-        if self._guard is not None:
+        if self._authorizer is not None:
             leads = group.addresses.get(LEADER_ID) == header.broker_address
-            self._guard.put_users(header.broker_name, command.body, leads=leads)
+            self._authorizer.put_users(header.broker_name, command.body, leads=leads)
         return DONE
 
     # --- routes ---------------------------------------------------------------------------------
@@ -308,9 +310,9 @@ class NameserverProcessor:
         try:
             route = self._routes.route(topic, own_addresses=header.own_addresses)
         except TopicNotFoundError:
-            self._seen(connection, command, topic, ())
+            self._visible_groups(connection, command, topic, ())
             raise
-        groups = self._seen(connection, command, topic, route.groups)
+        groups = self._visible_groups(connection, command, topic, route.groups)
         if not groups:
             raise TopicNotFoundError(f"No topic route info in name server for the topic: {topic}")
         names = {group.broker_name for group in groups}
@@ -333,7 +335,7 @@ class NameserverProcessor:
             )
         )
 
-    def _seen(
+    def _visible_groups(
         self, connection: Connection, command: Command, topic: str, groups: Sequence[GroupRoute]
     ) -> Sequence[GroupRoute]:
         """Return the broker groups in which the request's principal may see a topic.
@@ -342,18 +344,28 @@ class NameserverProcessor:
             PermissionDeniedError: The principal has no permission on the topic. The error does not
                 reveal whether the topic exists.
         """
-        guard, reader = self._guard, reader_of(command)
-        if guard is None:
+        authorizer, principal = self._authorizer, principal_of(command)
+        if authorizer is None:
             return groups
-        seen = [group for group in groups if reader.sees(group.broker_name, group.cluster, topic)]
+        seen = [
+            group for group in groups if principal.sees(group.broker_name, group.cluster, topic)
+        ]
         if seen:
             return seen
-        if reader.is_early and reader.name:
+        if principal.is_early and principal.name:
             return ()  # respond as if the broker group had not registered yet
-        right = f"a right to Topic:{topic}"
-        guard.require(connection, command, reader, allowed=reader.has_right(topic), right=right)
-        reader = guard.shown_to(reader)
-        return [group for group in groups if reader.sees(group.broker_name, group.cluster, topic)]
+        permission = f"a right to Topic:{topic}"
+        authorizer.require(
+            connection,
+            command,
+            principal,
+            allowed=principal.has_permission(topic),
+            permission=permission,
+        )
+        principal = authorizer.shown_to(principal)
+        return [
+            group for group in groups if principal.sees(group.broker_name, group.cluster, topic)
+        ]
 
     def _cluster_info(self, connection: Connection, command: Command) -> Reply:
         # RocketMQ's tools match these addresses against the addresses in topic routes.
@@ -382,10 +394,10 @@ class NameserverProcessor:
         return None, bodies.encode_topic_list(self._topics(command, header.cluster))
 
     def _topics(self, command: Command, cluster: str | None = None) -> list[str]:
-        reader = reader_of(command)
-        if self._guard is None or self._guard.shown_to(reader) is EVERYTHING:
+        principal = principal_of(command)
+        if self._authorizer is None or self._authorizer.shown_to(principal) is UNRESTRICTED:
             return self._routes.topics(cluster)
-        return self._routes.topics(cluster, reader.topics)
+        return self._routes.topics(cluster, principal.topics)
 
     def _system_topics(self, connection: Connection, command: Command) -> Reply:
         clusters = self._routes.clusters()
@@ -415,13 +427,13 @@ class NameserverProcessor:
     def _wipe_write(self, connection: Connection, command: Command) -> Reply:
         name = command.header(headers.WritePermissionHeader).broker_name
         count = self._routes.set_write_wiped(name, True)
-        self._key_values.keep_wiped(name, name in self._routes.write_wiped)
+        self._key_values.save_write_wiped(name, name in self._routes.write_wiped)
         return to_ext(headers.WipeWritePermissionResponse(topic_count=count)), b""
 
     def _add_write(self, connection: Connection, command: Command) -> Reply:
         name = command.header(headers.WritePermissionHeader).broker_name
         count = self._routes.set_write_wiped(name, False)
-        self._key_values.keep_wiped(name, name in self._routes.write_wiped)
+        self._key_values.save_write_wiped(name, name in self._routes.write_wiped)
         return to_ext(headers.AddWritePermissionResponse(topic_count=count)), b""
 
     def _get_settings(self, connection: Connection, command: Command) -> Reply:
@@ -437,8 +449,8 @@ class NameserverProcessor:
         return int(self._clock.monotonic() * 1000)
 
     def _forget_users(self) -> None:
-        if self._guard is not None:
-            self._guard.keep_only([group.broker_name for group in self._routes.groups()])
+        if self._authorizer is not None:
+            self._authorizer.keep_only([group.broker_name for group in self._routes.groups()])
 
     def _removed(self, removed: Sequence[Member], reason: str) -> None:
         if removed:

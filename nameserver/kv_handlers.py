@@ -14,9 +14,9 @@ from dledger.remoting import nameserver_headers as headers
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
-from nameserver.authorizer import Guard
+from nameserver.authorizer import Authorizer
 from nameserver.kv_store import WRITE_WIPED_NAMESPACE, KeyValueFile, KeyValueTable
-from nameserver.read_access import SEE_ALL, reader_of
+from nameserver.read_access import SEE_ALL, principal_of
 
 logger = logging.getLogger(__name__)
 
@@ -27,10 +27,10 @@ DONE: Final[Reply] = (None, b"")
 _FOR_ALL_USERS: Final = frozenset({BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE})
 
 
-class KeptKeyValues:
+class KeyValueHandlers:
     """The key-value table with its request handlers and its persistence."""
 
-    def __init__(self, file: KeyValueFile | None, guard: Guard | None) -> None:
+    def __init__(self, file: KeyValueFile | None, authorizer: Authorizer | None) -> None:
         """Load the table from `file`. If `file` is None, keep the table in memory only.
 
         Raises:
@@ -38,7 +38,7 @@ class KeptKeyValues:
         """
         self._file = file
         self._table = file.load() if file else KeyValueTable()
-        self._guard = guard
+        self._authorizer = authorizer
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -53,8 +53,8 @@ class KeptKeyValues:
         """Handle GET_KV_CONFIG."""
         header = command.header(headers.GetKvConfigHeader)
         if header.namespace == ORDER_TOPIC_NAMESPACE:
-            reader = reader_of(command)
-            allowed = reader.has_right(header.key) and not reader.is_early
+            principal = principal_of(command)
+            allowed = principal.has_permission(header.key) and not principal.is_early
             self._require(connection, command, f"a right to {Kind.TOPIC}:{header.key}", allowed)
         else:
             self._require_namespace(connection, command, header.namespace)
@@ -68,32 +68,38 @@ class KeptKeyValues:
             self._save()
         return DONE
 
-    def listed(self, connection: Connection, command: Command) -> Reply:
+    def list_namespace(self, connection: Connection, command: Command) -> Reply:
         """Handle GET_KVLIST_BY_NAMESPACE."""
         namespace = command.header(headers.GetKvListHeader).namespace
         if namespace != ORDER_TOPIC_NAMESPACE:
             self._require_namespace(connection, command, namespace)
             return None, bodies.encode_kv_table(self._table.namespace(namespace))
-        reader = reader_of(command)
-        if self._guard is not None:
-            reader = self._guard.shown_to(reader)
-        self._require(connection, command, "to be known", not reader.is_early)
+        principal = principal_of(command)
+        if self._authorizer is not None:
+            principal = self._authorizer.shown_to(principal)
+        self._require(connection, command, "to be known", not principal.is_early)
         orders = self._table.tables().get(namespace, {})
-        found = {topic: value for topic, value in orders.items() if reader.has_right(topic)}
+        found = {topic: value for topic, value in orders.items() if principal.has_permission(topic)}
         if not found:
             raise NotFoundError(f"No config item, Namespace: {namespace}")
         return None, bodies.encode_kv_table(found)
 
     def _require_namespace(self, connection: Connection, command: Command, name: str) -> None:
-        reader = reader_of(command)
-        allowed = name in _FOR_ALL_USERS or not reader.closed or reader.may(SEE_ALL)
-        allowed = allowed and not reader.is_early  # the table survives restarts; user lists do not
+        principal = principal_of(command)
+        allowed = name in _FOR_ALL_USERS or not principal.closed or principal.may(SEE_ALL)
+        allowed = (
+            allowed and not principal.is_early
+        )  # the table survives restarts; user lists do not
         self._require(connection, command, str(SEE_ALL), allowed)
 
-    def _require(self, connection: Connection, command: Command, right: str, allowed: bool) -> None:
-        if self._guard is not None:
-            reader = reader_of(command)
-            self._guard.require(connection, command, reader, allowed=allowed, right=right)
+    def _require(
+        self, connection: Connection, command: Command, permission: str, allowed: bool
+    ) -> None:
+        if self._authorizer is not None:
+            principal = principal_of(command)
+            self._authorizer.require(
+                connection, command, principal, allowed=allowed, permission=permission
+            )
 
     # --- the nameserver's own entries -----------------------------------------------------------
 
@@ -116,7 +122,7 @@ class KeptKeyValues:
         if self._table.delete(ORDER_TOPIC_NAMESPACE, topic):
             self._save()
 
-    def keep_wiped(self, broker_name: str, is_wiped: bool) -> None:
+    def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
         """Persist whether a broker group's write permission is wiped."""
         if is_wiped:
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")

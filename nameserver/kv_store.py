@@ -15,7 +15,7 @@ from dledger.errors import (
     InvalidParameterError,
     NotFoundError,
 )
-from dledger.runtime.private_files import narrow, write_whole
+from dledger.runtime.private_files import make_private, write_atomic
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class KeyValueFile:
         Raises:
             ConfigError: The file is unreadable or malformed.
         """
-        narrow([self._path])
+        make_private([self._path])
         try:
             with self._path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
@@ -139,7 +139,7 @@ class KeyValueFile:
             DiskFailureError: The write or the sync failed.
         """
         try:
-            write_whole(self._path, json.dumps(table.tables()).encode())
+            write_atomic(self._path, json.dumps(table.tables()).encode())
             directory = os.open(self._path.parent, os.O_RDONLY)
             try:
                 os.fsync(directory)

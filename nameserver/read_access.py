@@ -12,12 +12,19 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from dledger.access.policies import Action, Kind, Need, Rule, decide, holds_from
+from dledger.access.policies import (
+    Action,
+    Kind,
+    RequiredPermission,
+    Rule,
+    applies_to_source,
+    decide,
+)
 from dledger.codes import AUTO_CREATE_TOPIC, DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.message.trace import TRACE_TOPIC
 from dledger.remoting.commands import Command
 
-SEE_ALL: Final = Need(Kind.CLUSTER, "*", (Action.GET,))
+SEE_ALL: Final = RequiredPermission(Kind.CLUSTER, "*", (Action.GET,))
 _GROUP_PREFIXES: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 _LAST: Final = chr(0x10FFFF)
 
@@ -29,7 +36,7 @@ class KnownUser(NamedTuple):
     is_super: bool = False
     rules: tuple[Rule, ...] = ()
 
-    def may(self, need: Need, source: str) -> bool:
+    def may(self, need: RequiredPermission, source: str) -> bool:
         """Return whether the user has a permission when connecting from `source`."""
         return self.is_super or decide(self.rules, need, source)
 
@@ -40,7 +47,7 @@ class KnownUser(NamedTuple):
         )
 
 
-_NOBODY: Final = KnownUser(())
+_UNKNOWN_USER: Final = KnownUser(())
 
 
 @dataclass(slots=True)
@@ -50,7 +57,7 @@ class _Group:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Reader:
+class Principal:
     """The principal of a request, as authenticated by each broker group's users.
 
     Attributes:
@@ -84,7 +91,7 @@ class Reader:
             topic in _for_all_users(group, cluster) or user.sees(topic, self.source)
         )
 
-    def has_right(self, topic: str) -> bool:
+    def has_permission(self, topic: str) -> bool:
         """Return whether any broker group would let the principal see `topic`.
 
         Only such principals may learn that a topic does not exist.
@@ -94,7 +101,7 @@ class Reader:
             for group, user in self.known.items()
         )
 
-    def may(self, need: Need) -> bool:
+    def may(self, need: RequiredPermission) -> bool:
         """Return whether every broker group with users grants a permission to the principal."""
         return bool(self.known) and all(
             group in self.known and self.known[group].may(need, self.source)
@@ -118,27 +125,27 @@ class Reader:
             return ()
         if user.may(SEE_ALL, self.source):
             return names
-        rules = [rule for rule in user.rules if holds_from(rule, self.source)]
-        allowed, doubtful = (
+        rules = [rule for rule in user.rules if applies_to_source(rule, self.source)]
+        allowed, maybe_denied = (
             {at for rule in rules if rule.allow is allow for at in _named_by(rule.resource, names)}
             for allow in (True, False)
         )
         return [
             names[at]
             for at in sorted(allowed)
-            if at not in doubtful or user.sees(names[at], self.source)
+            if at not in maybe_denied or user.sees(names[at], self.source)
         ]
 
 
-EVERYTHING: Final = Reader()
+UNRESTRICTED: Final = Principal()
 
 
-def reader_of(command: Command) -> Reader:
+def principal_of(command: Command) -> Principal:
     """Return a request's principal, or an unrestricted principal if none was set."""
-    return command.asker if isinstance(command.asker, Reader) else EVERYTHING
+    return command.asker if isinstance(command.asker, Principal) else UNRESTRICTED
 
 
-class Readers:
+class UserDirectory:
     """The users of all broker groups. Not thread-safe."""
 
     def __init__(self) -> None:
@@ -189,7 +196,9 @@ class Readers:
             self._open.discard(name)
             self.version += 1
 
-    def reader(self, name: str, source: str, proves: Callable[[str], bool], now_ms: int) -> Reader:
+    def principal(
+        self, name: str, source: str, proves: Callable[[str], bool], now_ms: int
+    ) -> Principal:
         """Authenticate a user against every broker group and return the principal.
 
         Args:
@@ -198,22 +207,22 @@ class Readers:
             proves: Returns whether the client's signature matches a given secret.
             now_ms: The current time, for expiring rotated secrets.
         """
-        answers: dict[str, bool] = {}  # cached: most broker groups share the secret
+        matches: dict[str, bool] = {}  # cached: most broker groups share the secret
         known: dict[str, KnownUser] = {}
         ends: list[int] = []
         for group, held in self._groups.items() if name else ():
-            user = (held.users or {}).get(name, _NOBODY)
+            user = (held.users or {}).get(name, _UNKNOWN_USER)
             for secret, until_ms in user.secrets:
                 if until_ms and until_ms <= now_ms:
                     continue
-                if secret not in answers:
-                    answers[secret] = proves(secret)
-                if answers[secret]:
+                if secret not in matches:
+                    matches[secret] = proves(secret)
+                if matches[secret]:
                     known[group] = user
                     ends.append(until_ms)
         until_ms = min(filter(None, ends), default=0)
         is_whole = all(held.users is not None for held in self._groups.values())
-        return Reader(
+        return Principal(
             name=name,
             source=source,
             known=known,
@@ -228,12 +237,12 @@ def _for_all_users(group: str, cluster: str) -> frozenset[str]:
     return frozenset({AUTO_CREATE_TOPIC, TRACE_TOPIC, group, cluster, f"{cluster}_REPLY_TOPIC"})
 
 
-def _of_topic(topic: str, action: Action) -> Need:
+def _of_topic(topic: str, action: Action) -> RequiredPermission:
     """Return the permission for a topic. Retry and dead-letter topics map to their group."""
     for prefix in _GROUP_PREFIXES:
         if topic.startswith(prefix):
-            return Need(Kind.GROUP, topic[len(prefix) :], (action,))
-    return Need(Kind.TOPIC, topic, (action,))
+            return RequiredPermission(Kind.GROUP, topic[len(prefix) :], (action,))
+    return RequiredPermission(Kind.TOPIC, topic, (action,))
 
 
 def _named_by(resource: str, names: Sequence[str]) -> Iterator[int]:
@@ -243,15 +252,15 @@ def _named_by(resource: str, names: Sequence[str]) -> Iterator[int]:
         return
     kind, _, name = resource.partition(":")
     if kind == Kind.TOPIC:
-        for at in _beginning(name, names):
+        for at in _matching_indexes(name, names):
             if not names[at].startswith(_GROUP_PREFIXES):
                 yield at
     elif kind == Kind.GROUP:
         for prefix in _GROUP_PREFIXES:
-            yield from _beginning(prefix + name, names)
+            yield from _matching_indexes(prefix + name, names)
 
 
-def _beginning(name: str, names: Sequence[str]) -> Iterable[int]:
+def _matching_indexes(name: str, names: Sequence[str]) -> Iterable[int]:
     """Return the indexes in `names` that match `name`. A trailing * matches any suffix."""
     if not name.endswith("*"):
         at = bisect_left(names, name)

@@ -15,11 +15,11 @@ from dledger.model import TopicConfig
 LEADER_ID = 0
 
 
-class ChangesDoNotFitError(RequestError):
+class FullRegistrationRequiredError(RequestError):
     """An incremental registration is based on a version that this nameserver does not have."""
 
 
-class OvertakenError(RequestError):
+class SupersededRegistrationError(RequestError):
     """A registration arrived after a newer registration of the same replica."""
 
 
@@ -165,7 +165,7 @@ class GroupRow:
     topics_version: tuple[int, DataVersion] | None = None
     is_edited: bool = False  # a registered topic was deleted from this nameserver
     leader_term: int = 0  # highest leader term registered; reset only if the group is recreated
-    heard_ms: int = 0  # last contact with a replica that knows `leader_term`
+    term_seen_ms: int = 0  # last contact with a replica that knows `leader_term`
     leader_address: str = ""  # leader of `leader_term`; kept after it is removed
     shared_address: str = ""  # address that moves with the leadership
     is_write_wiped: bool = False

@@ -32,22 +32,22 @@ from dledger.model import TopicConfig
 from dledger.net.addresses import split_address
 from nameserver.route_records import (
     LEADER_ID,
-    ChangesDoNotFitError,
     DataVersion,
+    FullRegistrationRequiredError,
     GroupRoute,
     GroupRow,
     Member,
     MemberRow,
-    OvertakenError,
     RegisterOutcome,
     Registration,
     RouteLimits,
     StaleRegistrationError,
+    SupersededRegistrationError,
     TopicRoute,
 )
 
 # A live replica registers several times within `expiry_ms / SILENCE_DIVISOR`.
-SILENT_PART = 4
+SILENCE_DIVISOR = 4
 
 
 class RouteTable:
@@ -81,9 +81,9 @@ class RouteTable:
         group = self._groups.get(registration.broker_name)
         self._check_order(group, registration)
         self._check_limits(group, registration)
-        is_afresh = group is not None and self._is_afresh(group, registration, now_ms)
-        self._check_changes(None if is_afresh else group, registration)
-        if group is not None and is_afresh:
+        is_recreated = group is not None and self._is_recreated(group, registration, now_ms)
+        self._check_changes(None if is_recreated else group, registration)
+        if group is not None and is_recreated:
             group = self._forget_lost(group, registration.term)
         if group is None:
             group = GroupRow(cluster=registration.cluster, broker_name=registration.broker_name)
@@ -106,7 +106,7 @@ class RouteTable:
             group.shared_address = registration.shared_address
             topics_changed = self._take_topics(group, registration)
         if registration.term >= group.leader_term:
-            group.heard_ms = now_ms
+            group.term_seen_ms = now_ms
         leader = group.members.get(LEADER_ID)
         return RegisterOutcome(
             is_new_member=previous is None,
@@ -136,10 +136,10 @@ class RouteTable:
         member.seen_ms = now_ms
         member.connection_id = connection_id
         if member.term >= group.leader_term:
-            group.heard_ms = now_ms
+            group.term_seen_ms = now_ms
         return True
 
-    def is_heard_on(self, broker_name: str, address: str, connection_id: int) -> bool:
+    def is_current_connection(self, broker_name: str, address: str, connection_id: int) -> bool:
         """Return whether a replica is registered and this is its latest connection."""
         group = self._groups.get(broker_name)
         member = group.by_address(address) if group else None
@@ -307,7 +307,7 @@ class RouteTable:
     def _check_order(self, group: GroupRow | None, registration: Registration) -> None:
         known = group.by_address(registration.address) if group else None
         if known and known.life == registration.life and registration.number < known.number:
-            raise OvertakenError(
+            raise SupersededRegistrationError(
                 f"{registration.broker_name}: {registration.address} has registered again since"
             )
 
@@ -336,16 +336,18 @@ class RouteTable:
             group.topics_version = None
         versions = (registration.since, registration.data_version)  # a retry matches the second
         if group is None or group.topics_version not in [(registration.term, v) for v in versions]:
-            raise ChangesDoNotFitError(f"{registration.broker_name}: all topics are needed")
+            raise FullRegistrationRequiredError(
+                f"{registration.broker_name}: all topics are needed"
+            )
 
-    def _is_afresh(self, group: GroupRow, registration: Registration, now_ms: int) -> bool:
+    def _is_recreated(self, group: GroupRow, registration: Registration, now_ms: int) -> bool:
         """Return whether a leader with a lower term belongs to a recreated broker group.
 
         That is assumed once every replica that knew the stored term has gone silent, as when the
         old hosts were lost without unregistering.
         """
         is_lower = registration.broker_id == LEADER_ID and 0 < registration.term < group.leader_term
-        return is_lower and group.heard_ms + self._limits.expiry_ms // SILENT_PART <= now_ms
+        return is_lower and group.term_seen_ms + self._limits.expiry_ms // SILENCE_DIVISOR <= now_ms
 
     def _forget_lost(self, group: GroupRow, term: int) -> GroupRow | None:
         """Remove the replicas of the old broker group, but keep the new group's followers."""
@@ -428,5 +430,5 @@ class RouteTable:
 
 def address_is_valid(address: str) -> bool:
     """Return whether an address has the form host:port with a usable port."""
-    place = split_address(address)
-    return place is not None and place[1] > 0 and len(address) <= 255
+    endpoint = split_address(address)
+    return endpoint is not None and endpoint[1] > 0 and len(address) <= 255

@@ -13,10 +13,10 @@ from dledger.clock import Clock, SystemClock
 from dledger.errors import ConfigError
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
 from dledger.runtime.private_files import make_folder
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
 from dledger.tls.exposure_warning import warn_if_open
-from nameserver.authorizer import Guard
+from nameserver.authorizer import Authorizer
 from nameserver.handlers import NameserverProcessor
 from nameserver.kv_store import KeyValueFile
 from nameserver.route_records import RouteLimits
@@ -61,14 +61,14 @@ class NameserverConfig:
             raise ConfigError("access", self.access, "needs credentials: the cluster's own user")
 
 
-def _guard(config: NameserverConfig, clock: Clock) -> Guard | None:
+def _authorizer(config: NameserverConfig, clock: Clock) -> Authorizer | None:
     if config.credentials is None:
         return None
     credentials = read_credentials(config.credentials)
     if config.access != "changes" and not credentials.seal_key:
         rule = "has no seal_key: it is a user's file, not that of the cluster's servers"
         raise ConfigError("credentials", str(config.credentials), rule)
-    return Guard(credentials, clock, config.access)
+    return Authorizer(credentials, clock, config.access)
 
 
 class NameserverServer:
@@ -100,15 +100,15 @@ class NameserverServer:
                 "listenPort": str(config.port),
                 "brokerExpirySeconds": f"{config.expiry_seconds:g}",
             },
-            guard=_guard(config, clock),
+            authorizer=_authorizer(config, clock),
         )
-        entrance = Entrance(
+        acceptor = Acceptor(
             config.tls,
             directory=config.data_directory,
             names=[config.host],
             balancers=config.balancers,
         )
-        self._server = RemotingServer(self.processor, ServerConfig(), entrance)
+        self._server = RemotingServer(self.processor, ServerConfig(), acceptor)
         self._expiry: asyncio.Task[None] | None = None
 
     @property
@@ -132,8 +132,8 @@ class NameserverServer:
         warn_if_open(
             config.host,
             config.tls,
-            asks_for_users=config.credentials is not None,
-            names_without="" if config.access == "reads" else "--access reads",
+            requires_login=config.credentials is not None,
+            missing_for_names="" if config.access == "reads" else "--access reads",
         )
         self._expiry = asyncio.create_task(self._expire(), name="nameserver expiry")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dledger.errors import DiskFailureError
 from dledger.runtime.private_files import PRIVATE, make_folder
-from store.reserved_descriptors import SPARE
+from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
 NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 # Transient shortages of descriptors or memory. They do not indicate a disk failure.
@@ -21,7 +21,7 @@ _ZEROS = bytes(1 << 20)
 
 def open_file(path: Path, flags: int) -> int:
     """Open a file, using a reserved descriptor if the process has run out."""
-    return SPARE.use(lambda: os.open(path, flags | os.O_CLOEXEC, PRIVATE))
+    return RESERVED_DESCRIPTORS.use(lambda: os.open(path, flags | os.O_CLOEXEC, PRIVATE))
 
 
 def sync_file(file: int) -> None:

@@ -17,7 +17,7 @@ from typing import Protocol
 
 from dledger.errors import DataDirectoryLockedError
 from store import durable_io
-from store.reserved_descriptors import SPARE
+from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
 _IOV_MAX = 1024
 
@@ -131,7 +131,7 @@ class OsFileSystem:
 
     def list_directory(self, path: Path) -> list[str]:
         """Return the sorted names in a directory."""
-        return sorted(SPARE.use(lambda: os.listdir(path)))
+        return sorted(RESERVED_DESCRIPTORS.use(lambda: os.listdir(path)))
 
     def create(self, path: Path, size_bytes: int) -> int:
         """Create a preallocated, zero-filled file. Leave no file behind on failure."""
@@ -216,7 +216,9 @@ class OsFileSystem:
 
 class _OsMapping:
     def __init__(self, file: int, size_bytes: int) -> None:
-        self._map = SPARE.use(lambda: mmap.mmap(file, size_bytes, mmap.MAP_SHARED, mmap.PROT_READ))
+        self._map = RESERVED_DESCRIPTORS.use(
+            lambda: mmap.mmap(file, size_bytes, mmap.MAP_SHARED, mmap.PROT_READ)
+        )
         self.view = memoryview(self._map)
 
     def release_pages(self) -> None:

@@ -15,7 +15,7 @@ COUNT: Final = 32
 _TOO_MANY: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
-class SpareDescriptors:
+class ReservedDescriptors:
     """Placeholder descriptors that are closed when the process runs out. Thread-safe."""
 
     def __init__(self) -> None:
@@ -55,4 +55,4 @@ class SpareDescriptors:
                 return  # the next successful `use` tries again
 
 
-SPARE: Final = SpareDescriptors()  # global, like the descriptor limit
+RESERVED_DESCRIPTORS: Final = ReservedDescriptors()  # global, like the descriptor limit

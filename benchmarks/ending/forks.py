@@ -38,7 +38,7 @@ class Child:
             return int(connection.recv(16))
 
 
-class Nursery:
+class ForkServer:
     """Handle to the fork server process. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
@@ -83,21 +83,21 @@ def serve(address: str) -> dict[str, Any]:
                     connection.send(b"%d" % os.waitstatus_to_exitcode(status))
                 connection.close()
                 continue
-            asking, _ = listener.accept()
-            request, streams, _, _ = socket.recv_fds(asking, _REQUEST_BYTES, 3)
+            client, _ = listener.accept()
+            request, streams, _, _ = socket.recv_fds(client, _REQUEST_BYTES, 3)
             pid = os.fork()
             if pid == 0:
                 for number, stream in enumerate(streams):
                     os.dup2(stream, number)
-                for held in (*streams, asking.fileno(), listener.fileno()):
+                for held in (*streams, client.fileno(), listener.fileno()):
                     os.close(held)
-                for other in (asking, listener, *waiting):
+                for other in (client, listener, *waiting):
                     other.detach()
                 return dict(json.loads(request))
             for stream in streams:
                 os.close(stream)
-            asking.send(b"%d" % pid)
-            waiting[asking] = pid
+            client.send(b"%d" % pid)
+            waiting[client] = pid
 
 
 if __name__ == "__main__":

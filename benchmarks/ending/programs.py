@@ -50,7 +50,7 @@ class Job:
     nameserver: str
 
 
-def tell(text: str) -> None:
+def print_line(text: str) -> None:
     """Write a line to stdout, unbuffered."""
     os.write(1, text.encode() + b"\n")
 
@@ -58,7 +58,7 @@ def tell(text: str) -> None:
 # --- producers ----------------------------------------------------------------------------------
 
 
-def tell_outcomes(sends: dict[int, Any]) -> None:
+def print_outcomes(sends: dict[int, Any]) -> None:
     """Print each send's outcome: stored, refused, unknown, or nothing if pending."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for number, send in sends.items():
@@ -67,7 +67,7 @@ def tell_outcomes(sends: dict[int, Any]) -> None:
             error = send.exception()
             definite = isinstance(error, DLedgerError) and error.definite
             outcome = "stored" if error is None else "refused" if definite else "unknown"
-        tell(f"{number} {outcome}")
+        print_line(f"{number} {outcome}")
 
 
 def send_in_threads(job: Job) -> None:
@@ -76,12 +76,12 @@ def send_in_threads(job: Job) -> None:
     sends: dict[int, Any] = {}
     try:
         with Producer("ends", nameserver=job.nameserver) as producer:
-            tell(BEGUN)
+            print_line(BEGUN)
             for number in itertools.count():
                 sends[number] = producer.submit(Message(job.topic, b"%s-%d" % (_own(job), number)))
                 time.sleep(_PAUSE_S)
     finally:
-        tell_outcomes(sends)
+        print_outcomes(sends)
 
 
 def send_on_loop(job: Job) -> None:
@@ -90,7 +90,7 @@ def send_on_loop(job: Job) -> None:
 
     async def work() -> None:
         async with AsyncProducer("ends", nameserver=job.nameserver) as producer:
-            tell(BEGUN)
+            print_line(BEGUN)
             for number in itertools.count():
                 sends[number] = producer.send(Message(job.topic, b"%s-%d" % (_own(job), number)))
                 await asyncio.sleep(_PAUSE_S)
@@ -98,7 +98,7 @@ def send_on_loop(job: Job) -> None:
     try:
         _run_task(work)
     finally:
-        tell_outcomes(sends)
+        print_outcomes(sends)
 
 
 def _own(job: Job) -> bytes:
@@ -123,7 +123,7 @@ def _run_task(work: Callable[[], Any]) -> None:
 def handle(message: Any) -> None:
     """Simulate work, then print the message body."""
     time.sleep(_HANDLING_S)
-    tell(message.body.decode())
+    print_line(message.body.decode())
 
 
 def _settings(job: Job) -> dict[str, Any]:
@@ -147,7 +147,7 @@ def push_on_loop(job: Job) -> None:
 
     async def take(message: Any) -> None:
         await asyncio.sleep(_HANDLING_S)
-        tell(message.body.decode())
+        print_line(message.body.decode())
 
     async def work() -> None:
         async with AsyncPushConsumer(job.name, **_settings(job)) as consumer:

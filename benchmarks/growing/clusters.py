@@ -61,7 +61,9 @@ def cluster_of(
         InsufficientDiskError: There is not enough free disk space.
     """
     wanted = disk_bytes * replicas * groups
-    machine.need_disk(Path(setup.directory), wanted, f"a cluster of {replicas * groups} replicas")
+    machine.require_disk_space(
+        Path(setup.directory), wanted, f"a cluster of {replicas * groups} replicas"
+    )
     with tempfile.TemporaryDirectory(prefix="dledger-growth-", dir=setup.directory) as directory:
         spec = ClusterSpec(replicas=replicas, groups=groups, settings=settings or {})
         spec = replace(spec, port_base=free_port_base(spec.port_count))
@@ -76,7 +78,7 @@ def limit_rate(setup: Setup, load: Load, replicas: int = 3) -> float:
     return figures["megabytes_per_s"]
 
 
-def in_turns(
+def measure_with_limit(
     setup: Setup, load: Load, measure: Callable[[], float], replicas: int = 3
 ) -> tuple[float, float]:
     """Alternate `measure` with the limit program and return both median rates."""
@@ -97,7 +99,7 @@ def log_bytes(cluster: LocalCluster) -> int:
     return max(replica.log_bytes or 0 for replica in cluster.status().groups[0].replicas)
 
 
-def start_ups_s(cluster: LocalCluster, trials: int) -> list[float]:
+def restart_times_s(cluster: LocalCluster, trials: int) -> list[float]:
     """Kill and restart a follower `trials` times, and return the catch-up times."""
     times = []
     for _ in range(trials):
@@ -121,7 +123,7 @@ def applied_index(address: str) -> int:
     return -1 if table is None else int(table["appliedIndex"])
 
 
-def fail_overs_ms(cluster: LocalCluster, trials: int) -> list[float]:
+def failover_times_ms(cluster: LocalCluster, trials: int) -> list[float]:
     """Kill the leader `trials` times. Return the times to the next acknowledged send."""
     return asyncio.run(failover.trials(cluster, trials))
 

@@ -13,13 +13,13 @@ from typing import Any
 from benchmarks.growing.clusters import (
     STORED_OVERHEAD_BYTES,
     cluster_of,
-    fail_overs_ms,
-    in_turns,
+    failover_times_ms,
     log_bytes,
+    measure_with_limit,
     read_bytes,
-    start_ups_s,
+    restart_times_s,
 )
-from benchmarks.growing.other_reader import OtherReader
+from benchmarks.growing.other_reader import BackgroundReader
 from benchmarks.growing.results import Check, Outcome, Plot, Point, Series, Setup
 from cli.cluster import LocalCluster
 from cli.commands.bench import run_cases
@@ -41,7 +41,9 @@ def log_length(setup: Setup) -> Outcome:
     disk_bytes = stored_bytes(setup) * (1 + STORED_OVERHEAD_BYTES / BODY_BYTES / 2)
     with cluster_of(setup, disk_bytes=disk_bytes) as cluster:
         load = Load(nameserver=cluster.nameserver, topic=TOPIC, messages=setup.messages)
-        lengths = [Length(setup, cluster, load, share * setup.log_gb) for share in wanted(setup)]
+        lengths = [
+            LogLengthStep(setup, cluster, load, share * setup.log_gb) for share in wanted(setup)
+        ]
         for length in lengths:
             length.measure()
     return Outcome(plots=list(plots(lengths)), checks=checks(lengths))
@@ -59,7 +61,7 @@ def wanted(setup: Setup) -> list[float]:
     return [0.5, 1.0] if setup.quick else list(SHARES)
 
 
-class Length:
+class LogLengthStep:
     """The measurements at one log length."""
 
     def __init__(self, setup: Setup, cluster: LocalCluster, load: Load, gb: float) -> None:
@@ -78,7 +80,7 @@ class Length:
         setup, cluster = self._setup, self._cluster
         self._fill()
         before = log_bytes(cluster)
-        alone, self.limit = in_turns(setup, self._load, self._publish)
+        alone, self.limit = measure_with_limit(setup, self._load, self._publish)
         warm = self._tail_while("tail", PACED_MB_PER_S)
         cold = self._tail_while("head", PACED_MB_PER_S)
         full = self._tail_while("head", None)
@@ -89,9 +91,9 @@ class Length:
         self.head_mb_per_s = full["read"]
         self.head_disk_mb_per_s = full["disk"]
         self.gb = (before + log_bytes(cluster)) / 2 / GB
-        self.start_s = statistics.median(start_ups_s(cluster, setup.trials))
-        self.pauses_ms = fail_overs_ms(cluster, setup.trials)
-        setup.say(
+        self.start_s = statistics.median(restart_times_s(cluster, setup.trials))
+        self.pauses_ms = failover_times_ms(cluster, setup.trials)
+        setup.print_progress(
             f"{self.gb:.2f} GB: {alone:,.0f} messages/s, head {self.head_mb_per_s:.0f} MB/s "
             f"({self.head_disk_mb_per_s:.0f} from the disk), tail beside it {full['tail']:,.0f}/s, "
             f"start {self.start_s:.2f} s, fail-over {statistics.median(self.pauses_ms):.0f} ms"
@@ -107,9 +109,9 @@ class Length:
 
     def _tail_while(self, where: str, mb_per_s: float | None) -> dict[str, float]:
         """Measure the publish rate while another process reads one end of the log."""
-        forget_pages(self._cluster)
+        evict_page_cache(self._cluster)
         pids = [self._cluster.pid(replica.id) or 0 for _, replica in self._replicas()]
-        with OtherReader(self._cluster.nameserver, TOPIC, where, mb_per_s) as reader:
+        with BackgroundReader(self._cluster.nameserver, TOPIC, where, mb_per_s) as reader:
             before, begun = sum(map(read_bytes, pids)), time.perf_counter()
             rates = [self._publish()]
             while time.perf_counter() - begun < self._setup.phase_s:
@@ -127,7 +129,7 @@ class Length:
         return self._cluster.layout.replicas()
 
 
-def forget_pages(cluster: LocalCluster) -> None:
+def evict_page_cache(cluster: LocalCluster) -> None:
     """Ask the kernel to evict the logs' unmapped pages from the page cache."""
     for _, replica in cluster.layout.replicas():
         for path in sorted(Path(cluster.directory, replica.id, "log").glob("[0-9]*")):
@@ -138,7 +140,7 @@ def forget_pages(cluster: LocalCluster) -> None:
                 os.close(descriptor)
 
 
-def plots(lengths: list[Length]) -> Iterator[Plot]:
+def plots(lengths: list[LogLengthStep]) -> Iterator[Plot]:
     """Yield the plots of the experiment."""
     x_label = "GB of log on each replica"
     to_messages = 1e6 / BODY_BYTES
@@ -208,7 +210,7 @@ def plots(lengths: list[Length]) -> Iterator[Plot]:
     )
 
 
-def checks(lengths: list[Length]) -> list[Check]:
+def checks(lengths: list[LogLengthStep]) -> list[Check]:
     """Return the checks of the slowdown that cold reads cause at the final length."""
     tails = lengths[-1].tails
     bar = TAIL_LOSS_MAX_PERCENT

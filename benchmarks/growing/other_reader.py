@@ -19,7 +19,7 @@ OLDEST_SHARE = 0.5  # a head reader restarts after this fraction of the queue
 START_S = 60.0
 
 
-class OtherReader:
+class BackgroundReader:
     """A process that pulls messages from one end of a topic until it is stopped."""
 
     def __init__(self, nameserver: str, topic: str, where: str, mb_per_s: float | None) -> None:

@@ -108,7 +108,7 @@ class Setup:
     log_gb: float
     limit_megabytes: int
     directory: str
-    say: Callable[[str], None]
+    print_progress: Callable[[str], None]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -57,7 +57,7 @@ def retention(setup: Setup) -> Outcome:
         load = Load(nameserver=cluster.nameserver, topic=TOPIC, messages=setup.messages)
         limit = limit_rate(setup, load)
         rates = []
-        with Watcher(cluster) as watcher:
+        with DiskSampler(cluster) as watcher:
             begun = time.monotonic()
             while (at := time.monotonic() - begun) < seconds or not watcher.has_written(
                 WRITTEN_MIN * kept
@@ -70,22 +70,24 @@ def retention(setup: Setup) -> Outcome:
                 rates.append(Point(x=max(at, 0.1), y=rate, limit=limit * 1e6 / load.size_bytes))
             ended = time.monotonic()
             wait_trimmed(cluster, kept + 2 * segment)
-        told = asyncio.run(is_told(cluster.nameserver))
+        out_of_range_reported = asyncio.run(reports_out_of_range(cluster.nameserver))
         pauses = {
             replica.id: pauses_of(cluster, replica.id, begun, ended)
             for _, replica in cluster.layout.replicas()
         }
     samples = watcher.samples
     for replica, found in pauses.items():
-        setup.say(f"{replica}: longest pause {max(p.late_ms for p in found):.1f} ms")
-    setup.say(f"written {samples[-1].log_end / 1e9:.2f} GB, kept {samples[-1].log_bytes / 1e6:.0f}")
+        setup.print_progress(f"{replica}: longest pause {max(p.late_ms for p in found):.1f} ms")
+    setup.print_progress(
+        f"written {samples[-1].log_end / 1e9:.2f} GB, kept {samples[-1].log_bytes / 1e6:.0f}"
+    )
     return Outcome(
         plots=[publish_plot(rates), space_plot(samples, kept), pause_plot(pauses, begun)],
-        checks=checks(pauses, samples, kept, told),
+        checks=checks(pauses, samples, kept, out_of_range_reported),
     )
 
 
-class Watcher:
+class DiskSampler:
     """A thread that samples disk usage twice a second."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -148,7 +150,7 @@ def wait_trimmed(cluster: LocalCluster, bytes_max: int) -> None:
     )
 
 
-async def is_told(nameserver: str) -> bool:
+async def reports_out_of_range(nameserver: str) -> bool:
     """Return whether pulling deleted offsets fails and seeking to the start recovers."""
     async with AsyncPullConsumer("growth-late", nameserver=nameserver) as consumer:
         for queue in await consumer.queues(TOPIC):
@@ -251,7 +253,7 @@ def pause_plot(pauses: dict[str, list[Pause]], begun: float) -> Plot:
 
 
 def checks(
-    pauses: dict[str, list[Pause]], samples: list[Sample], kept: int, told: bool
+    pauses: dict[str, list[Pause]], samples: list[Sample], kept: int, out_of_range_reported: bool
 ) -> list[Check]:
     """Return the goal checks of the experiment."""
     every = [pause for found in pauses.values() for pause in found]
@@ -269,7 +271,7 @@ def checks(
         ),
         Check(
             name="readers of what is gone are told so (1: yes)",
-            value=float(told),
+            value=float(out_of_range_reported),
             goal=1.0,
             at_most=False,
         ),

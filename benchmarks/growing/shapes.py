@@ -10,10 +10,10 @@ from benchmarks import single_send_throughput
 from benchmarks.growing.clusters import (
     STORED_OVERHEAD_BYTES,
     cluster_of,
-    fail_overs_ms,
-    in_turns,
+    failover_times_ms,
+    measure_with_limit,
     messages_per_s,
-    start_ups_s,
+    restart_times_s,
 )
 from benchmarks.growing.results import Outcome, Plot, Point, Series, Setup
 from benchmarks.table import memory
@@ -54,16 +54,20 @@ def queues(setup: Setup) -> Outcome:
             address = asyncio.run(
                 single_send_throughput.leader_of(cluster.nameserver, TOPIC, count)
             )
-            rate, limit = in_turns(setup, load, lambda a=address, s=shape: one_a_request(a, s))
+            rate, limit = measure_with_limit(
+                setup, load, lambda a=address, s=shape: unbatched_sends(a, s)
+            )
             more = {"memory_mb": memory(cluster)}
             limit *= 1e6 / load.size_bytes
             spread.append(Point(x=count, y=rate, limit=limit, more=more))
             rate = statistics.median(messages_per_s("send", load) for _ in range(setup.rounds))
             chosen.append(Point(x=count, y=rate))
-            starts.append(Point(x=count, y=statistics.median(start_ups_s(cluster, setup.trials))))
-            gaps = fail_overs_ms(cluster, setup.trials)
+            starts.append(
+                Point(x=count, y=statistics.median(restart_times_s(cluster, setup.trials)))
+            )
+            gaps = failover_times_ms(cluster, setup.trials)
             pauses.append(Point(x=count, y=statistics.median(gaps), more={"max_ms": max(gaps)}))
-        setup.say(f"{count} queues: {spread[-1].y:,.0f} messages/s one a request")
+        setup.print_progress(f"{count} queues: {spread[-1].y:,.0f} messages/s one a request")
     rates = Plot(
         name="queues-publish",
         title="Publishing to more queues, 1 KiB",
@@ -91,7 +95,7 @@ def queues(setup: Setup) -> Outcome:
     return Outcome(plots=[rates, start, fail_over])
 
 
-def one_a_request(address: str, shape: argparse.Namespace, connections: int = 1) -> float:
+def unbatched_sends(address: str, shape: argparse.Namespace, connections: int = 1) -> float:
     """Return the message rate with one message per request."""
     return asyncio.run(single_send_throughput.send(address, TOPIC, shape, connections))[
         "messages_per_s"
@@ -115,13 +119,13 @@ def connections(setup: Setup) -> Outcome:
                 window=CONNECTIONS_WINDOW,
             )
             load = Load(nameserver=cluster.nameserver, window=CONNECTIONS_WINDOW)
-            rate, limit = in_turns(
-                setup, load, lambda a=address, s=shape, c=count: one_a_request(a, s, c)
+            rate, limit = measure_with_limit(
+                setup, load, lambda a=address, s=shape, c=count: unbatched_sends(a, s, c)
             )
             more = {"memory_mb": memory(cluster)}
             limit *= 1e6 / BODY_BYTES
             points.append(Point(x=count, y=rate, limit=limit, more=more))
-        setup.say(f"{count} connections: {rate:,.0f} messages/s")
+        setup.print_progress(f"{count} connections: {rate:,.0f} messages/s")
     plot = Plot(
         name="connections",
         title=f"{CONNECTIONS_WINDOW:,} requests under way over more connections, 1 KiB",
@@ -141,7 +145,7 @@ def replicas(setup: Setup) -> Outcome:
     for count in [1, 3] if setup.quick else [1, 3, 5]:
         with cluster_of(setup, disk_bytes=sent_bytes(setup, 1), replicas=count) as cluster:
             points.append(send_point(setup, cluster, count, replicas=count))
-        setup.say(f"{count} replicas: {points[-1].y:,.0f} messages/s")
+        setup.print_progress(f"{count} replicas: {points[-1].y:,.0f} messages/s")
     return Outcome(
         plots=[
             send_plot("replicas", "Publishing to more replicas", "replicas of the group", points)
@@ -155,7 +159,7 @@ def groups(setup: Setup) -> Outcome:
     for count in [1, 2] if setup.quick else [1, 2, 4]:
         with cluster_of(setup, disk_bytes=sent_bytes(setup, 1), groups=count) as cluster:
             points.append(send_point(setup, cluster, count))
-        setup.say(f"{count} groups: {points[-1].y:,.0f} messages/s")
+        setup.print_progress(f"{count} groups: {points[-1].y:,.0f} messages/s")
     title = "Publishing to more groups of three, on the same processors"
     return Outcome(plots=[send_plot("groups", title, "broker groups", points)])
 
@@ -163,7 +167,7 @@ def groups(setup: Setup) -> Outcome:
 def send_point(setup: Setup, cluster: LocalCluster, x: float, replicas: int = 3) -> Point:
     """Measure the rates of a batching producer and of the limit program."""
     load = Load(nameserver=cluster.nameserver, topic=TOPIC, messages=setup.messages)
-    rate, limit = in_turns(setup, load, lambda: messages_per_s("send", load), replicas)
+    rate, limit = measure_with_limit(setup, load, lambda: messages_per_s("send", load), replicas)
     return Point(x=x, y=rate, limit=limit * 1e6 / load.size_bytes)
 
 
@@ -194,10 +198,12 @@ def sizes(setup: Setup) -> Outcome:
                 messages=max(8, min(setup.messages, int(total_bytes / size))),
                 window=max(2, min(1000, SIZE_WINDOW_BYTES // size)),
             )
-            rate, limit = in_turns(setup, load, lambda ld=load: messages_per_s("send", ld))
+            rate, limit = measure_with_limit(
+                setup, load, lambda ld=load: messages_per_s("send", ld)
+            )
             more = {"messages_per_s": round(rate)}
             points.append(Point(x=size, y=rate * size / 1e6, limit=limit, more=more))
-            setup.say(f"{size} B: {rate:,.0f} messages/s, {points[-1].y:.1f} MB/s")
+            setup.print_progress(f"{size} B: {rate:,.0f} messages/s, {points[-1].y:.1f} MB/s")
     plot = Plot(
         name="size",
         title="Publishing larger messages",

@@ -29,26 +29,26 @@ def queued_s() -> float:
     return int(text.split()[1]) / 1e9
 
 
-class Watch:
+class StallMonitor:
     """Stall monitor of the running event loop. It runs until the loop stops."""
 
     def __init__(self, path: Path) -> None:
         self._loop = asyncio.get_running_loop()
         self._file = path.open("a", buffering=1, encoding="ascii")
-        self._forget()
-        self._plan()
+        self._reset()
+        self._schedule()
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._late_s = self._own_s = self._busy_s = 0.0
         self._second = int(time.monotonic())
 
-    def _plan(self) -> None:
+    def _schedule(self) -> None:
         self._due = time.monotonic() + INTERVAL_S
         self._used = time.thread_time()
         self._queued = queued_s()
-        self._loop.call_later(INTERVAL_S, self._look)
+        self._loop.call_later(INTERVAL_S, self._on_timer)
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         now = time.monotonic()
         late = now - self._due
         self._late_s = max(self._late_s, late)
@@ -62,8 +62,8 @@ class Watch:
                 "busy_ms": round(self._busy_s * 1000, 2),
             }
             self._file.write(json.dumps(line) + "\n")
-            self._forget()
-        self._plan()
+            self._reset()
+        self._schedule()
 
 
 class WatchedBroker(Broker):
@@ -72,7 +72,7 @@ class WatchedBroker(Broker):
     async def start(self) -> None:
         """Start the broker and the monitor."""
         await super().start()
-        self._watch = Watch(Path(self.config.data_directory) / FILE)
+        self._watch = StallMonitor(Path(self.config.data_directory) / FILE)
 
 
 if __name__ == "__main__":

@@ -19,22 +19,22 @@ _ANSWER, _NO_NAME = 0x8580, 0x8583  # flags: authoritative, recursion desired an
 _NAME_AT_12 = b"\xc0\x0c"
 
 
-def answer(question: bytes, names: dict[str, str]) -> bytes:
+def build_response(query: bytes, names: dict[str, str]) -> bytes:
     """Return the response to a query with one question."""
-    number = _HEADER.unpack_from(question)[0]
+    number = _HEADER.unpack_from(query)[0]
     labels, at = [], _HEADER.size
-    while length := question[at]:
-        labels.append(question[at + 1 : at + 1 + length].decode("ascii"))
+    while length := query[at]:
+        labels.append(query[at + 1 : at + 1 + length].decode("ascii"))
         at += 1 + length
-    kind = struct.unpack_from(">H", question, at + 1)[0]
-    asked = question[_HEADER.size : at + 5]
+    kind = struct.unpack_from(">H", query, at + 1)[0]
+    question_section = query[_HEADER.size : at + 5]
     address = names.get(".".join(labels).lower())
     if address is None:
-        return _HEADER.pack(number, _NO_NAME, 1, 0, 0, 0) + asked
+        return _HEADER.pack(number, _NO_NAME, 1, 0, 0, 0) + question_section
     if kind != _A:  # the name exists but has no record of this type
-        return _HEADER.pack(number, _ANSWER, 1, 0, 0, 0) + asked
+        return _HEADER.pack(number, _ANSWER, 1, 0, 0, 0) + question_section
     record = _NAME_AT_12 + struct.pack(">HHIH", _A, _IN, 0, 4) + socket.inet_aton(address)
-    return _HEADER.pack(number, _ANSWER, 1, 1, 0, 0) + asked + record
+    return _HEADER.pack(number, _ANSWER, 1, 1, 0, 0) + question_section + record
 
 
 def main() -> None:
@@ -43,8 +43,8 @@ def main() -> None:
         server.bind((host, PORT))
         print("listens", flush=True)
         while True:
-            question, peer = server.recvfrom(512)
-            server.sendto(answer(question, json.loads(names.read_text())), peer)
+            query, peer = server.recvfrom(512)
+            server.sendto(build_response(query, json.loads(names.read_text())), peer)
 
 
 if __name__ == "__main__":

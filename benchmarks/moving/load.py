@@ -32,7 +32,7 @@ class Load:
         self._topic = topic
         self._repeated = 0
         self._stopping = asyncio.Event()
-        self._came = asyncio.Event()
+        self._consumed_event = asyncio.Event()
         self._sent = 0
         self._acknowledged: set[int] = set()
         self._consumed: set[int] = set()
@@ -45,17 +45,17 @@ class Load:
         loop = asyncio.get_running_loop()
         threading.Thread(target=self._wait_end, args=(loop,), daemon=True).start()
         consuming = asyncio.create_task(self._consume())
-        telling = asyncio.create_task(self._tell())
+        reporting = asyncio.create_task(self._report_progress())
         await self._produce()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S):
                 while self._acknowledged - self._consumed:
-                    self._came.clear()
-                    await self._came.wait()
-        for task in (consuming, telling):
+                    self._consumed_event.clear()
+                    await self._consumed_event.wait()
+        for task in (consuming, reporting):
             task.cancel()
-        await asyncio.gather(consuming, telling, return_exceptions=True)
-        self._say(
+        await asyncio.gather(consuming, reporting, return_exceptions=True)
+        self._print_json(
             lost=len(self._acknowledged - self._consumed),
             repeated=self._repeated,
             failed=self._failed[:3],
@@ -102,14 +102,14 @@ class Load:
                 number = int(message.body)
                 self._repeated += number in self._consumed
                 self._consumed.add(number)
-                self._came.set()
+                self._consumed_event.set()
 
-    async def _tell(self) -> None:
+    async def _report_progress(self) -> None:
         while True:
-            self._say()
+            self._print_json()
             await asyncio.sleep(0.5)
 
-    def _say(self, **more: object) -> None:
+    def _print_json(self, **more: object) -> None:
         counts = {"acknowledged": len(self._acknowledged), "consumed": len(self._consumed)}
         print(json.dumps({**counts, **more}), flush=True)
 

@@ -44,7 +44,7 @@ class Site:
         self._folder, self._clean_up, self._by_name = folder, clean_up, by_name
         hosts = (*HOSTS, *NAMESERVERS, *DNS, CLIENT)
         self.network = NamespaceNetwork(new_run_id(), hosts, clean_up)
-        self.places = dict(zip(REPLICAS, HOSTS, strict=False))
+        self.replica_hosts = dict(zip(REPLICAS, HOSTS, strict=False))
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._names = folder / "names.json"
         self._write_names(NAMESERVERS[0])
@@ -93,7 +93,7 @@ class Site:
         """Start a replica on its current host."""
         home = self._folder / name
         home.mkdir(exist_ok=True)
-        self.start(name, self.places[name], "-m", "broker", "--config", home / "broker.toml",
+        self.start(name, self.replica_hosts[name], "-m", "broker", "--config", home / "broker.toml",
                    program=program)  # fmt: skip
 
     def stop(self, name: str, number: signal.Signals = signal.SIGTERM) -> None:
@@ -125,11 +125,13 @@ class Site:
 
     def host(self, name: str) -> str:
         """Return the DNS name or IP address by which peers reach a replica."""
-        return f"{name}.test" if self._by_name else self.network.address(self.places[name])
+        return f"{name}.test" if self._by_name else self.network.address(self.replica_hosts[name])
 
     def _write_names(self, nameserver: str) -> None:
         names = {NAMESERVER.partition(":")[0]: self.network.address(nameserver)}
-        names |= {f"{name}.test": self.network.address(host) for name, host in self.places.items()}
+        names |= {
+            f"{name}.test": self.network.address(host) for name, host in self.replica_hosts.items()
+        }
         new = self._names.with_suffix(".new")
         new.write_text(json.dumps(names))
         new.replace(self._names)
@@ -138,7 +140,7 @@ class Site:
 
     def table(self, name: str) -> Mapping[str, str]:
         """Return a replica's runtime info, which is empty if it does not respond."""
-        address = f"{self.network.address(self.places[name])}:{PORT}"
+        address = f"{self.network.address(self.replica_hosts[name])}:{PORT}"
         return self.network.call(lambda: probe.broker_runtime(address, timeout_s=0.5)) or {}
 
     def registered(self, host: str) -> set[str]:

@@ -64,7 +64,7 @@ class ApacheRocketMQ(jvm.Nodes, RemotingPeer):
         self._servers.wait_port("namesrv", self._base)
         for number in self.numbers:
             self._start(number)
-        self._wait_whole()
+        self._wait_healthy()
 
     def _port(self, number: int) -> int:
         return self._base + 3 + number * STRIDE
@@ -93,7 +93,7 @@ class ApacheRocketMQ(jvm.Nodes, RemotingPeer):
             brokers = (await admin.cluster()).brokers
             return dict(brokers[NAME].addresses) if NAME in brokers else {}
 
-    def _wait_whole(self) -> None:
+    def _wait_healthy(self) -> None:
         """Wait until all three brokers are registered and listening, and one is leader.
 
         Raises:

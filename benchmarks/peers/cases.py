@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from benchmarks import machine
 from benchmarks.peers import goals, jvm
-from benchmarks.peers.peer import Done, Peer, until_confirmed
+from benchmarks.peers.peer import Peer, Throughput, send_until_acked
 from benchmarks.peers.remoting import JARS, RemotingPeer
 from benchmarks.peers.report import Results, Sample
 from benchmarks.peers.servers import memory_mb
@@ -103,7 +103,7 @@ class Round:
                 self._case("publish, right after a load", partial(self._latency, goals.AFTER_LOAD))
                 if isinstance(self._peer, RemotingPeer):
                     remoting = self._peer
-                    self._case("one message a request", lambda: self._one_a_request(remoting))
+                    self._case("one message a request", lambda: self._unbatched_sends(remoting))
                 self._case("consume, each acknowledged", lambda: self._consume(1))
                 self._case("consume, per 100", lambda: self._consume(100))
                 if isinstance(self._peer, RemotingPeer):
@@ -127,11 +127,11 @@ class Round:
             except Exception as error:
                 if attempt == STARTS_MAX - 1:
                     raise
-                say(f"{self._name}: starting again: {error}")
+                print_progress(f"{self._name}: starting again: {error}")
                 self._peer.stop()
             else:
                 break
-        say(f"{self._name}: up in {time.perf_counter() - started:.1f} s")
+        print_progress(f"{self._name}: up in {time.perf_counter() - started:.1f} s")
         return place
 
     def _case(self, what: str, measure: Callable[[], object]) -> None:
@@ -144,12 +144,12 @@ class Round:
         traceback.print_exception(error)
         problem = f"{self._name}: {what}: failed: {type(error).__name__}: {str(error)[:300]}"
         self._results.problems.append(problem)
-        say(problem)
+        print_progress(problem)
 
     def _add(self, name: str, figure: str, value: float) -> None:
         sample = Sample(self._name, name, figure, value)
         self._results.samples.append(sample)
-        say(json.dumps(sample._asdict()))
+        print_progress(json.dumps(sample._asdict()))
 
     def _processor_s(self) -> float:
         return machine.processor_s(*self._peer.nodes().values())
@@ -172,14 +172,14 @@ class Round:
         self._send("warm-up", 128, seconds)
 
         async def send_small() -> None:
-            await asyncio.gather(*(self._send_in_turn(seconds) for _ in range(SENDERS)))
+            await asyncio.gather(*(self._send_sequentially(seconds) for _ in range(SENDERS)))
 
         run(send_small(), CASE_S + seconds)
 
-    def _send(self, topic: str, size: int, seconds: float) -> Done:
+    def _send(self, topic: str, size: int, seconds: float) -> Throughput:
         peer = self._peer
 
-        async def send() -> Done:
+        async def send() -> Throughput:
             await peer.create(topic)
             return await peer.publish(topic, b"x" * size, WINDOW, seconds)
 
@@ -204,7 +204,7 @@ class Round:
         self._add(name, "servers' processor time, µs a message", servers * each)
         self._add(name, "client's processor time, µs a message", client * each)
 
-    async def _send_in_turn(self, seconds: float) -> list[float]:
+    async def _send_sequentially(self, seconds: float) -> list[float]:
         """Send more than ten messages sequentially and return their latencies."""
         found: list[float] = []
         async with self._peer.publisher("latency") as send:
@@ -215,7 +215,7 @@ class Round:
         return found
 
     def _latency(self, name: str) -> int:
-        found = run(self._send_in_turn(self._sizes.latency_s))
+        found = run(self._send_sequentially(self._sizes.latency_s))
         self._add_latencies(name, found[10:])  # the first sends include route discovery
         return len(found)
 
@@ -255,10 +255,10 @@ class Round:
         # The first quarter warms up the read path.
         self._add_latencies(goals.END_TO_END, found[len(found) // 4 :])
 
-    def _one_a_request(self, peer: RemotingPeer) -> None:
+    def _unbatched_sends(self, peer: RemotingPeer) -> None:
         # Limit the count so that a slow peer takes about as long as in other cases.
         count = max(SINGLE_MIN, min(self._sizes.single_messages, self._published))
-        case = peer.one_a_request("single", 1024, count)
+        case = peer.unbatched_sends("single", 1024, count)
         rate = asyncio.run(asyncio.wait_for(case, CASE_S))  # this sender does not support uvloop
         self._add(*goals.UNBATCHED, rate)
 
@@ -286,20 +286,20 @@ class Round:
     def _kill(self, number: int) -> None:
         peer, topic, body = self._peer, f"kill-{number}", b"x" * 1024
         if number:  # restart lazily: the node killed last is not needed again
-            peer.revive()
+            peer.restart_killed()
 
         async def kill() -> float:
             await peer.create(topic)
             async with peer.publisher(topic, killing=True) as send:
                 for _ in range(20):
-                    await until_confirmed(send, body)
+                    await send_until_acked(send, body)
                 killed_at = await peer.kill_leader(topic)
-                await until_confirmed(send, body)
+                await send_until_acked(send, body)
                 return time.perf_counter() - killed_at
 
         self._add("kill -9 of the leader to the next acknowledgement", "s", run(kill(), KILL_S))
 
 
-def say(text: str) -> None:
+def print_progress(text: str) -> None:
     """Print progress to stderr. Only the tables go to stdout."""
     print(text, file=sys.stderr, flush=True)

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-PLACE = Path(__file__).resolve().parents[2] / "build" / "conda"
+INSTALL_DIR = Path(__file__).resolve().parents[2] / "build" / "conda"
 
 
 class MissingError(Exception):
@@ -21,7 +21,7 @@ def installed(package: str, version: str = "") -> Path:
     Raises:
         MissingError: The package cannot be installed.
     """
-    place = PLACE / f"{package}-{version}".rstrip("-")
+    place = INSTALL_DIR / f"{package}-{version}".rstrip("-")
     if not (place / "bin" / package).exists():
         if shutil.which("micromamba") is None:
             raise MissingError(f"cannot install {package}: micromamba not found")

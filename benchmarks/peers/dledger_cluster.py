@@ -51,7 +51,7 @@ class Dledger(RemotingPeer):
         self._cluster.kill(node)
         self._killed = node
 
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         if self._killed is not None:
             self._cluster.start_one(self._killed)
             self._cluster.wait(_all_caught_up, CAUGHT_UP_S)

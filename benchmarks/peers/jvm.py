@@ -6,12 +6,12 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.peers.peer import PLACE
+from benchmarks.peers.peer import INSTALL_DIR
 from benchmarks.peers.servers import Servers
 
 
 def _jars(name: str) -> Path | None:
-    return max(PLACE.glob(f"{name}-*[0-9]"), default=None)
+    return max(INSTALL_DIR.glob(f"{name}-*[0-9]"), default=None)
 
 
 def missing(name: str) -> str | None:
@@ -43,7 +43,7 @@ class Nodes:
         """Start a node."""
         raise NotImplementedError
 
-    def _wait_whole(self) -> None:
+    def _wait_healthy(self) -> None:
         """Wait until all nodes have joined the cluster."""
         raise NotImplementedError
 
@@ -57,8 +57,8 @@ class Nodes:
         self._servers.kill(node)
         self._killed = node
 
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         if self._killed is not None:
             self._start(int(self._killed[1:]))
             self._killed = None
-            self._wait_whole()
+            self._wait_healthy()

@@ -14,7 +14,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, ClusterMetadata, NewTopic
 
 from benchmarks.peers import jvm
-from benchmarks.peers.peer import Done, Handle, Peer, Send
+from benchmarks.peers.peer import Handle, Peer, Send, Throughput
 from benchmarks.peers.servers import Servers
 from cli.cluster import free_port_base
 
@@ -60,7 +60,7 @@ class Kafka(jvm.Nodes, Peer):
             self._format(number)
         for number in NUMBERS:
             self._start(number)
-        self._wait_whole()
+        self._wait_healthy()
 
     def _port(self, number: int) -> int:
         return self._base + number - 1
@@ -85,12 +85,12 @@ class Kafka(jvm.Nodes, Peer):
         command = [*jvm.command(JARS, "1g"), "kafka.Kafka", f"n{number}.properties"]
         self._servers.start(f"n{number}", command)
 
-    def _wait_whole(self) -> None:
+    def _wait_healthy(self) -> None:
         """Wait until all nodes listen and every partition has three in-sync replicas."""
         for number in NUMBERS:
             self._servers.wait_port(f"n{number}", self._port(number))
 
-        def is_whole() -> bool:
+        def is_healthy() -> bool:
             try:
                 found = self._metadata()
             except KafkaException:
@@ -98,7 +98,7 @@ class Kafka(jvm.Nodes, Peer):
             parts = [part for topic in found.topics.values() for part in topic.partitions.values()]
             return len(found.brokers) == 3 and all(len(part.isrs) == 3 for part in parts)
 
-        self._servers.wait("n1", is_whole)
+        self._servers.wait("n1", is_healthy)
 
     def _client(self, **more: object) -> dict[str, Any]:
         places = ",".join(f"127.0.0.1:{self._port(number)}" for number in NUMBERS)
@@ -138,7 +138,7 @@ class Kafka(jvm.Nodes, Peer):
         async with _repeating(lambda: producer.poll(POLL_S)):
             yield send
 
-    async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Done:
+    async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Throughput:
         """Publish in the client's usual way: one loop sends and polls for acks."""
         producer = self._producer()
         sent = acknowledged = 0
@@ -156,7 +156,7 @@ class Kafka(jvm.Nodes, Peer):
                 sent += 1
             producer.poll(POLL_S)
         producer.flush()
-        return Done(acknowledged, time.perf_counter() - started)
+        return Throughput(acknowledged, time.perf_counter() - started)
 
     @contextlib.contextmanager
     def _consumer(self, topic: str, group: str, *, commits: bool) -> Iterator[Consumer]:
@@ -180,7 +180,7 @@ class Kafka(jvm.Nodes, Peer):
             async with _repeating(take):
                 yield
 
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
         """Consume singly with auto-commit, or in batches of 500 with a commit each."""
         with self._consumer(topic, f"each-{each}", commits=each == 1) as consumer:
             # keep the initial metadata lookup out of the timing
@@ -194,7 +194,7 @@ class Kafka(jvm.Nodes, Peer):
             if each > 1:
                 last = consumer.position([TopicPartition(topic, 0)])
                 consumer.commit(offsets=last, asynchronous=False)
-            return Done(read, time.perf_counter() - started)
+            return Throughput(read, time.perf_counter() - started)
 
     async def leader(self, topic: str) -> str:
         return f"n{self._metadata().topics[topic].partitions[0].leader}"

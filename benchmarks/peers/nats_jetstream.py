@@ -15,7 +15,15 @@ import nats
 from nats.aio.msg import Msg
 from nats.js.api import AckPolicy, ConsumerConfig, StorageType, StreamConfig
 
-from benchmarks.peers.peer import PLACE, Done, Handle, Peer, Send, closing, until_confirmed
+from benchmarks.peers.peer import (
+    INSTALL_DIR,
+    Handle,
+    Peer,
+    Send,
+    Throughput,
+    closing,
+    send_until_acked,
+)
 from benchmarks.peers.servers import Servers
 from cli.cluster import free_port_base
 
@@ -73,7 +81,7 @@ class _JetStream(Peer):
 
     async def _first_stream(self) -> None:
         """Create a stream, retrying until the new cluster has elected a leader."""
-        await until_confirmed(lambda body: self.create(body.decode()), b"first")
+        await send_until_acked(lambda body: self.create(body.decode()), b"first")
 
     def stop(self) -> None:
         self._servers.stop()
@@ -121,10 +129,10 @@ class _JetStream(Peer):
             async def send(body: bytes) -> None:
                 await (await stream.publish_async(topic, body))
 
-            async def send_to_whom_it_may_concern(body: bytes) -> None:
+            async def send_with_timeout(body: bytes) -> None:
                 await stream.publish(topic, body, timeout=ATTEMPT_S)
 
-            yield send_to_whom_it_may_concern if killing else send
+            yield send_with_timeout if killing else send
 
     @contextlib.asynccontextmanager
     async def subscriber(self, topic: str, handle: Handle) -> AsyncIterator[None]:
@@ -136,7 +144,7 @@ class _JetStream(Peer):
             await connection.jetstream().subscribe(topic, durable="handler", cb=take)
             yield
 
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
         connection = await self._connect(await self._leader(topic))
         async with closing(connection):
             policy = AckPolicy.EXPLICIT if each == 1 else AckPolicy.ALL
@@ -153,7 +161,7 @@ class _JetStream(Peer):
                     read += 1
                     if read % each == 0:
                         await message.ack()
-            return Done(read, time.perf_counter() - started)
+            return Throughput(read, time.perf_counter() - started)
 
     async def leader(self, topic: str) -> str:
         return f"n{await self._leader(topic)}"
@@ -162,15 +170,15 @@ class _JetStream(Peer):
         self._servers.kill(node)
         self._killed = node
 
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         if self._killed is not None:
             number = int(self._killed[1:])
             self._start(number)
             self._servers.wait_port(self._killed, self._base + number)
             self._killed = None
-            asyncio.run(asyncio.wait_for(self._wait_whole(), READY_S))
+            asyncio.run(asyncio.wait_for(self._wait_healthy(), READY_S))
 
-    async def _wait_whole(self) -> None:
+    async def _wait_healthy(self) -> None:
         """Wait until every stream has a leader and up-to-date followers."""
         connection = await self._connect()
         async with closing(connection):
@@ -206,5 +214,5 @@ class NatsSynced(_JetStream):
     sync = ", sync_interval: always"
 
     def binary(self) -> str | None:
-        path = PLACE / "bin" / "nats-server"
+        path = INSTALL_DIR / "bin" / "nats-server"
         return str(path) if path.exists() else None

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
-PLACE = ROOT / "build" / "peers"
+INSTALL_DIR = ROOT / "build" / "peers"
 
 Send = Callable[[bytes], Awaitable[object]]
 Handle = Callable[[bytes], None]  # handler of a message body
 
 
-class Done(NamedTuple):
+class Throughput(NamedTuple):
     """A message count and the time it took."""
 
     messages: int
@@ -91,7 +91,7 @@ class Peer(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
         """Read a backlog from the start, acknowledging every `each` messages.
 
         Stop after `count` messages or `seconds`, whichever comes first.
@@ -113,10 +113,10 @@ class Peer(abc.ABC):
         return killed_at
 
     @abc.abstractmethod
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         """Restart the killed node and wait until all nodes have joined the cluster."""
 
-    async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Done:
+    async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Throughput:
         """Publish from `window` tasks, each with one message in flight."""
         async with self.publisher(topic) as send:
             await send(body)
@@ -133,10 +133,10 @@ class Peer(abc.ABC):
             async with asyncio.TaskGroup() as group:
                 for _ in range(window):
                     group.create_task(work())
-            return Done(sent, time.perf_counter() - started)
+            return Throughput(sent, time.perf_counter() - started)
 
 
-async def until_confirmed(send: Send, body: bytes) -> None:
+async def send_until_acked(send: Send, body: bytes) -> None:
     """Retry a send until it is acknowledged."""
     while True:
         try:
@@ -147,7 +147,7 @@ async def until_confirmed(send: Send, body: bytes) -> None:
             return
 
 
-class Until:
+class MessageCounter:
     """A message counter that can be awaited until a target count or a timeout."""
 
     def __init__(self, count: int) -> None:
@@ -163,7 +163,7 @@ class Until:
             self._last = time.perf_counter()
             self._full.set()
 
-    async def done(self, seconds: float) -> Done:
+    async def done(self, seconds: float) -> Throughput:
         """Wait up to `seconds` for the target count. Return the count and the wait."""
         started = time.perf_counter()
         with contextlib.suppress(TimeoutError):
@@ -171,7 +171,7 @@ class Until:
                 await self._full.wait()
         if not self._full.is_set():
             self._last = time.perf_counter()
-        return Done(min(self.messages, self._count), self._last - started)
+        return Throughput(min(self.messages, self._count), self._last - started)
 
 
 @contextlib.asynccontextmanager

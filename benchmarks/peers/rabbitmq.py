@@ -11,7 +11,7 @@ import aio_pika
 from aio_pika.abc import AbstractConnection, AbstractIncomingMessage
 
 from benchmarks.peers.conda import MissingError, installed
-from benchmarks.peers.peer import Done, Handle, Peer, Send, Until, closing
+from benchmarks.peers.peer import Handle, MessageCounter, Peer, Send, Throughput, closing
 from benchmarks.peers.rabbitmq_node import PACKAGE, Nodes
 from benchmarks.peers.servers import Servers
 from cli.cluster import free_port_base
@@ -40,7 +40,7 @@ class RabbitMQ(Peer):
 
     def start(self, directory: Path) -> None:
         self._servers = Servers(directory)
-        self._place: dict[str, int] = {}  # queue -> number of the node that leads it
+        self._leaders: dict[str, int] = {}  # queue -> number of the node that leads it
         self._killed: int | None = None
         self._kills = 0
         # Unbind the schedulers, or all three nodes would use the same few CPUs.
@@ -58,7 +58,7 @@ class RabbitMQ(Peer):
 
     async def create(self, topic: str) -> None:
         # The node on which a queue is declared becomes its leader.
-        self._place[topic] = number = 1 + self._kills % 3
+        self._leaders[topic] = number = 1 + self._kills % 3
         connection = await self._connect(number)
         async with closing(connection):
             channel = await connection.channel()
@@ -67,7 +67,7 @@ class RabbitMQ(Peer):
     @contextlib.asynccontextmanager
     async def publisher(self, topic: str, *, killing: bool = False) -> AsyncIterator[Send]:
         # A connection to a surviving node waits for the new leader without reconnecting.
-        leader = self._place[topic]
+        leader = self._leaders[topic]
         connection = await self._connect(leader % 3 + 1 if killing else leader)
         async with closing(connection):
             channel = await connection.channel(publisher_confirms=True)
@@ -86,8 +86,8 @@ class RabbitMQ(Peer):
 
         return self._consumer(topic, take)
 
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
-        until = Until(count)
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
+        until = MessageCounter(count)
 
         async def take(message: AbstractIncomingMessage) -> None:
             until.add()
@@ -101,7 +101,7 @@ class RabbitMQ(Peer):
     async def _consumer(
         self, topic: str, take: Callable[[AbstractIncomingMessage], Awaitable[None]]
     ) -> AsyncIterator[None]:
-        connection = await self._connect(self._place[topic])
+        connection = await self._connect(self._leaders[topic])
         async with closing(connection):
             channel = await connection.channel()
             await channel.set_qos(prefetch_count=PREFETCH)
@@ -109,14 +109,14 @@ class RabbitMQ(Peer):
             yield
 
     async def leader(self, topic: str) -> str:
-        return f"rabbit{self._place[topic]}"
+        return f"rabbit{self._leaders[topic]}"
 
     def kill(self, node: str) -> None:
         self._servers.kill(node)
         self._killed = int(node.removeprefix("rabbit"))
         self._kills += 1
 
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         if self._killed is not None:
             self._nodes.start(self._killed)
             self._killed = None

@@ -34,8 +34,8 @@ class Nodes:
             MissingError: RabbitMQ is missing and cannot be installed.
         """
         self._servers, self._base, self._count, self._emulator = servers, base, count, emulator
-        self._place = installed(*PACKAGE)
-        self._path = {"PATH": f"{self._place}/bin:{os.environ['PATH']}"}
+        self._prefix = installed(*PACKAGE)
+        self._path = {"PATH": f"{self._prefix}/bin:{os.environ['PATH']}"}
         (servers.directory / ".erlang.cookie").touch(0o600)
         epmd = ["epmd", "-port", str(base), "-address", "127.0.0.1"]
         servers.start("epmd", epmd, self._path)
@@ -47,11 +47,11 @@ class Nodes:
 
     def start(self, *numbers: int) -> None:
         """Start nodes in parallel and wait until they have joined and accept clients."""
-        script = f"{self._place}/lib/rabbitmq/sbin/rabbitmq-server"
+        script = f"{self._prefix}/lib/rabbitmq/sbin/rabbitmq-server"
         for number in numbers:
             self._servers.start(f"rabbit{number}", [script], self._prepare(number))
         for number in numbers:
-            self._servers.wait(f"rabbit{number}", partial(_answers, self.port(number)), READY_S)
+            self._servers.wait(f"rabbit{number}", partial(_speaks_amqp, self.port(number)), READY_S)
 
     def _prepare(self, number: int) -> dict[str, str]:
         """Write a node's configuration and return its environment."""
@@ -80,7 +80,7 @@ class Nodes:
         }
 
 
-def _answers(port: int) -> bool:
+def _speaks_amqp(port: int) -> bool:
     """Return whether a node speaks AMQP. A starting node accepts and then disconnects."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=5) as probe:

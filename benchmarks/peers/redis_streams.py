@@ -14,7 +14,7 @@ import redis.asyncio as redis
 from redis.asyncio.sentinel import Sentinel
 from redis.exceptions import RedisError
 
-from benchmarks.peers.peer import Done, Handle, Peer, Send
+from benchmarks.peers.peer import Handle, Peer, Send, Throughput
 from benchmarks.peers.servers import READY_S, Servers
 from cli.cluster import free_port_base
 
@@ -65,7 +65,7 @@ class RedisStreams(Peer):
             self._start_sentinel(number)
         for number in range(3):
             self._servers.wait_port(f"sentinel{number}", self._base + 3 + number)
-        self._wait_whole()
+        self._wait_healthy()
 
     def _start(self, number: int) -> None:
         directory = self._servers.directory / f"redis{number}"
@@ -86,7 +86,7 @@ class RedisStreams(Peer):
         command = ["redis-server", str(directory / "sentinel.conf"), "--sentinel"]
         self._servers.start(f"sentinel{number}", command)
 
-    def _wait_whole(self) -> None:
+    def _wait_healthy(self) -> None:
         """Wait until the sentinels know all nodes and both replicas are online."""
 
         async def whole() -> bool:
@@ -103,13 +103,13 @@ class RedisStreams(Peer):
                 and known["num-other-sentinels"] == 2
             )
 
-        def is_whole() -> bool:
+        def is_healthy() -> bool:
             try:
                 return asyncio.run(whole())
             except RedisError:  # a server is not up yet
                 return False
 
-        self._servers.wait(f"redis{self._primary}", is_whole)
+        self._servers.wait(f"redis{self._primary}", is_healthy)
 
     def stop(self) -> None:
         self._servers.stop()
@@ -148,7 +148,7 @@ class RedisStreams(Peer):
         finally:
             await client.aclose()
 
-    async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Done:
+    async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Throughput:
         """Publish in pipelines of `window` messages, one pipeline at a time."""
         sent = 0
         async with self._client(self._primary) as client:
@@ -161,7 +161,7 @@ class RedisStreams(Peer):
                 if (await pipeline.execute())[-1] < 1:
                     raise NotReplicatedError
                 sent += window
-            return Done(sent, time.perf_counter() - started)
+            return Throughput(sent, time.perf_counter() - started)
 
     @contextlib.asynccontextmanager
     async def subscriber(self, topic: str, handle: Handle) -> AsyncIterator[None]:
@@ -186,7 +186,7 @@ class RedisStreams(Peer):
             finally:
                 running.cancel()
 
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
         read = 0
         async with self._client(self._primary) as client:
             await client.xgroup_setid(topic, GROUP, id="0")
@@ -201,7 +201,7 @@ class RedisStreams(Peer):
                     pipeline.xack(topic, GROUP, *entries[first : first + each])
                 await pipeline.execute()
                 read += len(entries)
-            return Done(read, time.perf_counter() - started)
+            return Throughput(read, time.perf_counter() - started)
 
     async def leader(self, topic: str) -> str:
         return f"redis{self._primary}"
@@ -210,7 +210,7 @@ class RedisStreams(Peer):
         self._servers.kill(node)
         self._killed = self._primary
 
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         if self._killed is None:
             return
 
@@ -224,4 +224,4 @@ class RedisStreams(Peer):
         self._start(self._killed)
         self._servers.wait_port(f"redis{self._killed}", self._base + self._killed)
         self._killed = None
-        self._wait_whole()
+        self._wait_healthy()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks import single_send_throughput
 from benchmarks.peers import jvm
-from benchmarks.peers.peer import Done, Handle, Peer, Send, Until
+from benchmarks.peers.peer import Handle, MessageCounter, Peer, Send, Throughput
 from benchmarks.peers.servers import Servers
 from dledger import (
     AsyncAdmin,
@@ -69,7 +69,7 @@ class RemotingPeer(Peer):
 
             yield send
 
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
         """Consume with a push consumer if `each` is 1, otherwise with a pull consumer.
 
         The push consumer acks a message when its handler returns and commits every few seconds. The
@@ -77,7 +77,7 @@ class RemotingPeer(Peer):
         and waits for the final commit.
         """
         if each == 1:
-            until = Until(count)
+            until = MessageCounter(count)
             async with self.subscriber(topic, lambda _: until.add()):
                 return await until.done(seconds)
         read = 0
@@ -108,7 +108,7 @@ class RemotingPeer(Peer):
             async with asyncio.TaskGroup() as tasks:
                 for queue in queues:
                     tasks.create_task(drain(queue))
-            return Done(read, time.perf_counter() - started)
+            return Throughput(read, time.perf_counter() - started)
 
     @contextlib.asynccontextmanager
     async def subscriber(self, topic: str, handle: Handle) -> AsyncIterator[None]:
@@ -129,7 +129,7 @@ class RemotingPeer(Peer):
                 consumer.stop()
                 await running
 
-    async def one_a_request(self, topic: str, size: int, count: int) -> float:
+    async def unbatched_sends(self, topic: str, size: int, count: int) -> float:
         """Return the message rate with one message per request."""
         address = await single_send_throughput.leader_of(self.nameserver, topic, QUEUES)
         options = argparse.Namespace(queues=QUEUES, size=size, messages=count, window=WINDOW)

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import disk_ceiling, machine
 from benchmarks.peers import goals, references, report
-from benchmarks.peers.cases import QUICK, WINDOW, Round, Sizes, say
+from benchmarks.peers.cases import QUICK, WINDOW, Round, Sizes, print_progress
 from benchmarks.peers.peer import Peer
 from benchmarks.peers.report import Results, Sample
 from interop.table import rewrite
@@ -74,7 +74,7 @@ def measure(
         found = load(name)
         if isinstance(found, str):
             results.problems.append(f"{name}: cannot run here: {found}")
-            say(results.problems[-1])
+            print_progress(results.problems[-1])
             continue
         peers[name] = found
         results.facts[name] = {
@@ -95,7 +95,7 @@ def measure(
             break
         results.rounds += 1
         order = list(peers) if number % 2 == 0 else list(reversed(peers))
-        say(f"round {number + 1} of {sizes.rounds}: {', '.join(order)}")
+        print_progress(f"round {number + 1} of {sizes.rounds}: {', '.join(order)}")
         for name in order:
             Round(name, peers[name], sizes, results).run()
         ceiling = disk_ceiling.measure(sizes.limit_megabytes, 64 * 1024, WINDOW * 1024)
@@ -110,10 +110,10 @@ def _add_references(results: Results, *, is_release_first: bool) -> None:
     try:
         for sample in references.measure(is_release_first=is_release_first):
             results.samples.append(sample)
-            say(json.dumps(sample._asdict()))
+            print_progress(json.dumps(sample._asdict()))
     except Exception as error:  # e.g. a shallow clone; keep the peers' results
         results.problems.append(f"references: failed: {type(error).__name__}: {error}")
-        say(results.problems[-1])
+        print_progress(results.problems[-1])
 
 
 def run_all(options: argparse.Namespace) -> dict[str, Any]:
@@ -164,7 +164,7 @@ def main() -> int:
     options = parser.parse_args()
     if not options.quick:
         options.json = options.json or OUT
-    machine.stop_when_told()
+    machine.interrupt_on_sigterm()
     if options.earlier:
         content = json.loads(options.earlier.read_text())
     else:

@@ -21,7 +21,7 @@ REPORT_S = 5.0
 _AT_ONCE = 50
 
 
-class Crowd:
+class IdleConnections:
     """A set of idle connections, spread evenly over the addresses.
 
     Attributes:
@@ -31,20 +31,20 @@ class Crowd:
     def __init__(self, addresses: Sequence[str], count: int) -> None:
         self._addresses = addresses
         self._count = count
-        self._room = asyncio.Semaphore(_AT_ONCE)
+        self._connect_slots = asyncio.Semaphore(_AT_ONCE)
         self.connected = 0
 
     async def run(self) -> None:
         """Keep all connections open until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._count):
-                tasks.create_task(self._stay(self._addresses[number % len(self._addresses)]))
+                tasks.create_task(self._keep_open(self._addresses[number % len(self._addresses)]))
 
-    async def _stay(self, address: str) -> None:
+    async def _keep_open(self, address: str) -> None:
         host, _, port = address.rpartition(":")
         while True:
             try:
-                async with self._room:
+                async with self._connect_slots:
                     reader, writer = await asyncio.open_connection(host, int(port))
             except OSError:
                 await asyncio.sleep(RETRY_S)
@@ -60,7 +60,7 @@ class Crowd:
             await asyncio.sleep(RETRY_S)
 
 
-async def report(crowd: Crowd) -> None:
+async def report(crowd: IdleConnections) -> None:
     """Print the connection count periodically."""
     while True:
         sys.stdout.write(json.dumps({"connected": crowd.connected}) + "\n")
@@ -70,7 +70,7 @@ async def report(crowd: Crowd) -> None:
 
 async def run(count: int, addresses: Sequence[str]) -> None:
     """Keep the connections open until stdin is closed."""
-    crowd = Crowd(addresses, count)
+    crowd = IdleConnections(addresses, count)
     tasks = [asyncio.create_task(crowd.run()), asyncio.create_task(report(crowd))]
     await asyncio.to_thread(sys.stdin.read)
     for task in tasks:

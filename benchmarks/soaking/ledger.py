@@ -32,48 +32,48 @@ class Stream:
         self.acknowledged = 0
         self.repeated = 0
         self.problems: list[str] = []
-        self._fates = bytearray()
-        self._came = {group: bytearray() for group in groups}
+        self._outcomes = bytearray()
+        self._delivered = {group: bytearray() for group in groups}
         self._missing = dict.fromkeys(groups, 0)
 
     def new_message(self) -> int:
         """Allocate the number of a message that is about to be sent."""
-        self._fates.append(UNKNOWN)
-        for came in self._came.values():
-            came.append(0)
-        return len(self._fates) - 1
+        self._outcomes.append(UNKNOWN)
+        for delivered in self._delivered.values():
+            delivered.append(0)
+        return len(self._outcomes) - 1
 
     def acknowledge(self, number: int) -> None:
         """Record that a message is stored and must be delivered."""
-        self._fates[number] = OWED
+        self._outcomes[number] = OWED
         self.acknowledged += 1
-        for group, came in self._came.items():
-            self._missing[group] += not came[number]
+        for group, delivered in self._delivered.items():
+            self._missing[group] += not delivered[number]
 
     def forbid(self, number: int) -> None:
         """Record that a message must not be delivered."""
-        self._fates[number] = FORBIDDEN
-        for group, came in self._came.items():
-            if came[number]:
-                self.complain(f"{group} got message {number}, which was never to be seen")
+        self._outcomes[number] = FORBIDDEN
+        for group, delivered in self._delivered.items():
+            if delivered[number]:
+                self.record_problem(f"{group} got message {number}, which was never to be seen")
 
     def deliver(self, group: str, number: int) -> bool:
         """Record a delivery and return whether it was the first to this group."""
-        came = self._came[group]
-        if not 0 <= number < len(came):
-            self.complain(f"{group} got message {number}, which nobody has sent")
+        delivered = self._delivered[group]
+        if not 0 <= number < len(delivered):
+            self.record_problem(f"{group} got message {number}, which nobody has sent")
             return False
-        if came[number]:
+        if delivered[number]:
             self.repeated += 1
             return False
-        came[number] = 1
-        if self._fates[number] == OWED:
+        delivered[number] = 1
+        if self._outcomes[number] == OWED:
             self._missing[group] -= 1
-        elif self._fates[number] == FORBIDDEN:
-            self.complain(f"{group} got message {number}, which was never to be seen")
+        elif self._outcomes[number] == FORBIDDEN:
+            self.record_problem(f"{group} got message {number}, which was never to be seen")
         return True
 
-    def complain(self, text: str) -> None:
+    def record_problem(self, text: str) -> None:
         """Record a problem. Only the first few are reported in full."""
         self.problems.append(f"{self.name}: {text}")
 
@@ -89,8 +89,10 @@ class Stream:
             found.append(f"{self.name}: {len(self.problems) - _SHOWN_MAX} more of this kind")
         for group, count in self._missing.items():
             if count:
-                came = self._came[group]
-                lost = (n for n, fate in enumerate(self._fates) if fate == OWED and not came[n])
+                delivered = self._delivered[group]
+                lost = (
+                    n for n, fate in enumerate(self._outcomes) if fate == OWED and not delivered[n]
+                )
                 shown = ", ".join(str(next(lost)) for _ in range(min(count, _SHOWN_MAX)))
                 found.append(f"{self.name}: {group} never got {count} messages: {shown}, …")
         return found
@@ -98,7 +100,7 @@ class Stream:
     def figures(self) -> dict[str, Any]:
         """Return the counts for the report."""
         return {
-            "sent": len(self._fates),
+            "sent": len(self._outcomes),
             "acknowledged": self.acknowledged,
             "repeated": self.repeated,
             "missing": dict(self._missing),

@@ -15,13 +15,21 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.soaking.traffic import CHANGING, HALVES, LATER, ORDERED, PLAIN, QUESTIONS, Traffic
+from benchmarks.soaking.traffic import (
+    CHANGING,
+    DELAYED,
+    ORDERED,
+    PLAIN,
+    REQUESTS,
+    TRANSACTIONAL,
+    Traffic,
+)
 from dledger import AsyncAdmin
 from dledger.errors import DLedgerError
 
 REPORT_S = 5.0
 DRAIN_S = 150.0  # a queue lock outlives its owner by a minute; some messages are delayed
-_TOPICS = (PLAIN, ORDERED, LATER, HALVES, QUESTIONS, CHANGING)
+_TOPICS = (PLAIN, ORDERED, DELAYED, TRANSACTIONAL, REQUESTS, CHANGING)
 
 
 async def run(nameserver: str, rate: float, seed: int, folder: Path) -> dict[str, Any]:
@@ -92,7 +100,7 @@ async def _lags(traffic: Traffic, admin: AsyncAdmin) -> dict[str, int]:
 async def _report(traffic: Traffic) -> None:
     while True:
         await asyncio.sleep(REPORT_S)
-        _say(figures(traffic))
+        _print_json(figures(traffic))
 
 
 def figures(traffic: Traffic) -> dict[str, Any]:
@@ -109,14 +117,14 @@ def figures(traffic: Traffic) -> dict[str, Any]:
     }
 
 
-def _say(line: dict[str, Any]) -> None:
+def _print_json(line: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(line) + "\n")
     sys.stdout.flush()
 
 
 def main() -> None:
     nameserver, rate, seed, folder = sys.argv[1:]
-    _say(asyncio.run(run(nameserver, float(rate), int(seed), Path(folder))))
+    _print_json(asyncio.run(run(nameserver, float(rate), int(seed), Path(folder))))
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ from dledger import (
 from dledger.errors import DLedgerError
 from jepsen_tests.workloads.topic_changes import TopicChanges
 
-PLAIN, ORDERED, LATER, HALVES, QUESTIONS, CHANGING = (
+PLAIN, ORDERED, DELAYED, TRANSACTIONAL, REQUESTS, CHANGING = (
     f"soak-{name}" for name in ("plain", "ordered", "later", "halves", "questions", "changing")
 )
 _STAY_S = (20.0, 60.0)  # lifetime range of a consumer that leaves and rejoins
@@ -59,9 +59,9 @@ class Traffic:
             for stream in (
                 Stream(PLAIN, ("soak-push", "soak-pull", "soak-simple", "soak-broadcast")),
                 Stream(ORDERED, ("soak-in-order",)),
-                Stream(LATER, ("soak-late",)),
-                Stream(HALVES, ("soak-whole",)),
-                Stream(QUESTIONS, ("soak-answering",)),
+                Stream(DELAYED, ("soak-late",)),
+                Stream(TRANSACTIONAL, ("soak-whole",)),
+                Stream(REQUESTS, ("soak-answering",)),
                 Stream(CHANGING, ("soak-following",)),
             )
         }
@@ -71,7 +71,7 @@ class Traffic:
         self.failures: Counter[str] = Counter()  # by topic and error type
         self._nameserver = nameserver
         self._rate = rate
-        self._chance = random.Random(seed)
+        self._random = random.Random(seed)
         self._folder = folder
         self._ordered_last: dict[int, int] = {}
         self._due_ms: dict[int, float] = {}
@@ -81,9 +81,9 @@ class Traffic:
         return [
             self._send_plain(),
             self._send_ordered(),
-            self._send_later(),
-            self._send_halves(),
-            self._ask(),
+            self._send_delayed(),
+            self._send_transactions(),
+            self._send_requests(),
             self._send_changing(),
         ]
 
@@ -102,9 +102,9 @@ class Traffic:
             self._pull(),
             self._simple(),
             self._push(ORDERED, "soak-in-order", comes_and_goes=False, ordered=True),
-            self._push(LATER, "soak-late", comes_and_goes=False),
-            self._push(HALVES, "soak-whole", comes_and_goes=False),
-            self._answer(),
+            self._push(DELAYED, "soak-late", comes_and_goes=False),
+            self._push(TRANSACTIONAL, "soak-whole", comes_and_goes=False),
+            self._reply_to_requests(),
             self._push(
                 CHANGING,
                 "soak-following",
@@ -123,7 +123,7 @@ class Traffic:
 
     async def _pace(self, share: float) -> bool:
         """Wait a random interval before the next send. Return False when stopping."""
-        wait_s = self._chance.expovariate(self._rate * share)
+        wait_s = self._random.expovariate(self._rate * share)
         try:
             async with asyncio.timeout(wait_s):
                 await self.stopping.wait()
@@ -132,10 +132,12 @@ class Traffic:
         return False
 
     def _body(self, number: int) -> bytes:
-        size = _LARGE if self._chance.random() < 0.02 else self._chance.randrange(_SMALL)
+        size = _LARGE if self._random.random() < 0.02 else self._random.randrange(_SMALL)
         return b"%d %s" % (number, bytes(size))
 
-    async def _owe(self, stream: Stream, numbers: list[int], sending: Awaitable[Any]) -> Any:
+    async def _record_send(
+        self, stream: Stream, numbers: list[int], sending: Awaitable[Any]
+    ) -> Any:
         """Await a send and record its outcome in the ledger."""
         try:
             result = await sending
@@ -157,8 +159,8 @@ class Traffic:
             asyncio.TaskGroup() as tasks,
         ):
             while await self._pace(0.5):
-                kind = self._chance.random()
-                count = self._chance.randint(2, 8) if kind < 0.1 else 1
+                kind = self._random.random()
+                count = self._random.randint(2, 8) if kind < 0.1 else 1
                 numbers = [stream.new_message() for _ in range(count)]
                 messages = [
                     Message(PLAIN, self._body(n), tags="soak", keys=[f"k{n}"]) for n in numbers
@@ -171,7 +173,7 @@ class Traffic:
                     continue
                 else:
                     sending = producer.send(messages[0])
-                tasks.create_task(self._owe(stream, numbers, sending))
+                tasks.create_task(self._record_send(stream, numbers, sending))
 
     async def _send_ordered(self) -> None:
         stream = self.streams[ORDERED]
@@ -183,16 +185,16 @@ class Traffic:
                 number = stream.new_message()
                 message = Message(ORDERED, self._body(number))
                 sending = producer.send(message, shard_key=f"shard-{number % _SHARDS}")
-                tasks.create_task(self._owe(stream, [number], sending))
+                tasks.create_task(self._record_send(stream, [number], sending))
 
-    async def _send_later(self) -> None:
-        stream = self.streams[LATER]
+    async def _send_delayed(self) -> None:
+        stream = self.streams[DELAYED]
 
         async def one(producer: AsyncProducer, number: int) -> None:
-            delay_s = self._chance.uniform(0.5, 20)
+            delay_s = self._random.uniform(0.5, 20)
             self._due_ms[number] = (time.time() + delay_s) * 1000
-            sending = producer.send(Message(LATER, self._body(number)), delay=delay_s)
-            if await self._owe(stream, [number], sending) is None:
+            sending = producer.send(Message(DELAYED, self._body(number)), delay=delay_s)
+            if await self._record_send(stream, [number], sending) is None:
                 self._due_ms.pop(number, None)  # it may never be delivered, so drop its due time
 
         async with (
@@ -202,9 +204,9 @@ class Traffic:
             while await self._pace(0.1):
                 tasks.create_task(one(producer, stream.new_message()))
 
-    async def _send_halves(self) -> None:
+    async def _send_transactions(self) -> None:
         """Send transactions. Most commit, some roll back, some await a broker check."""
-        stream = self.streams[HALVES]
+        stream = self.streams[TRANSACTIONAL]
 
         def outcome(number: int) -> TransactionState:
             return TransactionState.ROLLBACK if number % 4 == 0 else TransactionState.COMMIT
@@ -217,10 +219,10 @@ class Traffic:
             if outcome(number) is TransactionState.ROLLBACK:
                 stream.forbid(number)
             try:
-                await producer.send(Message(HALVES, self._body(number)), decide)
+                await producer.send(Message(TRANSACTIONAL, self._body(number)), decide)
             except DLedgerError as error:
                 # The half message may still have been stored and be checked later.
-                self.failures[f"{HALVES} {type(error).__name__}"] += 1
+                self.failures[f"{TRANSACTIONAL} {type(error).__name__}"] += 1
                 return
             if outcome(number) is TransactionState.COMMIT:
                 stream.acknowledge(number)
@@ -236,21 +238,21 @@ class Traffic:
                     tasks.create_task(one(producer, stream.new_message()))
             await self.done.wait()  # stay connected for transaction checks
 
-    async def _ask(self) -> None:
+    async def _send_requests(self) -> None:
         """Send request-reply messages sequentially and verify each reply."""
-        stream = self.streams[QUESTIONS]
+        stream = self.streams[REQUESTS]
         async with AsyncProducer("soak-asking", nameserver=self._nameserver) as producer:
             while await self._pace(0.03):
                 number = stream.new_message()
                 try:
-                    answer = await producer.request(Message(QUESTIONS, b"%d ?" % number))
+                    reply = await producer.request(Message(REQUESTS, b"%d ?" % number))
                 except DLedgerError as error:
-                    self.failures[f"{QUESTIONS} {type(error).__name__}"] += 1
+                    self.failures[f"{REQUESTS} {type(error).__name__}"] += 1
                     continue
                 stream.acknowledge(number)
                 self.answered += 1
-                if answer.body != b"%d !" % number:
-                    stream.complain(f"request {number} got the wrong reply {answer.body!r}")
+                if reply.body != b"%d !" % number:
+                    stream.record_problem(f"request {number} got the wrong reply {reply.body!r}")
 
     async def _send_changing(self) -> None:
         """Send to a topic that is expanded, shrunk, deleted and recreated."""
@@ -261,23 +263,23 @@ class Traffic:
         ):
             changes = TopicChanges(
                 admin,
-                self._chance,
+                self._random,
                 topic=CHANGING,
                 group="soak-following",
                 broker_name="broker-a",
                 queue_count=4,
             )
-            await changes.introduce()
+            await changes.commit_initial_offsets()
 
             async def send(queue: MessageQueue) -> None:
                 number = stream.new_message()
                 message = Message(CHANGING, self._body(number))
-                await self._owe(stream, [number], producer.send(message, queue=queue))
+                await self._record_send(stream, [number], producer.send(message, queue=queue))
 
             async def send_on() -> None:
                 while await self._pace(0.15):
                     async with changes.sending() as queues:
-                        await send(self._chance.choice(queues))
+                        await send(self._random.choice(queues))
 
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(send_on())
@@ -302,45 +304,45 @@ class Traffic:
         settings.setdefault("consume_from", ConsumeFrom.EARLIEST)
 
         async def handle(message: ReceivedMessage) -> None:
-            if self._chance.random() < fails:
+            if self._random.random() < fails:
                 message.nack(1, reason="by chance")
             else:
-                self._got(topic, group, message)
+                self._record_delivery(topic, group, message)
 
         while not self.done.is_set():
             consumer = AsyncPushConsumer(
                 group, subscriptions={topic: "*"}, nameserver=self._nameserver, **settings
             )
             async with consumer, self._until_done(consumer.stop):
-                stay_s = self._chance.uniform(*_STAY_S) if comes_and_goes else None
+                stay_s = self._random.uniform(*_STAY_S) if comes_and_goes else None
                 running = asyncio.create_task(consumer.run(handle, concurrency=4))
                 await asyncio.wait({running}, timeout=stay_s)
                 consumer.stop()
                 await running
 
-    def _got(self, topic: str, group: str, message: ReceivedMessage) -> None:
+    def _record_delivery(self, topic: str, group: str, message: ReceivedMessage) -> None:
         stream, number = self.streams[topic], number_of(message)
         if not stream.deliver(group, number):
             return
         if topic == ORDERED:
             last = self._ordered_last.get(number % _SHARDS, -1)
             if number < last:
-                stream.complain(f"message {number} came after {last} of the same key")
+                stream.record_problem(f"message {number} came after {last} of the same key")
             self._ordered_last[number % _SHARDS] = max(last, number)
-        elif topic == LATER:
+        elif topic == DELAYED:
             early_ms = self._due_ms.pop(number, 0.0) - time.time() * 1000
             if early_ms > 50:
-                stream.complain(f"message {number} came {early_ms:.0f} ms early")
+                stream.record_problem(f"message {number} came {early_ms:.0f} ms early")
 
     async def _pull(self) -> None:
         """Pull from all queues and commit."""
         async with AsyncPullConsumer("soak-pull", nameserver=self._nameserver) as consumer:
-            queues = await self._certainly(lambda: consumer.queues(PLAIN))
+            queues = await self._retry(lambda: consumer.queues(PLAIN))
             while not self.done.is_set():
                 for queue in queues:
                     try:
                         for message in await consumer.pull(queue, timeout_s=0.05):
-                            self._got(PLAIN, "soak-pull", message)
+                            self._record_delivery(PLAIN, "soak-pull", message)
                         await consumer.commit()
                     except DLedgerError:
                         await asyncio.sleep(_RETRY_S)
@@ -352,14 +354,14 @@ class Traffic:
         )
 
         async def handle(message: ReceivedMessage) -> None:
-            luck = self._chance.random()
+            luck = self._random.random()
             if luck < _FAILS / 2:
                 return
             with suppress(DLedgerError):  # on failure the message is redelivered
                 if luck < _FAILS:
                     await consumer.change_invisible_duration(message, 1)
                 else:
-                    self._got(PLAIN, "soak-simple", message)
+                    self._record_delivery(PLAIN, "soak-simple", message)
                     await consumer.ack(message)
 
         async def receive() -> None:
@@ -375,18 +377,18 @@ class Traffic:
             for _ in range(_RECEIVERS):
                 tasks.create_task(receive())
 
-    async def _answer(self) -> None:
+    async def _reply_to_requests(self) -> None:
         """Reply to request-reply messages."""
         async with AsyncProducer("soak-answers", nameserver=self._nameserver) as producer:
             consumer = AsyncPushConsumer(
                 "soak-answering",
-                subscriptions={QUESTIONS: "*"},
+                subscriptions={REQUESTS: "*"},
                 nameserver=self._nameserver,
                 consume_from=ConsumeFrom.EARLIEST,
             )
 
             async def handle(message: ReceivedMessage) -> None:
-                self._got(QUESTIONS, "soak-answering", message)
+                self._record_delivery(REQUESTS, "soak-answering", message)
                 with suppress(DLedgerError):  # the requester timed out or its broker is down
                     await producer.reply(message, b"%d !" % number_of(message))
 
@@ -407,9 +409,9 @@ class Traffic:
         finally:
             watching.cancel()
 
-    async def _certainly(self, ask: Callable[[], Awaitable[Any]]) -> Any:
+    async def _retry(self, operation: Callable[[], Awaitable[Any]]) -> Any:
         while True:
             try:
-                return await ask()
+                return await operation()
             except DLedgerError:
                 await asyncio.sleep(_RETRY_S)

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 WARM_UP_SHARE: Final = 0.25  # fraction of a process's lifetime in which caches fill
 WARM_UP_S_MAX: Final = 300.0
-LIFE_S_MIN: Final = 100.0  # shorter-lived processes are not evaluated
+LIFETIME_S_MIN: Final = 100.0  # shorter-lived processes are not evaluated
 _POINTS: Final = 120  # maximum number of points for a slope estimate
 
 
@@ -43,7 +43,7 @@ BOUNDS: Final = (
 
 
 @dataclass
-class Life:
+class ProcessHistory:
     """The samples of one process, from start to exit."""
 
     name: str
@@ -51,24 +51,26 @@ class Life:
     samples: list[Sample] = field(default_factory=list)
 
 
-class Watch:
+class ResourceMonitor:
     """A collector of resource samples for several processes."""
 
     def __init__(self) -> None:
-        self._lives: dict[tuple[str, int], Life] = {}
+        self._histories: dict[tuple[str, int], ProcessHistory] = {}
 
-    def look(self, name: str, pid: int | None, now_s: float) -> None:
+    def sample(self, name: str, pid: int | None, now_s: float) -> None:
         """Take a sample if the process is running."""
         sample = None if pid is None else read_sample(pid, now_s)
         if pid is not None and sample is not None:
-            self._lives.setdefault((name, pid), Life(name, pid)).samples.append(sample)
+            self._histories.setdefault((name, pid), ProcessHistory(name, pid)).samples.append(
+                sample
+            )
 
-    def lives(self) -> list[Life]:
+    def histories(self) -> list[ProcessHistory]:
         """Return the histories that are long enough to evaluate."""
         return [
-            life
-            for life in self._lives.values()
-            if life.samples[-1].at_s - life.samples[0].at_s >= LIFE_S_MIN
+            history
+            for history in self._histories.values()
+            if history.samples[-1].at_s - history.samples[0].at_s >= LIFETIME_S_MIN
         ]
 
 
@@ -97,11 +99,11 @@ def slope(points: Sequence[tuple[float, float]]) -> float:
     return median(slopes) if slopes else 0.0
 
 
-def grown(life: Life) -> list[tuple[Bound, float, float, float]]:
+def resource_growth(history: ProcessHistory) -> list[tuple[Bound, float, float, float]]:
     """Return (bound, level after warm-up, growth, allowed growth) for each resource."""
-    begin, end = life.samples[0].at_s, life.samples[-1].at_s
+    begin, end = history.samples[0].at_s, history.samples[-1].at_s
     warm = begin + min(WARM_UP_S_MAX, WARM_UP_SHARE * (end - begin))
-    kept = [sample for sample in life.samples if sample.at_s >= warm]
+    kept = [sample for sample in history.samples if sample.at_s >= warm]
     found = []
     for bound in BOUNDS:
         points = [(sample.at_s, float(getattr(sample, bound.name))) for sample in kept]
@@ -111,12 +113,12 @@ def grown(life: Life) -> list[tuple[Bound, float, float, float]]:
     return found
 
 
-def verdict(lives: Sequence[Life]) -> list[str]:
+def verdict(histories: Sequence[ProcessHistory]) -> list[str]:
     """Describe each resource that grew more than allowed."""
     return [
-        f"{life.name} (pid {life.pid}): {bound.name} grew by {growth / bound.unit:.1f} "
+        f"{history.name} (pid {history.pid}): {bound.name} grew by {growth / bound.unit:.1f} "
         f"from {level / bound.unit:.1f} (unit {bound.unit:g}), allowed {allowed / bound.unit:.1f}"
-        for life in lives
-        for bound, level, growth, allowed in grown(life)
+        for history in histories
+        for bound, level, growth, allowed in resource_growth(history)
         if growth > allowed
     ]

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from broker.access.permissions import (
     PUB,
     SUB,
-    Touch,
+    Requirement,
     name_of,
     needs_of,
     needs_to_end,
@@ -32,17 +32,17 @@ from broker.access.users import User, read_rules, read_users
 from broker.config import AccessSection
 from dledger.access.audit import EXT_OPERATION, EXT_OPERATION_MESSAGE, Audit, Operation, shown_name
 from dledger.access.credentials import Credentials, read_credentials
-from dledger.access.policies import Kind, Need, Rule, covers, decide
+from dledger.access.policies import Kind, RequiredPermission, Rule, covers, decide
 from dledger.access.signing import (
     ACCESS_KEY,
     NONCE,
     SIGNATURE,
-    answers_login,
     is_signed,
     is_signed_date,
+    verify_login,
 )
 from dledger.clock import Clock
-from dledger.codes import EXT_ASKER, EXT_ASKER_HOST, EXT_FORWARDED
+from dledger.codes import EXT_FORWARDED, EXT_PRINCIPAL, EXT_PRINCIPAL_HOST
 from dledger.codes import RequestCode as Code
 from dledger.errors import ConfigError, PermissionDeniedError
 from dledger.remoting.commands import Command, Frame
@@ -63,7 +63,7 @@ class UnknownUserError(PermissionDeniedError):
 
 
 @dataclass(eq=False, slots=True)
-class Person:
+class CachedUser:
     """A user's cached secrets, rules and authorization decisions.
 
     Attributes:
@@ -79,59 +79,59 @@ class Person:
     secrets: tuple[tuple[str, int], ...]
     is_super: bool
     rules: tuple[Rule, ...] = ()
-    is_known: bool = True
-    decided: dict[tuple[Need | str, str], bool] = field(default_factory=dict)
+    is_current: bool = True
+    decisions: dict[tuple[RequiredPermission | str, str], bool] = field(default_factory=dict)
 
-    def may(self, need: Need, source: str) -> bool:
+    def may(self, need: RequiredPermission, source: str) -> bool:
         """Return whether the user has a permission from a source address."""
         if self.is_super:
             return True
-        answer = self.decided.get((need, source))
-        if answer is None:
-            answer = self._note(need, source, decide(self.rules, need, source))
-        return answer
+        is_allowed = self.decisions.get((need, source))
+        if is_allowed is None:
+            is_allowed = self._remember(need, source, decide(self.rules, need, source))
+        return is_allowed
 
     def may_send(self, topic: str, source: str) -> bool:
         """Return whether the user may send to a topic from a source address."""
         if self.is_super:
             return True
-        answer = self.decided.get((topic, source))
-        if answer is None:
+        is_allowed = self.decisions.get((topic, source))
+        if is_allowed is None:
             needed = all(self.may(need, source) for need in needs_to_send(topic))
-            answer = self._note(topic, source, needed)
-        return answer
+            is_allowed = self._remember(topic, source, needed)
+        return is_allowed
 
-    def _note(self, asked: Need | str, source: str, answer: bool) -> bool:
-        if len(self.decided) >= _DECISIONS_MAX:
-            self.decided.clear()
-        self.decided[asked, source] = answer
-        return answer
+    def _remember(self, asked: RequiredPermission | str, source: str, is_allowed: bool) -> bool:
+        if len(self.decisions) >= _DECISIONS_MAX:
+            self.decisions.clear()
+        self.decisions[asked, source] = is_allowed
+        return is_allowed
 
 
-class Asker(NamedTuple):
+class Principal(NamedTuple):
     """The user and source address of a request, stored with the `Command`.
 
     `user` is None for an unauthenticated request in report-only mode.
     """
 
-    person: Person | None
+    user: CachedUser | None
     source: str
 
     @property
     def name(self) -> str:
         """The user's name, or empty if the request is unauthenticated."""
-        return "" if self.person is None else self.person.name
+        return "" if self.user is None else self.user.name
 
 
 class _Login(NamedTuple):
     """A connection's user, the secret that it used, and that secret's expiry (0: never)."""
 
-    person: Person
+    user: CachedUser
     secret: str
     until_ms: int
 
 
-class Guard:
+class Authorizer:
     """Authenticator and authorizer of requests, with a cache of the replicated users."""
 
     def __init__(
@@ -152,14 +152,16 @@ class Guard:
             secret_encryption,  # a large import that clusters without users avoid
         )
 
-        self._own = Person(credentials.access_key, ((credentials.secret_key, 0),), is_super=True)
+        self._own = CachedUser(
+            credentials.access_key, ((credentials.secret_key, 0),), is_super=True
+        )
         self._seal = partial(secret_encryption.seal, credentials.seal_key)
         self._unseal = partial(secret_encryption.unseal, credentials.seal_key)
         self._rows = rows
         self._clock = clock
         self._report_only = report_only
         self.audit = Audit(clock)
-        self._people: dict[str, Person] = {}
+        self._users: dict[str, CachedUser] = {}
         self._stored: dict[str, tuple[User, tuple[Rule, ...]]] = {}
         self.users_changed()
 
@@ -169,21 +171,21 @@ class Guard:
         stored = {
             name: (user, rules.get(name, ())) for name, user in read_users(self._rows).items()
         }
-        people = {self._own.name: self._own}
+        users = {self._own.name: self._own}
         for name, (user, own_rules) in stored.items():
-            known = self._people.get(name)
+            known = self._users.get(name)
             if known is not None and self._stored.get(name) == (user, own_rules):
-                people[name] = known
+                users[name] = known
             elif user.is_enabled and name != self._own.name:
                 held = tuple(
                     (self._unseal(name, secret.sealed), secret.valid_until_ms)
                     for secret in user.secrets
                 )
-                people[name] = Person(name, held, user.is_super, own_rules)
-        for name, known in self._people.items():
-            if people.get(name) is not known:
-                known.is_known = False
-        self._people, self._stored = people, stored
+                users[name] = CachedUser(name, held, user.is_super, own_rules)
+        for name, known in self._users.items():
+            if users.get(name) is not known:
+                known.is_current = False
+        self._users, self._stored = users, stored
 
     def is_own(self, name: str) -> bool:
         """Return whether a name is that of the cluster's own user."""
@@ -217,15 +219,17 @@ class Guard:
         signature = fields.get(SIGNATURE, "")
         login = None
         if isinstance(nonce, str):
-            login = self._login(name, lambda secret: answers_login(secret, nonce, signature))
+            login = self._login(name, lambda secret: verify_login(secret, nonce, signature))
         if login is None:
             context.pop(_LOGIN, None)
-            self._refuse(name, connection.peer_host, "AUTHENTICATE", "user or secret are wrong")
+            self._deny(name, connection.peer_host, "AUTHENTICATE", "user or secret are wrong")
         else:
             context[_LOGIN] = login
         return {}
 
-    def recognise_date(self, connection: Connection, name: str, date: str, signature: str) -> None:
+    def verify_signed_date(
+        self, connection: Connection, name: str, date: str, signature: str
+    ) -> None:
         """Verify the signature of a gRPC call, and log the connection in as its user.
 
         Raises:
@@ -234,7 +238,7 @@ class Guard:
         login = self._login(name, lambda secret: is_signed_date(secret, date, signature))
         if login is None:
             self.forget(connection)
-            self._refuse(name, connection.peer_host, "gRPC", "user or signature are wrong")
+            self._deny(name, connection.peer_host, "gRPC", "user or signature are wrong")
         else:
             connection.context[_LOGIN] = login
 
@@ -244,86 +248,88 @@ class Guard:
 
     def is_logged_in(self, connection: Connection) -> bool:
         """Return whether a connection's login is still valid."""
-        return self._holder(connection) is not None
+        return self._logged_in_user(connection) is not None
 
     def is_server(self, connection: Connection) -> bool:
         """Return whether the peer is logged in as the cluster's own user."""
-        return self._holder(connection) is self._own
+        return self._logged_in_user(connection) is self._own
 
     def may_send(self, connection: Connection, frame: Frame, topic: str) -> bool:
         """Return whether a send is authorized on the fast path. If not, `check` decides."""
-        person = self._holder(connection)
-        if person is None:
-            person = self._signer(*signed_fields(frame), frame.body)
-        return person is not None and person.may_send(topic, connection.peer_host)
+        user = self._logged_in_user(connection)
+        if user is None:
+            user = self._signer(*signed_fields(frame), frame.body)
+        return user is not None and user.may_send(topic, connection.peer_host)
 
     def _login(self, name: str, fits: Callable[[str], bool]) -> _Login | None:
         """Return a login for the first of a user's valid secrets that `fits`, or None."""
-        person = self._people.get(name)
-        for secret, until_ms in () if person is None else self._secrets(person):
-            if person is not None and fits(secret):
-                return _Login(person, secret, until_ms)
+        user = self._users.get(name)
+        for secret, until_ms in () if user is None else self._secrets(user):
+            if user is not None and fits(secret):
+                return _Login(user, secret, until_ms)
         return None
 
-    def _holder(self, connection: Connection) -> Person | None:
+    def _logged_in_user(self, connection: Connection) -> CachedUser | None:
         """Return the current record of a connection's user, or None if its login is invalid."""
         login = connection.context.get(_LOGIN)
         if not isinstance(login, _Login):
             return None
         if login.until_ms and self._clock.wall_ms() >= login.until_ms:
             return None
-        if not login.person.is_known:
-            login = self._login(login.person.name, login.secret.__eq__)
+        if not login.user.is_current:
+            login = self._login(login.user.name, login.secret.__eq__)
             if login is None:
                 return None
             connection.context[_LOGIN] = login
-        return login.person
+        return login.user
 
-    def _secrets(self, person: Person) -> Iterable[tuple[str, int]]:
+    def _secrets(self, user: CachedUser) -> Iterable[tuple[str, int]]:
         now_ms = self._clock.wall_ms()
-        return [held for held in person.secrets if not held[1] or now_ms < held[1]]
+        return [held for held in user.secrets if not held[1] or now_ms < held[1]]
 
-    def _asker(self, connection: Connection, command: Command) -> Asker:
+    def _principal(self, connection: Connection, command: Command) -> Principal:
         """Return a request's principal. For a forwarded request, that is the original sender."""
-        person, source = self._holder(connection), connection.peer_host
-        if person is None:
-            person = self._signed_by(connection, command)
-        if person is self._own and (name := _rare_field(command, EXT_ASKER)) is not None:
-            person = self._people.get(name)
-            source = command.ext.get(EXT_ASKER_HOST, "")
-            if person is None:
+        user, source = self._logged_in_user(connection), connection.peer_host
+        if user is None:
+            user = self._signed_by(connection, command)
+        if user is self._own and (name := _rare_field(command, EXT_PRINCIPAL)) is not None:
+            user = self._users.get(name)
+            source = command.ext.get(EXT_PRINCIPAL_HOST, "")
+            if user is None:
                 why = "disabled or removed" if name else _NO_USER
-                self._refuse(name, source, name_of(command.code), why)
-        return Asker(person, source)
+                self._deny(name, source, name_of(command.code), why)
+        return Principal(user, source)
 
-    def _signed_by(self, connection: Connection, command: Command) -> Person | None:
+    def _signed_by(self, connection: Connection, command: Command) -> CachedUser | None:
         fields, code, source = command.ext, name_of(command.code), connection.peer_host
         name, login = fields.get(ACCESS_KEY, ""), connection.context.get(_LOGIN)
         if name:
-            person = self._signer(fields, command.version, command.body)
-            if person is None:
-                self._refuse(name, source, code, "user or signature are wrong")
-            return person
+            user = self._signer(fields, command.version, command.body)
+            if user is None:
+                self._deny(name, source, code, "user or signature are wrong")
+            return user
         if isinstance(login, _Login):
             why = "disabled or removed, or has another secret by now"
-            self._refuse(login.person.name, source, code, why)
+            self._deny(login.user.name, source, code, why)
         else:
-            self._refuse("", source, code, _NO_USER)
+            self._deny("", source, code, _NO_USER)
         return None
 
     def _signer(
         self, fields: Mapping[str, str], version: int, body: bytes | memoryview
-    ) -> Person | None:
+    ) -> CachedUser | None:
         """Return the user who signed a request, or None if the signature is invalid."""
         login = self._login(
             fields.get(ACCESS_KEY, ""),
             lambda secret: is_signed(secret, fields, body, version=version),
         )
-        return None if login is None else login.person
+        return None if login is None else login.user
 
     # --- authorization ------------------------------------------------------------------------
 
-    def check(self, connection: Connection, command: Command, touches: Sequence[Touch]) -> None:
+    def check(
+        self, connection: Connection, command: Command, requirements: Sequence[Requirement]
+    ) -> None:
         """Authenticate and authorize a request, and store its principal in the command.
 
         Raises:
@@ -331,21 +337,23 @@ class Guard:
             PermissionDeniedError: The principal lacks a required permission.
             RequestError: The request is malformed.
         """
-        command.asker = asker = self._asker(connection, command)
+        command.asker = asker = self._principal(connection, command)
         operation = _operation(command)
-        changes = bool(operation) or any(touch.changes for touch in touches)
-        if asker.person is self._own and not changes:
+        changes = bool(operation) or any(requirement.changes for requirement in requirements)
+        if asker.user is self._own and not changes:
             return
         what = name_of(command.code)
-        if asker.person is not self._own and any(touch.servers_only for touch in touches):
-            self._refuse(asker.name, asker.source, what, _SERVERS_ONLY, denied=True)
-        needs = needs_of(touches, command)
+        if asker.user is not self._own and any(
+            requirement.servers_only for requirement in requirements
+        ):
+            self._deny(asker.name, asker.source, what, _SERVERS_ONLY, denied=True)
+        needs = needs_of(requirements, command)
         self._decide(asker, what, needs)
         is_handed_on = EXT_FORWARDED in command.ext and self.is_server(connection)
         if changes and not is_handed_on:  # the replica that forwarded it has audited it
             self.audit.allowed(asker.name, asker.source, what, needs, operation)
 
-    def require(self, command: Command, *needs: Need) -> None:
+    def require(self, command: Command, *needs: RequiredPermission) -> None:
         """Check further permissions that a handler determined from a request's contents.
 
         Raises:
@@ -354,14 +362,14 @@ class Guard:
         asker, what = _checked(command), name_of(command.code)
         self._decide(asker, what, needs, names=command.ext.values())
 
-    def may(self, command: Command, need: Need) -> bool:
+    def may(self, command: Command, need: RequiredPermission) -> bool:
         """Return whether a request's principal has a permission, without auditing a denial."""
         asker = _checked(command)
-        return self._report_only or (
-            asker.person is not None and asker.person.may(need, asker.source)
-        )
+        return self._report_only or (asker.user is not None and asker.user.may(need, asker.source))
 
-    def require_held(self, command: Command, granted: Iterable[Rule], *, is_super: bool) -> None:
+    def require_grantable(
+        self, command: Command, granted: Iterable[Rule], *, is_super: bool
+    ) -> None:
         """Check that a request's principal has every permission that it grants to a user.
 
         Args:
@@ -372,29 +380,31 @@ class Guard:
         Raises:
             PermissionDeniedError: The principal lacks a permission that it grants.
         """
-        person = _checked(command).person
-        if person is None or person.is_super:
+        user = _checked(command).user
+        if user is None or user.is_super:
             return
         missing = "everything" if is_super else ""
         for rule in granted:
-            if not covers(person.rules, rule):
+            if not covers(user.rules, rule):
                 missing = missing or str(rule)
         if missing:
             why = f"users can grant only permissions that they have, and this gives {missing}"
             what = name_of(command.code)
-            self._refuse(person.name, _checked(command).source, what, why, denied=True)
+            self._deny(user.name, _checked(command).source, what, why, denied=True)
 
-    def check_needs(self, connection: Connection, what: str, needs: Iterable[Need]) -> None:
+    def check_needs(
+        self, connection: Connection, what: str, needs: Iterable[RequiredPermission]
+    ) -> None:
         """Check the permissions of a connection's user for an operation that has no `Command`.
 
         Raises:
             UnknownUserError: The connection is not logged in.
             PermissionDeniedError: The user lacks one of the permissions.
         """
-        person = self._holder(connection)
-        if person is None:
-            self._refuse("", connection.peer_host, what, _NO_USER)
-        self._decide(Asker(person, connection.peer_host), what, needs)
+        user = self._logged_in_user(connection)
+        if user is None:
+            self._deny("", connection.peer_host, what, _NO_USER)
+        self._decide(Principal(user, connection.peer_host), what, needs)
 
     # --- members ------------------------------------------------------------------------------
 
@@ -404,10 +414,10 @@ class Guard:
 
     def may_end(self, connection: Connection, topic: str, opener: str) -> bool:
         """Return whether a producer may receive checks for a transaction that `opener` opened."""
-        person, source = self._member(connection)
-        if self._report_only or person is None:
+        user, source = self._member(connection)
+        if self._report_only or user is None:
             return self._report_only
-        return all(person.may(need, source) for need in needs_to_end(topic, opener, person.name))
+        return all(user.may(need, source) for need in needs_to_end(topic, opener, user.name))
 
     def check_reply(
         self, name: str, source: str, connection: Connection, topics: Iterable[str]
@@ -420,7 +430,7 @@ class Guard:
         Raises:
             PermissionDeniedError: There is no such topic.
         """
-        replier, (asked, asked_source) = self._people.get(name), self._member(connection)
+        replier, (asked, asked_source) = self._users.get(name), self._member(connection)
         if replier is not None and replier is asked:
             return
         is_possible = (
@@ -434,36 +444,36 @@ class Guard:
         )
         if not is_possible:
             why = "it needs Sub on a topic to which the requesting client may send"
-            self._refuse(name, source, "SEND_REPLY_MESSAGE", why, denied=True)
+            self._deny(name, source, "SEND_REPLY_MESSAGE", why, denied=True)
 
-    def _member(self, connection: Connection) -> tuple[Person | None, str]:
+    def _member(self, connection: Connection) -> tuple[CachedUser | None, str]:
         held = connection.context.get(_MEMBER)
-        if isinstance(held, Asker):
-            return self._people.get(held.name), held.source
-        return self._holder(connection), connection.peer_host
+        if isinstance(held, Principal):
+            return self._users.get(held.name), held.source
+        return self._logged_in_user(connection), connection.peer_host
 
     # --- internals ----------------------------------------------------------------------------
 
     def _decide(
         self,
-        asker: Asker,
+        asker: Principal,
         what: str,
-        needs: Iterable[Need],
+        needs: Iterable[RequiredPermission],
         names: Collection[str] | None = None,
     ) -> None:
         """Check permissions. If `names` is given, the error reveals no other resource names."""
-        if asker.person is None:
+        if asker.user is None:
             return  # report-only mode: the failed authentication is already audited
         for need in needs:
-            if not asker.person.may(need, asker.source):
+            if not asker.user.may(need, asker.source):
                 is_named = need.kind in (Kind.TOPIC, Kind.GROUP)
                 is_told = names is None or not is_named or need.name in names
                 lacks = need if is_told else f"{' or '.join(need.actions)} on the message's topic"
                 text = f"user {shown_name(asker.name)} needs {lacks} for {what}"
                 why = f"it needs {need}"
-                self._refuse(asker.name, asker.source, what, why, text=text, denied=True)
+                self._deny(asker.name, asker.source, what, why, text=text, denied=True)
 
-    def _refuse(
+    def _deny(
         self,
         name: str,
         source: str,
@@ -510,17 +520,17 @@ def _operation(command: Command) -> dict[str, str]:
     return {key: value for key, value in fields.items() if value}
 
 
-def _checked(command: Command) -> Asker:
+def _checked(command: Command) -> Principal:
     asker = command.asker
-    if not isinstance(asker, Asker):
+    if not isinstance(asker, Principal):
         raise UnknownUserError(f"{name_of(command.code)} was not checked")
     return asker
 
 
-def asker_of(command: Command) -> tuple[str, str]:
+def principal_of(command: Command) -> tuple[str, str]:
     """Return a request's user name and source address; both empty without access control."""
     asker = command.asker
-    return (asker.name, asker.source) if isinstance(asker, Asker) else ("", "")
+    return (asker.name, asker.source) if isinstance(asker, Principal) else ("", "")
 
 
 def on_behalf_of(command: Command) -> dict[str, object]:
@@ -529,12 +539,12 @@ def on_behalf_of(command: Command) -> dict[str, object]:
     An anonymous request gets an empty name. Without one it would count as the forwarding server's.
     """
     asker = command.asker
-    if not isinstance(asker, Asker):
+    if not isinstance(asker, Principal):
         return {}
-    return {EXT_ASKER: asker.name, EXT_ASKER_HOST: asker.source}
+    return {EXT_PRINCIPAL: asker.name, EXT_PRINCIPAL_HOST: asker.source}
 
 
-def guard_of(config: AccessSection, rows: RowReader, clock: Clock) -> Guard | None:
+def make_authorizer(config: AccessSection, rows: RowReader, clock: Clock) -> Authorizer | None:
     """Create the authorizer, or return None if no credentials file is configured.
 
     Raises:
@@ -547,4 +557,4 @@ def guard_of(config: AccessSection, rows: RowReader, clock: Clock) -> Guard | No
     if not credentials.seal_key:
         rule = "has no seal_key: it is a user's file, not that of the cluster's servers"
         raise ConfigError("access.credentials", str(path), rule)
-    return Guard(credentials, rows, clock, report_only=config.report_only)
+    return Authorizer(credentials, rows, clock, report_only=config.report_only)

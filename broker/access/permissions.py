@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from broker.names import HIDING_TOPICS
-from dledger.access.policies import Action, Kind, Need
+from broker.names import CARRIER_TOPICS
+from dledger.access.policies import Action, Kind, RequiredPermission
 from dledger.codes import DEAD_LETTER_PREFIX, PROBE_GROUP, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.message.trace import TRACE_TOPIC
@@ -46,7 +46,7 @@ MAKE: Final = (Action.CREATE, Action.UPDATE)
 UPDATE: Final = (Action.UPDATE,)
 DELETE: Final = (Action.DELETE,)
 Actions = tuple[Action, ...]
-SEE_ALL: Final = Need(Kind.CLUSTER, "*", GET)
+SEE_ALL: Final = RequiredPermission(Kind.CLUSTER, "*", GET)
 # Consumer groups that tools share between all users. No messages are load-balanced by them.
 _TOOLS: Final = frozenset({"TOOLS_CONSUMER", REPLAY_GROUP})
 _READING: Final = frozenset(
@@ -61,7 +61,7 @@ _READING: Final = frozenset(
 _TOPIC_OF_SENDS: Final[dict[int, str]] = {Code.SEND_MESSAGE: "topic"}
 
 
-class Touch(NamedTuple):
+class Requirement(NamedTuple):
     """One permission requirement of a request.
 
     Attributes:
@@ -71,42 +71,44 @@ class Touch(NamedTuple):
         servers_only: Whether only the cluster's own servers may send the request.
     """
 
-    needs: Callable[[Command], Iterable[Need]]
+    needs: Callable[[Command], Iterable[RequiredPermission]]
     text: str
     changes: bool = False
     servers_only: bool = False
 
 
-def _nothing(_command: Command) -> Iterable[Need]:
+def _nothing(_command: Command) -> Iterable[RequiredPermission]:
     return ()
 
 
-def on_topic(actions: Actions, field: str = "topic") -> Touch:
+def on_topic(actions: Actions, field: str = "topic") -> Requirement:
     """Require one of `actions` on the topic named in a header field."""
-    return Touch(
+    return Requirement(
         lambda command: [of_topic(command.ext.get(field, ""), actions)],
         f"{_names(actions)} on the topic",
         _change(actions),
     )
 
 
-def published() -> Touch:
+def published() -> Requirement:
     """Require Pub on the target topic of a send. Any user may send to the trace topic."""
 
-    def needs(command: Command) -> Iterable[Need]:
+    def needs(command: Command) -> Iterable[RequiredPermission]:
         return needs_to_send(command.ext.get(_TOPIC_OF_SENDS.get(command.code, "b"), ""))
 
-    return Touch(needs, f"{_names(PUB)} on the topic")
+    return Requirement(needs, f"{_names(PUB)} on the topic")
 
 
-def on_group(actions: Actions, field: str = "consumerGroup", *, is_optional: bool = False) -> Touch:
+def on_group(
+    actions: Actions, field: str = "consumerGroup", *, is_optional: bool = False
+) -> Requirement:
     """Require one of `actions` on the consumer group named in a header field.
 
     With `is_optional`, a request that names no group requires nothing. The probe group, which
     clients use to find the leader, is exempt. So are reads under the tools' groups.
     """
 
-    def needs(command: Command) -> Iterable[Need]:
+    def needs(command: Command) -> Iterable[RequiredPermission]:
         name = command.ext.get(field, "")
         if name == PROBE_GROUP and actions == SEE:
             return ()
@@ -115,59 +117,63 @@ def on_group(actions: Actions, field: str = "consumerGroup", *, is_optional: boo
         return [_named(Kind.GROUP, name, actions)] if name or not is_optional else ()
 
     text = f"{_names(actions)} on the group" + ", if one is named" * is_optional
-    return Touch(needs, text, _change(actions))
+    return Requirement(needs, text, _change(actions))
 
 
-def on_group_or_cluster(field: str) -> Touch:
+def on_group_or_cluster(field: str) -> Requirement:
     """Require visibility of the named consumer group, or of the cluster if none is named."""
 
-    def needs(command: Command) -> Iterable[Need]:
+    def needs(command: Command) -> Iterable[RequiredPermission]:
         name = command.ext.get(field, "")
-        return [Need(Kind.GROUP, name, SEE) if name else SEE_ALL]
+        return [RequiredPermission(Kind.GROUP, name, SEE) if name else SEE_ALL]
 
-    return Touch(needs, f"{_names(SEE)} on the group; without one {_names(GET)} on the cluster")
+    return Requirement(
+        needs, f"{_names(SEE)} on the group; without one {_names(GET)} on the cluster"
+    )
 
 
-def on_cluster(actions: Actions) -> Touch:
+def on_cluster(actions: Actions) -> Requirement:
     """Require one of `actions` on the cluster."""
-    need = [Need(Kind.CLUSTER, "*", actions)]
-    return Touch(lambda _command: need, f"{_names(actions)} on the cluster", _change(actions))
+    need = [RequiredPermission(Kind.CLUSTER, "*", actions)]
+    return Requirement(lambda _command: need, f"{_names(actions)} on the cluster", _change(actions))
 
 
-def on_user(actions: Actions, field: str = "username") -> Touch:
+def on_user(actions: Actions, field: str = "username") -> Requirement:
     """Require one of `actions` on the user named in a header field, as `ann` or `User:ann`."""
-    return Touch(
+    return Requirement(
         lambda command: [of_user(command.ext.get(field, ""), actions)],
         f"{_names(actions)} on the user",
         _change(actions),
     )
 
 
-def listed(needs: Callable[[bytes], Iterable[Need]], text: str, *, changes: bool = False) -> Touch:
+def listed(
+    needs: Callable[[bytes], Iterable[RequiredPermission]], text: str, *, changes: bool = False
+) -> Requirement:
     """Require the permissions that `needs` derives from the request body."""
-    return Touch(lambda command: needs(bytes(command.body)), text, changes)
+    return Requirement(lambda command: needs(bytes(command.body)), text, changes)
 
 
-def checks(text: str, *, changes: bool = False) -> Touch:
+def checks(text: str, *, changes: bool = False) -> Requirement:
     """Declare a requirement that the handler checks itself."""
-    return Touch(_nothing, text, changes)
+    return Requirement(_nothing, text, changes)
 
 
-ANYBODY: Final = Touch(_nothing, "any user")
-SERVERS: Final = Touch(_nothing, "a server of the cluster", servers_only=True)
+ANY_USER: Final = Requirement(_nothing, "any user")
+SERVERS: Final = Requirement(_nothing, "a server of the cluster", servers_only=True)
 
 
-def needs_of(touches: Sequence[Touch], command: Command) -> list[Need]:
+def needs_of(requirements: Sequence[Requirement], command: Command) -> list[RequiredPermission]:
     """Return all permissions that a request requires.
 
     Raises:
         InvalidParameterError: The header fields cannot be decoded.
         MalformedBodyError: The body does not match the request code.
     """
-    return [need for touch in touches for need in touch.needs(command)]
+    return [need for requirement in requirements for need in requirement.needs(command)]
 
 
-def of_topic(name: str, actions: Actions) -> Need:
+def of_topic(name: str, actions: Actions) -> RequiredPermission:
     """Return the permission for `actions` on a topic.
 
     Retry and dead-letter topics require a permission on their consumer group. Topics that store
@@ -176,22 +182,22 @@ def of_topic(name: str, actions: Actions) -> Need:
     for prefix in (RETRY_PREFIX, DEAD_LETTER_PREFIX):
         if name.startswith(prefix):
             return _named(Kind.GROUP, name[len(prefix) :], SUB if actions == PUB else actions)
-    return _named(Kind.TOPIC, "" if name in HIDING_TOPICS else name, actions)
+    return _named(Kind.TOPIC, "" if name in CARRIER_TOPICS else name, actions)
 
 
-def of_user(name: str, actions: Actions) -> Need:
+def of_user(name: str, actions: Actions) -> RequiredPermission:
     """Return the permission for `actions` on a user, named with or without `User:`."""
     kind, colon, rest = name.strip().partition(":")
     is_subject = colon and kind.lower() == Kind.USER.lower()
     return _named(Kind.USER, rest if is_subject else name.strip(), actions)
 
 
-def needs_to_send(name: str) -> Sequence[Need]:
+def needs_to_send(name: str) -> Sequence[RequiredPermission]:
     """Return the permissions required to send to a topic. The trace topic requires none."""
     return () if name == TRACE_TOPIC else (of_topic(name, PUB),)
 
 
-def needs_to_end(name: str, opener: str, user: str) -> Sequence[Need]:
+def needs_to_end(name: str, opener: str, user: str) -> Sequence[RequiredPermission]:
     """Return the permissions required to receive checks for a transaction and to end it.
 
     A check contains the message, so any user other than the opener also needs Sub on the topic.
@@ -208,8 +214,8 @@ def name_of(code: int) -> str:
         return str(code)
 
 
-def _named(kind: Kind, name: str, actions: Actions) -> Need:
-    return Need(kind, name or "*", actions)
+def _named(kind: Kind, name: str, actions: Actions) -> RequiredPermission:
+    return RequiredPermission(kind, name or "*", actions)
 
 
 def _change(actions: Actions) -> bool:
@@ -220,14 +226,14 @@ def _names(actions: Actions) -> str:
     return " or ".join(actions)
 
 
-def _consumers(body: bytes) -> Iterable[Need]:
+def _consumers(body: bytes) -> Iterable[RequiredPermission]:
     for consumer in decode_heartbeat(body).consumers:
         yield _member_of(consumer.group)
         for subscription in consumer.subscriptions:
             yield of_topic(subscription.topic, SUB)
 
 
-def _subscription(body: bytes) -> Iterable[Need]:
+def _subscription(body: bytes) -> Iterable[RequiredPermission]:
     said = parse_lenient_json(body) if body else None
     fields = said if isinstance(said, dict) else {}
     wanted = fields.get("subscriptionData")
@@ -235,24 +241,24 @@ def _subscription(body: bytes) -> Iterable[Need]:
     return [_member_of(str(fields.get("group") or "")), of_topic(str(topic or ""), SUB)]
 
 
-def _acks(body: bytes) -> Iterable[Need]:
+def _acks(body: bytes) -> Iterable[RequiredPermission]:
     for ack in decode_batch_ack(body).acks:
         yield _member_of(ack.group)
         yield of_topic(ack.topic, SUB)
 
 
-def _assignment(body: bytes) -> Iterable[Need]:
-    asked = decode_query_assignment(body)
-    return [_member_of(asked.group), of_topic(asked.topic, SUB)]
+def _assignment(body: bytes) -> Iterable[RequiredPermission]:
+    requested = decode_query_assignment(body)
+    return [_member_of(requested.group), of_topic(requested.topic, SUB)]
 
 
-def _mode(body: bytes) -> Iterable[Need]:
-    asked = decode_request_mode(body)
-    return [Need(Kind.GROUP, asked.group, MAKE), of_topic(asked.topic, USE)]
+def _mode(body: bytes) -> Iterable[RequiredPermission]:
+    requested = decode_request_mode(body)
+    return [RequiredPermission(Kind.GROUP, requested.group, MAKE), of_topic(requested.topic, USE)]
 
 
-def _member_of(group: str) -> Need:
-    return Need(Kind.GROUP, group, SUB)
+def _member_of(group: str) -> RequiredPermission:
+    return RequiredPermission(Kind.GROUP, group, SUB)
 
 
 _MEMBERSHIP = "Sub on the groups and their topics"
@@ -268,12 +274,14 @@ MODE_IN_BODY = listed(
     _mode, "Create or Update on the group, Pub or Sub or Get on the topic", changes=True
 )
 GROUP_IN_BODY = listed(
-    lambda body: [Need(Kind.GROUP, decode_group_config(body).name, MAKE)],
+    lambda body: [RequiredPermission(Kind.GROUP, decode_group_config(body).name, MAKE)],
     "Create or Update on the group",
     changes=True,
 )
 GROUPS_IN_BODY = listed(
-    lambda body: [Need(Kind.GROUP, group.name, MAKE) for group in decode_group_configs(body)],
+    lambda body: [
+        RequiredPermission(Kind.GROUP, group.name, MAKE) for group in decode_group_configs(body)
+    ],
     "Create or Update on the groups",
     changes=True,
 )
@@ -288,7 +296,9 @@ DELETED_TOPICS_IN_BODY = listed(
     changes=True,
 )
 DELETED_GROUPS_IN_BODY = listed(
-    lambda body: [Need(Kind.GROUP, name, DELETE) for name in decode_deleted_groups(body)[0]],
+    lambda body: [
+        RequiredPermission(Kind.GROUP, name, DELETE) for name in decode_deleted_groups(body)[0]
+    ],
     "Delete on the groups",
     changes=True,
 )

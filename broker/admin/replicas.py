@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from broker.access.permissions import ANYBODY, UPDATE, on_cluster
+from broker.access.permissions import ANY_USER, UPDATE, on_cluster
 from broker.cluster.raft_setup import describe
 from broker.config import parse_address
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode as Code
 from dledger.errors import ConfigError, InvalidParameterError
 from dledger.raft.group_configuration import Configuration
@@ -28,7 +28,7 @@ class ReplicaProcessor:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @answers(Code.TRANSFER_LEADER, at=Place.LEADER, needs=[on_cluster(UPDATE)])
+    @handles(Code.TRANSFER_LEADER, at=HandledBy.LEADER, needs=[on_cluster(UPDATE)])
     async def transfer_leader(self, connection: Connection, command: Command) -> None:
         """Transfer leadership to another replica."""
         target = command.header(TransferLeaderHeader).replica_id or None
@@ -36,10 +36,10 @@ class ReplicaProcessor:
         if leader == self._context.config.replica_id:
             # A deposed leader may still believe that it leads, so confirm with a majority.
             await self._context.raft.read_barrier()
-        answer = TransferLeaderResponse(replica_id=leader or "")
-        connection.reply(command, 0, to_ext(answer))
+        response = TransferLeaderResponse(replica_id=leader or "")
+        connection.reply(command, 0, to_ext(response))
 
-    @answers(Code.ADD_REPLICA, at=Place.LEADER, needs=[on_cluster(UPDATE)])
+    @handles(Code.ADD_REPLICA, at=HandledBy.LEADER, needs=[on_cluster(UPDATE)])
     async def add(self, connection: Connection, command: Command) -> None:
         """Add a replica as a learner. It becomes a voter when it has caught up."""
         header = command.header(AddReplicaHeader)
@@ -50,21 +50,21 @@ class ReplicaProcessor:
                 raise InvalidParameterError(str(error)) from error
         changes = self._context.raft.changes
         changed = await changes.add(header.replica_id, header.address, header.raft_address)
-        self._answer(connection, command, changed)
+        self._respond(connection, command, changed)
 
-    @answers(Code.REMOVE_REPLICA, at=Place.LEADER, needs=[on_cluster(UPDATE)])
+    @handles(Code.REMOVE_REPLICA, at=HandledBy.LEADER, needs=[on_cluster(UPDATE)])
     async def remove(self, connection: Connection, command: Command) -> None:
         """Remove a replica permanently. A leader transfers leadership before its removal."""
         header = command.header(RemoveReplicaHeader)
         changed = await self._context.raft.changes.remove(header.replica_id)
-        self._answer(connection, command, changed)
+        self._respond(connection, command, changed)
 
-    @answers(Code.GET_REPLICAS, at=Place.LEADER, needs=[ANYBODY])
+    @handles(Code.GET_REPLICAS, at=HandledBy.LEADER, needs=[ANY_USER])
     async def configuration(self, connection: Connection, command: Command) -> None:
         """Respond with the confirmed membership of the broker group."""
         found, is_settled = await self._context.raft.changes.outcome()
-        answer = describe(found, is_settled=is_settled)
-        connection.reply(command, body=encode_group_configuration(answer))
+        response = describe(found, is_settled=is_settled)
+        connection.reply(command, body=encode_group_configuration(response))
 
-    def _answer(self, connection: Connection, command: Command, found: Configuration) -> None:
+    def _respond(self, connection: Connection, command: Command, found: Configuration) -> None:
         connection.reply(command, body=encode_group_configuration(describe(found)))

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.access.permissions import GET, UPDATE, on_cluster
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.live_settings import LiveSettings, PutSettings, Scope, parse_properties
 from dledger.codes import AUTO_CREATE_TOPIC
@@ -31,7 +31,7 @@ class SettingsProcessor:
         self._context = context
         self._live = live
 
-    @answers(Code.GET_BROKER_CONFIG, at=Place.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_BROKER_CONFIG, at=HandledBy.HERE, needs=[on_cluster(GET)])
     def show(self, connection: Connection, command: Command) -> None:
         """Respond with the effective settings in the Java properties format."""
         lines = sorted(f"{name}={value}" for name, value in flatten_config(self._context.config))
@@ -39,7 +39,7 @@ class SettingsProcessor:
         version = encode_data_version(DataVersion()).decode()
         connection.reply(command, 0, {"version": version}, body=text.encode())
 
-    @answers(Code.UPDATE_BROKER_CONFIG, at=Place.HERE, needs=[on_cluster(UPDATE)])
+    @handles(Code.UPDATE_BROKER_CONFIG, at=HandledBy.HERE, needs=[on_cluster(UPDATE)])
     async def update(self, connection: Connection, command: Command) -> None:
         """Change the live settings given in the Java properties format.
 
@@ -63,7 +63,7 @@ class SettingsProcessor:
                 await self._change_template()
             await self._context.raft.apply_barrier()
         else:
-            self._live.set_here(changes)
+            self._live.set_local(changes)
             self._context.config = self._live.current()
             if "log_level" in changes:
                 logging.getLogger().setLevel(self._context.config.log_level)

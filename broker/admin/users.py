@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from broker.access.authorizer import asker_of
+from broker.access.authorizer import principal_of
 from broker.access.permissions import CREATE, DELETE, GET, UPDATE, checks, of_user, on_user
 from broker.access.users import (
     USERS_MAX,
@@ -19,7 +19,7 @@ from broker.access.users import (
 )
 from broker.context import BrokerContext
 from broker.forwarding import language_of
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.users import ChangeAccess
@@ -49,7 +49,7 @@ from dledger.remoting.server import Connection
 GRACE_MAX_MS: Final = 30 * 86_400_000
 OLD_MAX: Final = 4  # replaced secrets that may still be valid
 LEVEL_WAIT_S: Final = 5.0
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 _SUPER, _NORMAL, _ENABLED, _DISABLED = "Super", "Normal", "enable", "disable"
 
 
@@ -64,12 +64,12 @@ class AccessProcessor:
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._guard = context.guard
-        self._turn = asyncio.Lock()  # serializes read-modify-write changes
+        self._authorizer = context.authorizer
+        self._lock = asyncio.Lock()  # serializes read-modify-write changes
 
-    @answers(
+    @handles(
         Code.AUTHENTICATE,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[checks("nothing: this is the login")],
     )
     def log_in(self, connection: Connection, command: Command) -> None:
@@ -78,23 +78,23 @@ class AccessProcessor:
         Raises:
             UnknownUserError: The user does not exist, or the secret is wrong.
         """
-        fields = {} if self._guard is None else self._guard.log_in(connection, command)
+        fields = {} if self._authorizer is None else self._authorizer.log_in(connection, command)
         connection.reply(command, 0, fields)
 
     # --- users --------------------------------------------------------------------------------
 
-    @answers(Code.AUTH_CREATE_USER, at=Place.LEADER, needs=[on_user(CREATE)])
+    @handles(Code.AUTH_CREATE_USER, at=HandledBy.LEADER, needs=[on_user(CREATE)])
     async def create_user(self, connection: Connection, command: Command) -> None:
         """Create a user. Succeed without a change if an identical user exists.
 
         Raises:
             InvalidParameterError: A value is invalid, or a different user has the same name.
         """
-        asked, name = decode_user(bytes(command.body)), _user_name(command)
-        async with self._turn:
+        requested, name = decode_user(bytes(command.body)), _user_name(command)
+        async with self._lock:
             await self._context.raft.read_barrier()  # a no-op success must not rely on stale state
             users = read_users(self._context.store.rows)
-            if name in users and self._is_as_asked(name, users[name], asked):
+            if name in users and self._is_as_requested(name, users[name], requested):
                 await self._context.raft.apply_barrier()
                 connection.reply(command)
                 return
@@ -102,17 +102,17 @@ class AccessProcessor:
                 raise InvalidParameterError(f"there is a user {name} already")
             if len(users) >= USERS_MAX:
                 raise FlowControlError(f"the limit of {USERS_MAX} users is reached")
-            secrets = (self._sealed(name, asked.secret or ""),)
-            user = User(secrets, _is_super(asked, False), _is_enabled(asked, True))
-            self._require_held(command, (), is_super=user.is_super)
+            secrets = (self._sealed(name, requested.secret or ""),)
+            user = User(secrets, _is_super(requested, False), _is_enabled(requested, True))
+            self._require_grantable(command, (), is_super=user.is_super)
             await self._put([user_row(name, user)])
-            self._note(command, f"created user {name}{' (super)' * user.is_super}")
+            self._audit(command, f"created user {name}{' (super)' * user.is_super}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(
+    @handles(
         Code.AUTH_UPDATE_USER,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[on_user(UPDATE), checks("every permission that the user has")],
     )
     async def update_user(self, connection: Connection, command: Command) -> None:
@@ -122,25 +122,27 @@ class AccessProcessor:
             UserNotFoundError: The user does not exist.
             InvalidParameterError: A value is invalid.
         """
-        asked, name = decode_user(bytes(command.body)), _user_name(command)
-        async with self._turn:
+        requested, name = decode_user(bytes(command.body)), _user_name(command)
+        async with self._lock:
             user = self._user(name)
             secrets = user.secrets
-            if asked.secret:
-                newest = self._sealed(name, asked.secret)
-                secrets = (newest, *self._outgoing(name, user, asked.secret, command))
+            if requested.secret:
+                newest = self._sealed(name, requested.secret)
+                secrets = (newest, *self._outgoing(name, user, requested.secret, command))
             changed = User(
-                secrets, _is_super(asked, user.is_super), _is_enabled(asked, user.is_enabled)
+                secrets,
+                _is_super(requested, user.is_super),
+                _is_enabled(requested, user.is_enabled),
             )
             # Setting a user's secret confers all of that user's permissions.
             held = read_rules(self._context.store.rows).get(name, ())
-            self._require_held(command, held, is_super=user.is_super or changed.is_super)
+            self._require_grantable(command, held, is_super=user.is_super or changed.is_super)
             await self._put([user_row(name, changed)])
-            self._note(command, f"changed user {name}: {_differences(user, changed)}")
+            self._audit(command, f"changed user {name}: {_differences(user, changed)}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.AUTH_DELETE_USER, at=Place.LEADER, needs=[on_user(DELETE)])
+    @handles(Code.AUTH_DELETE_USER, at=HandledBy.LEADER, needs=[on_user(DELETE)])
     async def delete_user(self, connection: Connection, command: Command) -> None:
         """Delete a user and the user's rules.
 
@@ -148,7 +150,7 @@ class AccessProcessor:
             UserNotFoundError: The user does not exist.
         """
         name = _user_name(command)
-        async with self._turn:
+        async with self._lock:
             await self._context.raft.read_barrier()  # as in `create_user`
             try:
                 user = self._user(name)
@@ -156,26 +158,28 @@ class AccessProcessor:
                 if not _may_be_done(command):
                     raise
             else:
-                self._require_held(command, (), is_super=user.is_super)
+                self._require_grantable(command, (), is_super=user.is_super)
                 await self._put([user_row(name, None), rules_row(name, ())])
-                self._note(command, f"deleted user {name}")
+                self._audit(command, f"deleted user {name}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(
-        Code.AUTH_GET_USER, at=Place.LEADER, needs=[checks("Get on the user, except for oneself")]
+    @handles(
+        Code.AUTH_GET_USER,
+        at=HandledBy.LEADER,
+        needs=[checks("Get on the user, except for oneself")],
     )
     def get_user(self, connection: Connection, command: Command) -> None:
         """Respond with one user, or with an empty body if the user does not exist."""
         name = _user_name(command)
-        self._require_sight(command, name)
+        self._require_visible(command, name)
         user = read_users(self._context.store.rows).get(name)
         body = b"" if user is None else encode_access(_to_user(name, user))
         connection.reply(command, body=body)
 
-    @answers(
+    @handles(
         Code.AUTH_LIST_USER,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[checks("any user; lists the users that the user may see")],
     )
     def list_users(self, connection: Connection, command: Command) -> None:
@@ -191,10 +195,10 @@ class AccessProcessor:
 
     # --- rules --------------------------------------------------------------------------------
 
-    @answers(
+    @handles(
         Code.AUTH_CREATE_ACL,
         Code.AUTH_UPDATE_ACL,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[checks("Update on the user, and every permission granted", changes=True)],
     )
     async def put_rules(self, connection: Connection, command: Command) -> None:
@@ -204,8 +208,8 @@ class AccessProcessor:
             UserNotFoundError: The user does not exist.
             InvalidParameterError: A rule is invalid.
         """
-        asked = decode_acl(bytes(command.body))
-        name = _subject(command.ext.get("subject") or asked.subject or "")
+        requested = decode_acl(bytes(command.body))
+        name = _subject(command.ext.get("subject") or requested.subject or "")
         new = [
             make_rule(
                 entry.resource,
@@ -213,28 +217,28 @@ class AccessProcessor:
                 entry.sources or (),
                 allow=(entry.decision or "Allow").strip().lower() != "deny",
             )
-            for policy in asked.policies or ()
+            for policy in requested.policies or ()
             for entry in policy.entries or ()
         ]
         if not new:
             raise InvalidParameterError("there is no rule in the request")
         self._context.require(command, of_user(name, UPDATE))
-        async with self._turn:
+        async with self._lock:
             self._user(name)
             resources = {rule.resource for rule in new}
             held = read_rules(self._context.store.rows).get(name, ())
             rules = [*(rule for rule in held if rule.resource not in resources), *new]
             if len(rules) > RULES_MAX:
                 raise FlowControlError(f"a user can have at most {RULES_MAX} rules")
-            self._require_held(command, gains(held, rules))
+            self._require_grantable(command, gains(held, rules))
             await self._put([rules_row(name, rules)])
-            self._note(command, f"granted {name}: {'; '.join(map(str, new))}")
+            self._audit(command, f"granted {name}: {'; '.join(map(str, new))}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(
+    @handles(
         Code.AUTH_DELETE_ACL,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[checks("Update on the user, and every permission granted", changes=True)],
     )
     async def delete_rules(self, connection: Connection, command: Command) -> None:
@@ -246,35 +250,37 @@ class AccessProcessor:
         name = _subject(command.ext.get("subject", ""))
         resource = command.ext.get("resource", "").strip()
         self._context.require(command, of_user(name, UPDATE))
-        async with self._turn:
+        async with self._lock:
             await self._context.raft.read_barrier()  # as in `create_user`
             held = read_rules(self._context.store.rows).get(name, ())
             kept = [rule for rule in held if resource and rule.resource != resource]
             if len(kept) < len(held):
-                self._require_held(command, gains(held, kept))
+                self._require_grantable(command, gains(held, kept))
                 await self._put([rules_row(name, kept)])
                 gone = (str(rule) for rule in held if rule not in kept)
-                self._note(command, f"took from {name}: {'; '.join(gone)}")
+                self._audit(command, f"took from {name}: {'; '.join(gone)}")
             elif not _may_be_done(command):
                 raise NotFoundError(f"user {name} has no rule on {resource or 'anything'}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(
-        Code.AUTH_GET_ACL, at=Place.LEADER, needs=[checks("Get on the user, except for oneself")]
+    @handles(
+        Code.AUTH_GET_ACL,
+        at=HandledBy.LEADER,
+        needs=[checks("Get on the user, except for oneself")],
     )
     def get_rules(self, connection: Connection, command: Command) -> None:
         """Respond with a user's rules, or with an empty body if there are none."""
         name = _subject(command.ext.get("subject", ""))
-        self._require_sight(command, name)
+        self._require_visible(command, name)
         rules = read_rules(self._context.store.rows).get(name, ())
         connection.reply(
             command, body=encode_access(acl_of(name, map(_fields, rules))) if rules else b""
         )
 
-    @answers(
+    @handles(
         Code.AUTH_LIST_ACL,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[checks("any user; lists the users that the user may see")],
     )
     def list_rules(self, connection: Connection, command: Command) -> None:
@@ -290,29 +296,29 @@ class AccessProcessor:
 
     # --- internals ----------------------------------------------------------------------------
 
-    def _require_held(
+    def _require_grantable(
         self, command: Command, granted: Iterable[Rule], *, is_super: bool = False
     ) -> None:
-        if self._guard is not None:
-            self._guard.require_held(command, granted, is_super=is_super)
+        if self._authorizer is not None:
+            self._authorizer.require_grantable(command, granted, is_super=is_super)
 
-    def _require_sight(self, command: Command, name: str) -> None:
-        if asker_of(command)[0] != name:
+    def _require_visible(self, command: Command, name: str) -> None:
+        if principal_of(command)[0] != name:
             self._context.require(command, of_user(name, GET))
 
     def _may_see(self, command: Command, name: str) -> bool:
-        return asker_of(command)[0] == name or self._context.may(command, of_user(name, GET))
+        return principal_of(command)[0] == name or self._context.may(command, of_user(name, GET))
 
-    def _note(self, command: Command, what: str) -> None:
-        if self._guard is not None:
-            self._guard.audit.changed(*asker_of(command), what)
+    def _audit(self, command: Command, what: str) -> None:
+        if self._authorizer is not None:
+            self._authorizer.audit.changed(*principal_of(command), what)
 
-    def _is_as_asked(self, name: str, user: User, asked: UserInfo) -> bool:
-        wanted = _is_super(asked, False), _is_enabled(asked, True)
+    def _is_as_requested(self, name: str, user: User, requested: UserInfo) -> bool:
+        wanted = _is_super(requested, False), _is_enabled(requested, True)
         return (
-            self._guard is not None
+            self._authorizer is not None
             and (user.is_super, user.is_enabled) == wanted
-            and self._guard.is_sealed(name, asked.secret or "", user.secrets[0].sealed)
+            and self._authorizer.is_sealed(name, requested.secret or "", user.secrets[0].sealed)
         )
 
     def _user(self, name: str) -> User:
@@ -326,10 +332,10 @@ class AccessProcessor:
         return user
 
     def _is_own(self, name: str) -> bool:
-        return self._guard is not None and self._guard.is_own(name)
+        return self._authorizer is not None and self._authorizer.is_own(name)
 
     def _sealed(self, name: str, secret: str) -> Secret:
-        if self._guard is None:
+        if self._authorizer is None:
             raise PermissionDeniedError(
                 "this cluster has no users: set access.credentials in every broker.toml first "
                 "(docs/security.md)"
@@ -339,7 +345,7 @@ class AccessProcessor:
             check_secret(secret)
         except ConfigError as error:
             raise InvalidParameterError(str(error)) from error
-        return Secret(self._guard.seal(name, secret))
+        return Secret(self._authorizer.seal(name, secret))
 
     def _outgoing(self, name: str, user: User, secret: str, command: Command) -> Iterable[Secret]:
         """Return the old secrets that stay valid for a grace period, newest first.
@@ -350,13 +356,15 @@ class AccessProcessor:
         grace_ms = int(text) if text.isascii() and text.isdigit() else -1
         if not 0 <= grace_ms <= GRACE_MAX_MS:
             raise InvalidParameterError(f"graceMs must be from 0 to {GRACE_MAX_MS}")
-        now_ms, guard = self._context.clock.wall_ms(), self._guard
-        if not grace_ms or guard is None:
+        now_ms, authorizer = self._context.clock.wall_ms(), self._authorizer
+        if not grace_ms or authorizer is None:
             return ()
         last, *others = user.secrets
         left = [Secret(last.sealed, now_ms + grace_ms)]
         left += [held for held in others if held.valid_until_ms > now_ms]
-        return [held for held in left if not guard.is_sealed(name, secret, held.sealed)][:OLD_MAX]
+        return [held for held in left if not authorizer.is_sealed(name, secret, held.sealed)][
+            :OLD_MAX
+        ]
 
     async def _put(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         await self._wait_for_level()
@@ -373,7 +381,7 @@ class AccessProcessor:
                     "possible only when all replicas run this version: upgrade or start "
                     f"{', '.join(older) or 'the others'}"
                 )
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
 def _differences(before: User, after: User) -> str:
@@ -408,12 +416,12 @@ def _subject(text: str) -> str:
     return name[len(SUBJECT) :]
 
 
-def _is_super(asked: UserInfo, default: bool) -> bool:
-    return _one_of(asked.type, _SUPER, _NORMAL, default)
+def _is_super(requested: UserInfo, default: bool) -> bool:
+    return _one_of(requested.type, _SUPER, _NORMAL, default)
 
 
-def _is_enabled(asked: UserInfo, default: bool) -> bool:
-    return _one_of(asked.status, _ENABLED, _DISABLED, default)
+def _is_enabled(requested: UserInfo, default: bool) -> bool:
+    return _one_of(requested.status, _ENABLED, _DISABLED, default)
 
 
 def _one_of(text: str | None, yes: str, no: str, default: bool) -> bool:

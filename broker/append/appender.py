@@ -30,15 +30,15 @@ from typing import NamedTuple, Protocol
 from broker.append.deduplication import (
     AppendCallback,
     AppendRequest,
+    InFlightRequests,
     MessageId,
-    MessageIds,
-    NumberedSends,
-    RequestsUnderWay,
+    MessageIdDeduplicator,
     SendTable,
+    SequenceDeduplicator,
 )
 from broker.interfaces import RaftView
 from broker.replicated import attached_commands
-from broker.replicated.attached_commands import Rider
+from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.change_events import MessagesApplied
 from broker.replicated.messages_command import (
     RUN,
@@ -47,7 +47,7 @@ from broker.replicated.messages_command import (
     MessagesBuilder,
     Part,
     SendIdentity,
-    Singles,
+    SingleMessages,
 )
 from dledger.clock import Clock
 from dledger.errors import (
@@ -61,7 +61,7 @@ from dledger.errors import (
     invariant,
 )
 from dledger.model import TopicConfig
-from store.state.producer_state import LaneLimits
+from store.state.producer_state import DeduplicationLimits
 
 __all__ = ["Appender", "AppenderConfig", "AppenderStatistics", "EncodedMessage"]
 
@@ -92,7 +92,7 @@ class AppenderConfig:
     request_bytes_max: int = 6 * 1024 * 1024
     pending_bytes_max: int = 48 * 1024 * 1024
     commands_in_flight_max: int = 64
-    lanes: LaneLimits = LaneLimits()  # noqa: RUF009 - frozen
+    lanes: DeduplicationLimits = DeduplicationLimits()  # noqa: RUF009 - frozen
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
@@ -130,21 +130,21 @@ class AppliedState(SendTable, Protocol):
 class _SinglesRequest(NamedTuple):
     """Single messages from the fast path, with their callbacks."""
 
-    singles: Singles
+    singles: SingleMessages
     callback: SinglesCallback
     on_committed: Callable[[], None] | None
 
 
-class _Gathering:
+class _PendingBatch:
     """A MESSAGES command that is being filled or is in flight. Implements `StampedCommand`."""
 
     __slots__ = (
+        "_attached_bytes",
         "_owner",
-        "_riders_bytes",
+        "attachments",
         "builder",
         "prefix",
         "requests",
-        "riders",
         "singles",
         "size_bytes",
         "whole",
@@ -153,7 +153,7 @@ class _Gathering:
     def __init__(
         self,
         owner: Appender,
-        limits: LaneLimits,
+        limits: DeduplicationLimits,
         prefix: bytes = b"",
         whole: ProposalCallback | None = None,
     ) -> None:
@@ -164,8 +164,8 @@ class _Gathering:
         self.size_bytes = len(prefix) + self.builder.size_bytes
         self.requests: list[AppendRequest] = []
         self.singles: list[_SinglesRequest] = []
-        self.riders: list[tuple[Rider, Part, int]] = []
-        self._riders_bytes = attached_commands.prefix_bytes([])
+        self.attachments: list[tuple[AttachedCommand, Part, int]] = []
+        self._attached_bytes = attached_commands.prefix_bytes([])
 
     def add_singles(self, request: _SinglesRequest) -> None:
         """Add single messages from many requests that share one callback."""
@@ -173,34 +173,34 @@ class _Gathering:
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
         self.singles.append(request)
 
-    def add(self, request: AppendRequest, rider: Rider | None) -> None:
+    def add(self, request: AppendRequest, attached: AttachedCommand | None) -> None:
         """Add the messages of one request."""
         self.builder.add(request.topic.topic_id, request.queue_id, request.part)
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
-        if rider is not None:
-            self.riders.append((rider, request.part, request.topic.topic_id))
-            self._riders_bytes += rider.size_bytes
-            self.size_bytes += self._riders_bytes
+        if attached is not None:
+            self.attachments.append((attached, request.part, request.topic.topic_id))
+            self._attached_bytes += attached.size_bytes
+            self.size_bytes += self._attached_bytes
         self.requests.append(request)
 
     def encode(self, body_offset: int) -> bytearray:
         """Encode the command for its position in the log. Called once."""
-        if not self.riders:
+        if not self.attachments:
             start = len(self.prefix)
             messages = self._owner._encode(self.builder, body_offset + start)
             return bytearray(self.prefix) + messages if start else messages
-        start = attached_commands.prefix_bytes(self.riders)
+        start = attached_commands.prefix_bytes(self.attachments)
         messages = self._owner._encode(self.builder, body_offset + start)
-        prefix = attached_commands.encode_prefix(self.riders, self._owner.group_ms())
+        prefix = attached_commands.encode_prefix(self.attachments, self._owner.group_ms())
         return bytearray().join((prefix, messages))
 
-    def takes(self, rider: Rider | None) -> bool:
+    def takes(self, attached: AttachedCommand | None) -> bool:
         """Return whether a request with this attached command, or with none, may join."""
         if self.whole is not None:
             return False
-        if rider is None:
-            return not self.riders
-        return 0 < len(self.riders) < attached_commands.RIDERS_MAX
+        if attached is None:
+            return not self.attachments
+        return 0 < len(self.attachments) < attached_commands.ATTACHED_MAX
 
 
 class Appender:
@@ -216,7 +216,7 @@ class Appender:
         store: AppliedState,
         config: AppenderConfig,
         clock: Clock,
-        message_ids: MessageIds | None = None,
+        message_ids: MessageIdDeduplicator | None = None,
         group_ms: Callable[[], int] | None = None,
     ) -> None:
         """Create an appender and register it as a listener of `raft`.
@@ -236,15 +236,15 @@ class Appender:
         self._serving_term: int | None = None
         # Next offset of each queue written in this term. Never below the store's.
         self._next_offsets: dict[tuple[int, int], int] = {}
-        self._under_way = RequestsUnderWay()
-        self._numbered = NumberedSends(store, self._under_way)
+        self._in_flight = InFlightRequests()
+        self._numbered = SequenceDeduplicator(store, self._in_flight)
         self.message_ids = message_ids
         self.group_ms = group_ms or clock.wall_ms
         # Returns whether a consumer is long-polling a queue, given topic ID and queue ID.
         self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
         self._store_timestamp_ms = 0
-        self._waiting: deque[_Gathering] = deque()  # the last one may still grow
-        self._gatherers: list[Callable[[], None]] = []
+        self._waiting: deque[_PendingBatch] = deque()  # the last one may still grow
+        self._flush_callbacks: list[Callable[[], None]] = []
         self._flush_scheduled = False
         self._commands_in_flight = 0
         self._pending_bytes = 0
@@ -272,8 +272,8 @@ class Appender:
         callback: AppendCallback,
         identity: SendIdentity | None = None,
         *,
-        rider: Rider | None = None,
-        leave: Callable[[], None] | None = None,
+        attached: AttachedCommand | None = None,
+        flush_response: Callable[[], None] | None = None,
     ) -> bool:
         """Append the messages of one request at consecutive offsets of one queue.
 
@@ -308,28 +308,28 @@ class Appender:
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
-        if identity is not None and self._repeats(
+        if identity is not None and self._deduplicate(
             topic.topic_id, queue_id, identity, len(messages), callback
         ):
             return True
         part = Part(topic.topic_id, messages, identity)
         size = part.command_bytes + (
-            attached_commands.prefix_bytes([(rider, part, 0)]) if rider else 0
+            attached_commands.prefix_bytes([(attached, part, 0)]) if attached else 0
         )
-        self._check_room(len(messages), size)
-        gathering = self._gathering(size, rider)
-        before = gathering.size_bytes
-        request = AppendRequest(part, topic, queue_id, callback, leave)
-        if request.lane is not None:
-            self._under_way.add(request.lane, request)
-        gathering.add(request, rider)
-        self._pending_bytes += gathering.size_bytes - before
+        self._check_capacity(len(messages), size)
+        batch = self._pending_batch(size, attached)
+        before = batch.size_bytes
+        request = AppendRequest(part, topic, queue_id, callback, flush_response)
+        if request.producer_key is not None:
+            self._in_flight.add(request.producer_key, request)
+        batch.add(request, attached)
+        self._pending_bytes += batch.size_bytes - before
         self._schedule_flush()
         return False
 
-    def knows(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
+    def has_seen(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
         """Return whether `append` would treat a single message as a duplicate or as stale."""
-        return self._numbered.knows(topic_id, queue_id, identity)
+        return self._numbered.has_seen(topic_id, queue_id, identity)
 
     def append_once(
         self,
@@ -339,28 +339,28 @@ class Appender:
         callback: AppendCallback,
         message_id: MessageId,
         *,
-        rider: Rider | None = None,
+        attached: AttachedCommand | None = None,
     ) -> bool:
         """Append a message like `append`, but deduplicate it by its message ID."""
         ids = self.message_ids
         if ids is None:
-            return self.append(topic, queue_id, messages, callback, rider=rider)
+            return self.append(topic, queue_id, messages, callback, attached=attached)
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
-        if ids.repeats(message_id, callback):
+        if ids.deduplicate(message_id, callback):
             return True
 
         def ended(first: int, offsets: list[int], error: DLedgerError | None) -> None:
             ids.end(attempt, first, offsets, error)
             callback(first, offsets, error)
 
-        self.append(topic, queue_id, messages, ended, rider=rider)
+        self.append(topic, queue_id, messages, ended, attached=attached)
         attempt = ids.begin(message_id)
         return False
 
     def append_singles(
         self,
-        singles: Singles,
+        singles: SingleMessages,
         callback: SinglesCallback,
         on_committed: Callable[[], None] | None = None,
     ) -> None:
@@ -378,35 +378,35 @@ class Appender:
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
         size = singles.size_bytes + len(singles.runs) * RUN.size
-        self._check_room(len(singles.messages), size)
-        gathering = self._gathering(size, None)
-        before = gathering.size_bytes
-        gathering.add_singles(_SinglesRequest(singles, callback, on_committed))
-        self._pending_bytes += gathering.size_bytes - before
+        self._check_capacity(len(singles.messages), size)
+        batch = self._pending_batch(size, None)
+        before = batch.size_bytes
+        batch.add_singles(_SinglesRequest(singles, callback, on_committed))
+        self._pending_bytes += batch.size_bytes - before
         self._schedule_flush()
 
-    def before_flush(self, hand_over: Callable[[], None]) -> None:
+    def before_flush(self, callback: Callable[[], None]) -> None:
         """Register a callback to run once, just before the pending batches are proposed.
 
         A caller that collects messages itself uses the callback to append them.
         """
-        self._gatherers.append(hand_over)
+        self._flush_callbacks.append(callback)
         self._schedule_flush()
 
-    def _gathering(self, size: int, rider: Rider | None) -> _Gathering:
+    def _pending_batch(self, size: int, attached: AttachedCommand | None) -> _PendingBatch:
         """Return the pending batch that can take `size` more bytes, creating it if needed."""
-        gathering = self._waiting[-1] if self._waiting else None
+        batch = self._waiting[-1] if self._waiting else None
         if (
-            gathering is None
-            or gathering.size_bytes + size > self._config.command_bytes_max
-            or not gathering.takes(rider)
+            batch is None
+            or batch.size_bytes + size > self._config.command_bytes_max
+            or not batch.takes(attached)
         ):
-            gathering = _Gathering(self, self._config.lanes)
-            self._waiting.append(gathering)
-            self._pending_bytes += gathering.size_bytes
-        return gathering
+            batch = _PendingBatch(self, self._config.lanes)
+            self._waiting.append(batch)
+            self._pending_bytes += batch.size_bytes
+        return batch
 
-    def _check_room(self, count: int, size: int) -> None:
+    def _check_capacity(self, count: int, size: int) -> None:
         """Raise an error if a request is too large or too many bytes are pending."""
         config = self._config
         if size > config.request_bytes_max:
@@ -439,13 +439,13 @@ class Appender:
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
-        gathering = _Gathering(self, self._config.lanes, prefix, callback)
+        batch = _PendingBatch(self, self._config.lanes, prefix, callback)
         for topic, queue_id, messages in items:
             part = Part(topic.topic_id, messages)
-            gathering.add(AppendRequest(part, topic, queue_id, _nothing), None)
-        size = gathering.size_bytes
-        self._check_room(sum(len(messages) for _, _, messages in items), size)
-        self._waiting.append(gathering)
+            batch.add(AppendRequest(part, topic, queue_id, _nothing), None)
+        size = batch.size_bytes
+        self._check_capacity(sum(len(messages) for _, _, messages in items), size)
+        self._waiting.append(batch)
         self._pending_bytes += size
         self._schedule_flush()
 
@@ -455,7 +455,7 @@ class Appender:
         """Start accepting messages, continuing from the applied queue offsets."""
         self._fail_waiting()
         self._next_offsets.clear()
-        self._under_way.clear()
+        self._in_flight.clear()
         if self.message_ids is not None:
             self.message_ids.begin_term()
         self._store_timestamp_ms = 0
@@ -466,12 +466,12 @@ class Appender:
         self._serving_term = None
         self._next_offsets.clear()
         self._fail_waiting()
-        self._under_way.clear()
+        self._in_flight.clear()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Do nothing: only the serving state matters."""
 
-    def _repeats(
+    def _deduplicate(
         self,
         topic_id: int,
         queue_id: int,
@@ -480,35 +480,35 @@ class Appender:
         callback: AppendCallback,
     ) -> bool:
         """If the request is a duplicate, arrange its callback and return True."""
-        return self._numbered.repeats(topic_id, queue_id, identity, count, callback)
+        return self._numbered.deduplicate(topic_id, queue_id, identity, count, callback)
 
     # --- proposing --------------------------------------------------------------------------
 
     def _schedule_flush(self) -> None:
-        if not self._flush_scheduled and (self._waiting or self._gatherers):
+        if not self._flush_scheduled and (self._waiting or self._flush_callbacks):
             self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         """Propose the pending batches, up to the limit of entries in flight."""
-        gatherers, self._gatherers = self._gatherers, []
-        for hand_over in gatherers:
-            hand_over()
+        callbacks, self._flush_callbacks = self._flush_callbacks, []
+        for callback in callbacks:
+            callback()
         self._flush_scheduled = False
         while self._waiting and self._commands_in_flight < self._config.commands_in_flight_max:
             self._propose(self._waiting.popleft())
 
-    def _propose(self, gathering: _Gathering) -> None:
+    def _propose(self, batch: _PendingBatch) -> None:
         self._commands_in_flight += 1
 
         def decided(result: object, error: DLedgerError | None) -> None:
             self._commands_in_flight -= 1
-            self._pending_bytes -= gathering.size_bytes
-            self._answer(gathering, result, error)
+            self._pending_bytes -= batch.size_bytes
+            self._respond(batch, result, error)
             self._schedule_flush()
 
         try:
-            self._raft.propose(gathering, decided, partial(self._answer_early, gathering))
+            self._raft.propose(batch, decided, partial(self._respond_early, batch))
         except InvariantError:
             raise
         except DLedgerError as error:
@@ -533,7 +533,7 @@ class Appender:
 
     # --- responding -------------------------------------------------------------------------
 
-    def _answer_early(self, gathering: _Gathering) -> bool:
+    def _respond_early(self, batch: _PendingBatch) -> bool:
         """Respond after the commit, before the apply, to requests that need only offsets.
 
         `Dispatcher` and `GrpcService` apply the entry before handling any request other than a
@@ -546,18 +546,18 @@ class Appender:
         topic, is_awaited = self._store.topic_by_id, self.is_awaited
         early = [
             request
-            for request in gathering.requests
-            if request.leave is not None and topic(request.topic.topic_id) is not None
+            for request in batch.requests
+            if request.flush_response is not None and topic(request.topic.topic_id) is not None
         ]
         for request in early:
-            request.answer(None)
-        may_wait = len(early) == len(gathering.requests)
-        may_wait = may_wait and gathering.whole is None and not gathering.riders
+            request.respond(None)
+        may_wait = len(early) == len(batch.requests)
+        may_wait = may_wait and batch.whole is None and not batch.attachments
         for request in early:
-            if request.leave is not None:
-                request.leave()
+            if request.flush_response is not None:
+                request.flush_response()
             may_wait = may_wait and not is_awaited(request.topic.topic_id, request.queue_id)
-        for singles, _, on_committed in gathering.singles:
+        for singles, _, on_committed in batch.singles:
             if on_committed is not None and all(topic(topic_id) for topic_id, _ in singles.runs):
                 on_committed()
                 may_wait = may_wait and not any(starmap(is_awaited, singles.runs))
@@ -565,13 +565,13 @@ class Appender:
                 may_wait = False
         return may_wait
 
-    def _answer(self, gathering: _Gathering, result: object, error: DLedgerError | None) -> None:
+    def _respond(self, batch: _PendingBatch, result: object, error: DLedgerError | None) -> None:
         if error is None and self.message_ids is not None:
             self.message_ids.applied()
-        if gathering.whole is not None:
+        if batch.whole is not None:
             if error is None:
-                self._under_way.applied()
-            _call_whole(gathering.whole, result, error)
+                self._in_flight.applied()
+            _call_whole(batch.whole, result, error)
             return
         missing: tuple[int, ...] = ()
         if error is None:
@@ -579,22 +579,22 @@ class Appender:
                 isinstance(result, MessagesApplied), "unexpected MESSAGES result", result=result
             )
             missing = result.missing_topic_ids  # type: ignore[attr-defined]
-            self._under_way.applied()
-        for request in gathering.requests:
+            self._in_flight.applied()
+        for request in batch.requests:
             failure = error
             if missing and request.topic.topic_id in missing:
                 failure = TopicNotFoundError(f"topic {request.topic.name} was deleted meanwhile")
-            self._under_way.decided(request, failure)
-            request.answer(failure)
-        for singles in gathering.singles:
+            self._in_flight.decided(request, failure)
+            request.respond(failure)
+        for singles in batch.singles:
             singles.callback(missing, error)
 
     def _fail_waiting(self) -> None:
         waiting, self._waiting = self._waiting, deque()
-        for gathering in waiting:
-            self._pending_bytes -= gathering.size_bytes
+        for batch in waiting:
+            self._pending_bytes -= batch.size_bytes
             error = NotLeaderError(self._raft.leader_id, self._raft.term)
-            self._answer(gathering, None, error)
+            self._respond(batch, None, error)
 
 
 def _call_whole(callback: ProposalCallback, result: object, error: DLedgerError | None) -> None:

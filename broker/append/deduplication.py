@@ -33,14 +33,14 @@ from dledger.errors import (
 )
 from dledger.message import Property, ReceivedMessage, decode_stored
 from dledger.model import QueueUnit, TopicConfig
-from store.state.producer_state import LaneBatch, Repeated
+from store.state.producer_state import DuplicateStatus, RecordedBatch
 from store.state.timer_table import Timer
 
 _logger = logging.getLogger(__name__)
 
 # (first queue offset, physical offset of each message, None) or (-1, [], error)
 AppendCallback = Callable[[int, list[int], DLedgerError | None], None]
-Lane = tuple[int, int, int]  # producer id, topic id, queue id
+ProducerKey = tuple[int, int, int]  # producer id, topic id, queue id
 
 
 class AppendRequest:
@@ -49,11 +49,11 @@ class AppendRequest:
     __slots__ = (
         "callbacks",
         "count",
+        "flush_response",
         "identity",
         "is_overdue",
-        "lane",
-        "leave",
         "part",
+        "producer_key",
         "queue_id",
         "topic",
     )
@@ -64,7 +64,7 @@ class AppendRequest:
         topic: TopicConfig,
         queue_id: int,
         callback: AppendCallback,
-        leave: Callable[[], None] | None = None,
+        flush_response: Callable[[], None] | None = None,
     ) -> None:
         self.part = part
         self.topic = topic
@@ -73,13 +73,13 @@ class AppendRequest:
         self.identity = part.identity
         self.count = len(part.messages)
         self.is_overdue = False  # timed out, but may still be applied
-        self.leave = leave  # if set, the response may precede the apply
+        self.flush_response = flush_response  # if set, the response may precede the apply
         identity = part.identity
-        self.lane: Lane | None = (
+        self.producer_key: ProducerKey | None = (
             None if identity is None else (identity.producer_id, topic.topic_id, queue_id)
         )
 
-    def answer(self, error: DLedgerError | None) -> None:
+    def respond(self, error: DLedgerError | None) -> None:
         """Call all callbacks that have not been called yet."""
         part = self.part
         callbacks, self.callbacks = self.callbacks, []
@@ -90,7 +90,7 @@ class AppendRequest:
                 call_back(callback, -1, [], error)
 
 
-class RequestsUnderWay:
+class InFlightRequests:
     """In-flight requests of idempotent producers, by producer and queue.
 
     A proposal that timed out may still be applied while this replica serves. Its request stays here
@@ -98,31 +98,33 @@ class RequestsUnderWay:
     """
 
     def __init__(self) -> None:
-        self._lanes: dict[Lane, list[AppendRequest]] = {}
+        self._by_producer: dict[ProducerKey, list[AppendRequest]] = {}
         self._overdue: list[AppendRequest] = []
 
     def clear(self) -> None:
         """Forget all requests. The next term either commits or discards them."""
-        self._lanes.clear()
+        self._by_producer.clear()
         self._overdue.clear()
 
-    def add(self, lane: Lane, request: AppendRequest) -> None:
+    def add(self, producer_key: ProducerKey, request: AppendRequest) -> None:
         """Add an accepted request."""
-        self._lanes.setdefault(lane, []).append(request)
+        self._by_producer.setdefault(producer_key, []).append(request)
 
-    def find(self, lane: Lane, sequence: int, count: int) -> AppendRequest | Repeated:
+    def find(
+        self, producer_key: ProducerKey, sequence: int, count: int
+    ) -> AppendRequest | DuplicateStatus:
         """Return the in-flight original of a request, or whether the request is new or stale."""
         next_sequence = 0
-        for request in self._lanes.get(lane, ()):
+        for request in self._by_producer.get(producer_key, ()):
             first = request.identity.sequence if request.identity is not None else 0
             if first == sequence and request.count == count:
                 return request
             next_sequence = first + request.count
-        return Repeated.NO if sequence >= next_sequence else Repeated.TOO_OLD
+        return DuplicateStatus.NO if sequence >= next_sequence else DuplicateStatus.TOO_OLD
 
     def decided(self, request: AppendRequest, error: DLedgerError | None) -> None:
         """Record the outcome of a request, before its callbacks run."""
-        if request.lane is None:
+        if request.producer_key is None:
             return
         if error is not None and not error.definite:
             # The proposal is already encoded, so free the messages.
@@ -140,11 +142,15 @@ class RequestsUnderWay:
             self._remove(request)
 
     def _remove(self, request: AppendRequest) -> None:
-        requests = self._lanes.get(request.lane) if request.lane is not None else None
-        if requests is not None and request.lane is not None and request in requests:
+        requests = (
+            self._by_producer.get(request.producer_key)
+            if request.producer_key is not None
+            else None
+        )
+        if requests is not None and request.producer_key is not None and request in requests:
             requests.remove(request)
             if not requests:
-                del self._lanes[request.lane]
+                del self._by_producer[request.producer_key]
 
 
 def call_back(
@@ -169,7 +175,7 @@ class SendTable(Protocol):
 
     def find_send(
         self, producer_id: int, topic_id: int, queue_id: int, sequence: int, count: int
-    ) -> LaneBatch | Repeated:
+    ) -> RecordedBatch | DuplicateStatus:
         """Return the stored location of a request, or whether the request is new or stale."""
         ...
 
@@ -178,14 +184,14 @@ class SendTable(Protocol):
         ...
 
 
-class NumberedSends:
+class SequenceDeduplicator:
     """Deduplicator by producer ID and sequence number."""
 
-    def __init__(self, store: SendTable, under_way: RequestsUnderWay) -> None:
+    def __init__(self, store: SendTable, in_flight: InFlightRequests) -> None:
         self._store = store
-        self._under_way = under_way
+        self._in_flight = in_flight
 
-    def repeats(
+    def deduplicate(
         self,
         topic_id: int,
         queue_id: int,
@@ -202,10 +208,10 @@ class NumberedSends:
         producer_id, sequence = identity
         stored = self._store.find_send(producer_id, topic_id, queue_id, sequence, count)
         loop = asyncio.get_running_loop()
-        if isinstance(stored, LaneBatch):
-            loop.call_soon(self._answer_stored, topic_id, queue_id, stored, callback)
+        if isinstance(stored, RecordedBatch):
+            loop.call_soon(self._respond_stored, topic_id, queue_id, stored, callback)
             return True
-        first = self._under_way.find((producer_id, topic_id, queue_id), sequence, count)
+        first = self._in_flight.find((producer_id, topic_id, queue_id), sequence, count)
         if isinstance(first, AppendRequest):
             if first.is_overdue:  # the original timed out, but may still commit
                 loop.call_later(
@@ -214,18 +220,18 @@ class NumberedSends:
             else:
                 first.callbacks.append(callback)
             return True
-        if Repeated.TOO_OLD in (stored, first):
+        if DuplicateStatus.TOO_OLD in (stored, first):
             raise StaleSequenceError(
                 f"producer {producer_id:016x} has later messages than {sequence} in the queue"
             )
         return False
 
-    def knows(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
+    def has_seen(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
         """Return whether this single message, or a later one, was already received."""
         producer_id, sequence = identity
         stored = self._store.find_send(producer_id, topic_id, queue_id, sequence, 1)
-        first = self._under_way.find((producer_id, topic_id, queue_id), sequence, 1)
-        return stored is not Repeated.NO or first is not Repeated.NO
+        first = self._in_flight.find((producer_id, topic_id, queue_id), sequence, 1)
+        return stored is not DuplicateStatus.NO or first is not DuplicateStatus.NO
 
     def _recheck(
         self,
@@ -238,13 +244,13 @@ class NumberedSends:
         stored = self._store.find_send(
             identity.producer_id, topic_id, queue_id, identity.sequence, count
         )
-        if isinstance(stored, LaneBatch):
-            self._answer_stored(topic_id, queue_id, stored, callback)
+        if isinstance(stored, RecordedBatch):
+            self._respond_stored(topic_id, queue_id, stored, callback)
         else:
-            call_back(callback, -1, [], still_under_way())
+            call_back(callback, -1, [], still_in_flight_error())
 
-    def _answer_stored(
-        self, topic_id: int, queue_id: int, stored: LaneBatch, callback: AppendCallback
+    def _respond_stored(
+        self, topic_id: int, queue_id: int, stored: RecordedBatch, callback: AppendCallback
     ) -> None:
         first, count = stored.queue_offset, stored.message_count
         try:
@@ -258,7 +264,7 @@ class NumberedSends:
         call_back(callback, first, offsets, None)
 
 
-def still_under_way() -> CommitTimeoutError:
+def still_in_flight_error() -> CommitTimeoutError:
     """Return the error for a duplicate whose original has no outcome yet."""
     return CommitTimeoutError("an earlier attempt is still in progress; its outcome is unknown")
 
@@ -297,10 +303,10 @@ class MessageId(NamedTuple):
 class Attempt:
     """An in-flight message, and the callbacks of its duplicates."""
 
-    __slots__ = ("callbacks", "is_overdue", "place")
+    __slots__ = ("callbacks", "is_overdue", "key")
 
-    def __init__(self, place: tuple[int, str]) -> None:
-        self.place = place
+    def __init__(self, key: tuple[int, str]) -> None:
+        self.key = key
         self.callbacks: list[AppendCallback] = []
         self.is_overdue = False  # timed out, but may still be applied
 
@@ -338,13 +344,13 @@ class Messages(Protocol):
         ...
 
 
-class MessageIds:
+class MessageIdDeduplicator:
     """Deduplicator by message ID."""
 
     def __init__(self, store: KeyIndex, messages: Messages) -> None:
         self._store = store
         self._messages = messages
-        self._under_way: dict[tuple[int, str], Attempt] = {}  # by topic id and key
+        self._in_flight: dict[tuple[int, str], Attempt] = {}  # by topic id and key
         # Timed-out attempts, which may still be applied until a later proposal is.
         self._overdue: list[Attempt] = []
         # Cache by topic id and process: an upper bound of the ids that are stored or in flight.
@@ -355,11 +361,11 @@ class MessageIds:
 
     def begin_term(self) -> None:
         """Clear all state, because another leader may have stored messages in between."""
-        self._under_way.clear()
+        self._in_flight.clear()
         self._overdue.clear()
         self._highest.clear()
 
-    def repeats(self, message_id: MessageId, callback: AppendCallback) -> bool:
+    def deduplicate(self, message_id: MessageId, callback: AppendCallback) -> bool:
         """If the message is a duplicate, arrange its callback and return True.
 
         `callback` later receives the outcome of the first attempt.
@@ -368,14 +374,14 @@ class MessageIds:
         """
         if self._is_highest(message_id):
             return False
-        first = self._under_way.get((message_id.topic_id, message_id.key))
+        first = self._in_flight.get((message_id.topic_id, message_id.key))
         loop = asyncio.get_running_loop()
         if first is not None and not first.is_overdue:
             first.callbacks.append(callback)
             return True
         stored = self._stored(message_id)
         if stored is not None:
-            loop.call_soon(_answer, stored, callback)
+            loop.call_soon(_respond, stored, callback)
             return True
         if first is not None:
             loop.call_later(RECHECK_S, self._recheck, message_id, callback)
@@ -384,8 +390,8 @@ class MessageIds:
 
     def begin(self, message_id: MessageId) -> Attempt:
         """Record a new message that was accepted for appending."""
-        place = message_id.topic_id, message_id.key
-        attempt = self._under_way[place] = Attempt(place)
+        key = message_id.topic_id, message_id.key
+        attempt = self._in_flight[key] = Attempt(key)
         return attempt
 
     def end(
@@ -408,8 +414,8 @@ class MessageIds:
                 self._remove(attempt)
 
     def _remove(self, attempt: Attempt) -> None:
-        if self._under_way.get(attempt.place) is attempt:
-            del self._under_way[attempt.place]
+        if self._in_flight.get(attempt.key) is attempt:
+            del self._in_flight[attempt.key]
 
     def _is_highest(self, message_id: MessageId) -> bool:
         """Return whether an ID exceeds all earlier IDs of its process, and so must be new."""
@@ -428,7 +434,7 @@ class MessageIds:
 
     def _evict_idle_processes(self) -> None:
         """Drop the cached IDs of all processes that have no message in flight."""
-        busy = {(topic_id, key[:_PROCESS_LENGTH]) for topic_id, key in self._under_way}
+        busy = {(topic_id, key[:_PROCESS_LENGTH]) for topic_id, key in self._in_flight}
         self._highest = {process: key for process, key in self._highest.items() if process in busy}
         # Relative to the entries kept, or many busy processes would cause a scan on every miss.
         self._evict_at = len(self._highest) + _PROCESSES_MAX
@@ -436,9 +442,9 @@ class MessageIds:
     def _recheck(self, message_id: MessageId, callback: AppendCallback) -> None:
         stored = self._stored(message_id)
         if stored is not None:
-            _answer(stored, callback)
+            _respond(stored, callback)
         else:
-            call_back(callback, -1, [], still_under_way())
+            call_back(callback, -1, [], still_in_flight_error())
 
     def _stored(self, message_id: MessageId) -> ReceivedMessage | None:
         """Return the stored message with an ID, or None."""
@@ -464,5 +470,5 @@ def _is_for(topic: str, message: ReceivedMessage) -> bool:
     return message.properties.get(Property.REAL_TOPIC) == topic
 
 
-def _answer(stored: ReceivedMessage, callback: AppendCallback) -> None:
+def _respond(stored: ReceivedMessage, callback: AppendCallback) -> None:
     call_back(callback, stored.queue_offset, [stored.physical_offset], None)

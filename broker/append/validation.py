@@ -15,20 +15,20 @@ from typing import NamedTuple, Protocol
 
 from broker.messages.delays import is_delayed
 from broker.replicated.messages_command import EncodedMessage, Messages
-from broker.replicated.uniform_messages import UNIQUE_KEY_BYTES_MAX, MessageRun
+from broker.replicated.uniform_messages import UNIQUE_KEY_BYTES_MAX, UniformMessages
 from dledger.codes import MESSAGE_BODY_BYTES_MAX, PROPERTIES_BYTES_MAX, MessageFlag
 from dledger.errors import InvalidParameterError, MessageRejectedError, PermissionDeniedError
 from dledger.message import (
     RESERVED_PROPERTIES,
-    StoredRun,
+    StoredBatch,
     StoredTemplate,
     add_to_batch,
     decode_properties,
+    decode_uniform_batch,
     encode_properties,
     get_property,
     iter_batch,
     java_hash,
-    similar_batch,
     split_keys,
     trim,
 )
@@ -61,7 +61,7 @@ class SendFields(Protocol):
     batch: bool
 
 
-class PlacedSend(SendFields, Protocol):
+class QueueSendFields(SendFields, Protocol):
     """A send header that includes the target queue."""
 
     queue_id: int
@@ -84,7 +84,7 @@ class KnownMessage(Protocol):
     def body(self) -> bytes: ...  # noqa: D102
 
 
-class Intake(NamedTuple):
+class EncodedRequest(NamedTuple):
     """Encoded messages that are ready to be appended.
 
     Attributes:
@@ -98,7 +98,7 @@ class Intake(NamedTuple):
     @property
     def single(self) -> EncodedMessage:
         """The only message of a non-batch request."""
-        (message,) = () if isinstance(self.messages, MessageRun) else self.messages
+        (message,) = () if isinstance(self.messages, UniformMessages) else self.messages
         return message
 
 
@@ -110,7 +110,7 @@ def _shared(properties: str) -> dict[str, str]:
     return {name: value for name, value in named.items() if name not in RESERVED_PROPERTIES}
 
 
-class MessageIntake:
+class MessageEncoder:
     """Validator and encoder of incoming messages."""
 
     def __init__(
@@ -146,7 +146,7 @@ class MessageIntake:
         queue_id: int,
         born_host: bytes,
         is_batch: bool,
-    ) -> Intake:
+    ) -> EncodedRequest:
         """Validate and encode the messages of a request, without offsets or store time.
 
         Args:
@@ -175,17 +175,17 @@ class MessageIntake:
                 body = add_to_batch(body, shared)
             born_ms = header.born_timestamp_ms
             run = self._encode_run(template, born_ms, born_host, queue_id, body)
-            return Intake(run or self._encode_batch(template, born, queue_id, body), "")
+            return EncodedRequest(run or self._encode_batch(template, born, queue_id, body), "")
         try:
             raw = header.properties.encode()
         except UnicodeEncodeError as error:
             raise MessageRejectedError("message properties hold a lone surrogate") from error
         message = self._encode_one(template, born, queue_id, header.flag, body, raw)
         _check_stored((message,))
-        return Intake([message], str(message.unique_key, "utf-8", "replace"))
+        return EncodedRequest([message], str(message.unique_key, "utf-8", "replace"))
 
     def plain(
-        self, template: StoredTemplate, born_host: bytes, header: PlacedSend, body: bytes
+        self, template: StoredTemplate, born_host: bytes, header: QueueSendFields, body: bytes
     ) -> EncodedMessage | None:
         """Encode a single message on the fast path. Return None if it needs `encode`.
 
@@ -252,13 +252,13 @@ class MessageIntake:
         born_host: bytes,
         queue_id: int,
         body: bytes,
-    ) -> MessageRun | None:
+    ) -> UniformMessages | None:
         """Encode a uniform batch on the fast path. Return None for any other batch.
 
         This method rejects nothing. Oversized batches and unfamiliar properties take the general
         path.
         """
-        batch = similar_batch(body) if len(body) <= STORED_BYTES_MAX else None
+        batch = decode_uniform_batch(body) if len(body) <= STORED_BYTES_MAX else None
         if batch is None or not 0 < len(batch.keys[0]) <= UNIQUE_KEY_BYTES_MAX:
             return None
         tag_hash = self._plain.get(batch.others)
@@ -269,12 +269,12 @@ class MessageIntake:
             or len(batch.others) + len(_UNIQUE_KEY_MARK) + len(batch.keys[0]) > _PLAIN_BYTES_MAX
         ):
             return None
-        stored = StoredRun(
+        stored = StoredBatch(
             template, born_timestamp_ms, born_host, queue_id, batch, suffix=self._suffix
         )
         if stored.size_bytes > STORED_BYTES_MAX:
             return None
-        return MessageRun(stored, tag_hash, batch.keys)
+        return UniformMessages(stored, tag_hash, batch.keys)
 
     def _encode_batch(
         self, template: StoredTemplate, born: bytes, queue_id: int, body: bytes
@@ -341,8 +341,8 @@ class MessageIntake:
         Raises:
             MessageRejectedError: The topic is too long, or a number does not fit its field.
         """
-        place = (topic, sys_flag, reconsume_times, born_host_bytes)
-        known = self._templates.get(place)
+        key = (topic, sys_flag, reconsume_times, born_host_bytes)
+        known = self._templates.get(key)
         if known is not None:
             return known
         template = StoredTemplate(
@@ -354,7 +354,7 @@ class MessageIntake:
         )
         if len(self._templates) >= _TEMPLATES_MAX:
             self._templates.clear()
-        self._templates[place] = template
+        self._templates[key] = template
         return template
 
     def indexed(self, record: bytes, properties: bytes) -> EncodedMessage:

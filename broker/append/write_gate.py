@@ -43,7 +43,7 @@ class WriteGate:
         return self._disk_error is not None or raft.is_log_full or bool(raft.full_replicas)
 
     @property
-    def has_room_to_lead(self) -> bool:
+    def has_space_to_lead(self) -> bool:
         """Whether the log has space and at least twice the minimum is free."""
         return self.free_bytes >= 2 * self._disk_free_min_bytes and not self._raft.is_log_full
 
@@ -90,7 +90,7 @@ class WriteGate:
             self._disk_error = None
 
 
-async def leave_full_disk(
+async def transfer_leadership_when_full(
     raft: RaftView,
     may_lead: Callable[[], bool],
     has_room: Callable[[str], Awaitable[bool]],
@@ -109,10 +109,10 @@ async def leave_full_disk(
     while True:
         await asyncio.sleep(interval_s)
         if raft.is_serving and not may_lead():
-            await _hand_over(raft, has_room)
+            await _transfer_leadership(raft, has_room)
 
 
-async def _hand_over(raft: RaftView, has_room: Callable[[str], Awaitable[bool]]) -> None:
+async def _transfer_leadership(raft: RaftView, has_room: Callable[[str], Awaitable[bool]]) -> None:
     progress = raft.peer_progress()
     connected = [peer for peer, theirs in progress.items() if theirs["connected"]]
     # Try the most up-to-date follower first, because it can take over soonest.

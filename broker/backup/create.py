@@ -22,7 +22,7 @@ from broker.backup.manifest import NAME, Manifest, SourceFile, read_manifest, wr
 from broker.config import BrokerConfig
 from dledger.errors import CorruptRecordError, StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
-from dledger.runtime.private_files import make_folder, narrow, open_private
+from dledger.runtime.private_files import make_folder, make_private, open_private
 from store.durable_io import make_directory, sync_directory, sync_file
 from store.filesystem import OsFileSystem
 from store.log import recovery
@@ -92,7 +92,7 @@ def take_backup(
         _check_target(target, config)
         make_directory(target / "log")
         make_directory(target / "snapshots")
-        narrow(target / name for name in ("log", "snapshots", NAME))
+        make_private(target / name for name in ("log", "snapshots", NAME))
         lock = OsFileSystem().lock(target / LOCK_NAME)
     try:
         previous = read_manifest(target)
@@ -265,15 +265,15 @@ def _stage_log(
     )
 
 
-def _verify_and_trim(log: Path, mark: int | None) -> recovery.Examination:
+def _verify_and_trim(log: Path, mark: int | None) -> recovery.ScanResult:
     """Check every record and truncate the files after the last valid one.
 
     Raises:
         CorruptRecordError: The log is corrupt below the mark.
     """
-    found = recovery.Examination()
+    found = recovery.ScanResult()
     try:
-        recovery.examine(OsFileSystem(), log, StoreConfig(), mark, into=found, everything=True)
+        recovery.scan_log(OsFileSystem(), log, StoreConfig(), mark, into=found, everything=True)
     finally:
         for segment in found.segments + found.dropped:
             segment.close()

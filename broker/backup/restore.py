@@ -18,7 +18,7 @@ from broker.replicated.messages_command import HEAD
 from broker.replicated.state_machine import messages_of
 from dledger.errors import CorruptRecordError
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
-from dledger.runtime.private_files import hand_over
+from dledger.runtime.private_files import chown_to_parent
 from store.durable_io import make_directory, sync_directory
 from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
@@ -92,14 +92,14 @@ def _restore(manifest: Manifest, backup: Path, config: BrokerConfig, until_ms: i
         last_index, last_term = log.last_index, log.last_term
     finally:
         log.close()
-    write_joining(directory, _new_life(manifest, config, last_index, last_term))
+    write_joining(directory, _new_identity(manifest, config, last_index, last_term))
     with store_errors(directory):
         for name in ("snapshots", "log"):
             (staging / name).rename(directory / name)
             sync_directory(directory)
         for path in [directory] if is_new else [directory / name for name in DATA_NAMES]:
             if path.exists():
-                hand_over(path)
+                chown_to_parent(path)
         sync_directory(directory)
 
 
@@ -126,7 +126,9 @@ def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> bool:
     return newest is not None
 
 
-def _new_life(manifest: Manifest, config: BrokerConfig, last_index: int, last_term: int) -> Joining:
+def _new_identity(
+    manifest: Manifest, config: BrokerConfig, last_index: int, last_term: int
+) -> Joining:
     first = manifest.configuration.next_incarnation
     members = tuple(
         GroupMember(

@@ -19,7 +19,7 @@ from typing import Final
 
 from broker.access.permissions import ASSIGNMENT_IN_BODY, MODE_IN_BODY
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.request_modes import MODES, PULL, ModeRow, SetRequestMode, request_mode
 from broker.topics.catalog import Catalog, definite_failure
@@ -76,7 +76,7 @@ class AssignmentProcessor:
         # By topic, oldest first: the monotonic time of the route query, and the queues.
         self._routes: OrderedDict[str, tuple[float, tuple[MessageQueue, ...]]] = OrderedDict()
 
-    @answers(Code.QUERY_ASSIGNMENT, at=Place.LEADER, needs=[ASSIGNMENT_IN_BODY])
+    @handles(Code.QUERY_ASSIGNMENT, at=HandledBy.LEADER, needs=[ASSIGNMENT_IN_BODY])
     async def query(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer's queues and its request mode (pull or pop).
 
@@ -102,7 +102,7 @@ class AssignmentProcessor:
                 shared = share(queues, members, body.client_id, body.strategy, mode)
         connection.reply(command, body=encode_assignments(shared, mode.mode))
 
-    @answers(Code.SET_MESSAGE_REQUEST_MODE, at=Place.LEADER, needs=[MODE_IN_BODY])
+    @handles(Code.SET_MESSAGE_REQUEST_MODE, at=HandledBy.LEADER, needs=[MODE_IN_BODY])
     async def set_mode(self, connection: Connection, command: Command) -> None:
         """Set whether a consumer group pulls or pops a topic.
 

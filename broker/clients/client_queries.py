@@ -14,7 +14,7 @@ from broker.access.permissions import SEE, SUB, checks, of_topic, on_group, on_t
 from broker.clients.heartbeats import ClientProcessor, ConsumerNotOnlineError
 from broker.clients.remote_consumers import OtherReplicas
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import latest
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode, ResponseCode
@@ -39,10 +39,10 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
 
-ANSWER_S = 10.0
-STATUS_S = 3.0
-LATE_S = 0.5
-CLIENTS_ASKED_MAX = 1000
+RESPONSE_TIMEOUT_S = 10.0
+STATUS_TIMEOUT_S = 3.0
+APPLY_WAIT_S = 0.5
+CLIENTS_QUERIED_MAX = 1000
 # Older clients do not support these requests. RocketMQ's ordinal of 3.1.8 SNAPSHOT.
 VERSION_MIN = 62
 
@@ -51,7 +51,7 @@ class ClientOfflineError(RequestError):
     """The client is not connected or is too old to support the request."""
 
 
-class ClientSilentError(RequestError):
+class ClientTimeoutError(RequestError):
     """The client did not respond in time. It may still have executed the request."""
 
     definite = False
@@ -73,7 +73,7 @@ class RelayProcessor:
         self._clients = clients
         self._others = others
 
-    @answers(Code.GET_CONSUMER_RUNNING_INFO, at=Place.HERE, needs=[on_group(SEE)])
+    @handles(Code.GET_CONSUMER_RUNNING_INFO, at=HandledBy.HERE, needs=[on_group(SEE)])
     async def running_info(self, connection: Connection, command: Command) -> None:
         """Relay a consumer's running info unchanged.
 
@@ -84,9 +84,9 @@ class RelayProcessor:
         header = command.header(GetRunningInfoHeader)
         await self._relay(connection, command, header.group, header.client_id, command.ext, b"")
 
-    @answers(
+    @handles(
         Code.CONSUME_MESSAGE_DIRECTLY,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[on_group(SUB), checks("Sub on the message's own topic")],
     )
     async def consume_directly(self, connection: Connection, command: Command) -> None:
@@ -112,9 +112,9 @@ class RelayProcessor:
         body = bytes(data)
         await self._relay(connection, command, header.group, header.client_id, to_ext(header), body)
 
-    @answers(
+    @handles(
         Code.INVOKE_BROKER_TO_GET_CONSUMER_STATUS,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[on_group(SEE, "group"), on_topic(SEE)],
     )
     async def consumer_status(self, connection: Connection, command: Command) -> None:
@@ -135,19 +135,19 @@ class RelayProcessor:
             raise ConsumerNotOnlineError(f"the consumer group[{header.group}] not online")
         ext = {"topic": header.topic, "group": header.group}
 
-        async def ask(number: int) -> dict[MessageQueue, int] | None:
+        async def query(number: int) -> dict[MessageQueue, int] | None:
             target = self._clients.connection(number)
             if target is None:
                 return None
             code = RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT
             try:
-                answer = await target.request(code, ext, b"", STATUS_S)
-                return decode_client_offsets(answer.body) if answer.code == 0 else None
+                response = await target.request(code, ext, b"", STATUS_TIMEOUT_S)
+                return decode_client_offsets(response.body) if response.code == 0 else None
             except (DLedgerError, MalformedBodyError):
                 return None
 
-        chosen = members[:CLIENTS_ASKED_MAX]
-        found = await asyncio.gather(*(ask(member.connection_id) for member in chosen))
+        chosen = members[:CLIENTS_QUERIED_MAX]
+        found = await asyncio.gather(*(query(member.connection_id) for member in chosen))
         table = {
             member.client_id: offsets
             for member, offsets in zip(chosen, found, strict=True)
@@ -158,7 +158,7 @@ class RelayProcessor:
     async def _view_late(self, physical_offset: int) -> memoryview | None:
         """Poll briefly for a message, because a follower learns of commits with a delay."""
         clock = self._context.clock
-        deadline_s = clock.monotonic() + LATE_S
+        deadline_s = clock.monotonic() + APPLY_WAIT_S
         data = None
         while data is None and clock.monotonic() < deadline_s:
             await asyncio.sleep(0.01)
@@ -184,7 +184,7 @@ class RelayProcessor:
         )
         target = None if member is None else self._clients.connection(member.connection_id)
         if member is None or target is None or target.is_closing:
-            passed_on = await self._others.first(command, ANSWER_S + 0.5)
+            passed_on = await self._others.first(command, RESPONSE_TIMEOUT_S + 0.5)
             if passed_on is not None:
                 connection.reply(command, 0, passed_on.ext, None, passed_on.body)
                 return
@@ -193,8 +193,12 @@ class RelayProcessor:
             text = f"The Consumer <{group}> <{client_id}> is too old to support this request"
             raise ClientOfflineError(text)
         try:
-            answer = await target.request(command.code, ext, body, ANSWER_S)
+            response = await target.request(command.code, ext, body, RESPONSE_TIMEOUT_S)
         except RequestTimeoutError as error:
-            text = f"The Consumer <{group}> <{client_id}> did not respond in {ANSWER_S:g} s"
-            raise ClientSilentError(text) from error
-        connection.reply(command, answer.code, dict(answer.ext), answer.remark or None, answer.body)
+            text = (
+                f"The Consumer <{group}> <{client_id}> did not respond in {RESPONSE_TIMEOUT_S:g} s"
+            )
+            raise ClientTimeoutError(text) from error
+        connection.reply(
+            command, response.code, dict(response.ext), response.remark or None, response.body
+        )

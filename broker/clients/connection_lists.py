@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from broker.access.permissions import GET, SEE, on_cluster, on_group
-from broker.clients.heartbeats import ConsumerNotOnlineError, NobodyOnlineError, connections_of
+from broker.clients.heartbeats import ConsumerNotOnlineError, GroupOfflineError, connections_of
 from broker.clients.remote_consumers import OtherReplicas
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode as Code
 from dledger.remoting.bodies import (
     ConnectionList,
@@ -18,7 +18,7 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumerConnectionsHeader, GetProducerConnectionsHeader
 from dledger.remoting.server import Connection
 
-OTHERS_S = 1.0
+REPLICA_TIMEOUT_S = 1.0
 
 
 class ConnectionLists:
@@ -28,7 +28,7 @@ class ConnectionLists:
         self._context = context
         self._others = others
 
-    @answers(Code.GET_CONSUMER_CONNECTION_LIST, at=Place.HERE, needs=[on_group(SEE)])
+    @handles(Code.GET_CONSUMER_CONNECTION_LIST, at=HandledBy.HERE, needs=[on_group(SEE)])
     async def consumers(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer group's members and subscriptions.
 
@@ -41,7 +41,7 @@ class ConnectionLists:
             raise ConsumerNotOnlineError(f"the consumer group[{name}] not online")
         connection.reply(command, body=encode_connection_list(found))
 
-    @answers(Code.GET_PRODUCER_CONNECTION_LIST, at=Place.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_PRODUCER_CONNECTION_LIST, at=HandledBy.HERE, needs=[on_cluster(GET)])
     async def producers(self, connection: Connection, command: Command) -> None:
         """Respond with a producer group's members.
 
@@ -54,7 +54,7 @@ class ConnectionLists:
         )
         found = await self._joined(own, command)
         if not found.connections:
-            raise NobodyOnlineError(f"the producer group[{name}] not exist or not online")
+            raise GroupOfflineError(f"the producer group[{name}] not exist or not online")
         connection.reply(command, body=encode_connection_list(found))
 
     def _own_consumers(self, name: str) -> ConnectionList:
@@ -76,8 +76,8 @@ class ConnectionLists:
     async def _joined(self, own: ConnectionList, command: Command) -> ConnectionList:
         """Merge the local members with the members reported by the other replicas."""
         found = own
-        for answer in await self._others.all(command, OTHERS_S):
-            other = decode_connection_list(answer.body)
+        for response in await self._others.all(command, REPLICA_TIMEOUT_S):
+            other = decode_connection_list(response.body)
             if not found.connections:
                 found = other
                 continue

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from broker import names
 from broker.access.permissions import (
-    ANYBODY,
+    ANY_USER,
     CONSUMERS_IN_BODY,
     SEE,
     SUBSCRIPTION_IN_BODY,
@@ -22,7 +22,7 @@ from broker.context import BrokerContext
 from broker.filters.sql import compile_sql
 from broker.filters.tags import check_subscription_size, is_sql
 from broker.forwarding import language_of
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import (
     GUARD,
     REFUSE,
@@ -75,12 +75,12 @@ RELEASE_S = 0.5
 # A member may query the leader of another broker group, which returns the normal list, so notify it
 # several times.
 RELEASE_REMINDERS = 3
-_NOBODY = "nobody"
+_PLACEHOLDER_ID = "nobody"
 # Version ordinal of Java 5.1.3, the first that fails pending requests on a closed connection.
-_JAVA_GIVES_UP = 439
+_JAVA_5_1_3 = 439
 
 
-class NobodyOnlineError(RequestError):
+class GroupOfflineError(RequestError):
     """No member of the producer or consumer group is connected."""
 
     response_code = ResponseCode.SYSTEM_ERROR
@@ -101,13 +101,13 @@ class ClientProcessor:
         self._connections: dict[int, Connection] = {}
         self._fingerprints: dict[int, int] = {}
         self._changed: set[str] = set()
-        self._asked = 0
-        self._leader_before = ""
+        self._round_robin = 0
+        self._previous_leader = ""
         self._released: set[str] = set()
         self._reminder: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    @answers(Code.HEART_BEAT, at=Place.HERE, needs=[CONSUMERS_IN_BODY])
+    @handles(Code.HEART_BEAT, at=HandledBy.HERE, needs=[CONSUMERS_IN_BODY])
     def heartbeat(self, connection: Connection, command: Command) -> None:
         """Register the client in its producer and consumer groups.
 
@@ -126,9 +126,9 @@ class ClientProcessor:
             language=str(command.language),
             version=command.version,
         )
-        if self._context.guard is not None:
-            self._context.guard.joined(connection, command)
-        self.enrol(connection, identity, heartbeat)
+        if self._context.authorizer is not None:
+            self._context.authorizer.joined(connection, command)
+        self.register(connection, identity, heartbeat)
         known = self._fingerprints.get(connection.id)
         if not heartbeat.without_subscriptions:
             self._fingerprints[connection.id] = heartbeat.fingerprint
@@ -139,7 +139,7 @@ class ClientProcessor:
         }
         connection.reply(command, 0, ext)
 
-    def enrol(
+    def register(
         self, connection: Connection, identity: ClientIdentity, heartbeat: HeartbeatData
     ) -> None:
         """Add a client to its groups, or refresh its memberships.
@@ -154,17 +154,17 @@ class ClientProcessor:
         clients = self._context.clients
         for group in heartbeat.producers:
             clients.register_producer(identity, group, now_ms)
-        refusal: SubscriptionDiffersError | None = None
+        rejection: SubscriptionDiffersError | None = None
         for consumer in heartbeat.consumers:
             try:
                 self._register_consumer(identity, consumer, heartbeat, now_ms)
             except SubscriptionDiffersError as error:
                 # Still register the client in its other groups.
-                refusal = error
-        if refusal is not None:
-            raise refusal
+                rejection = error
+        if rejection is not None:
+            raise rejection
 
-    @answers(Code.UNREGISTER_CLIENT, at=Place.HERE, needs=[ANYBODY])
+    @handles(Code.UNREGISTER_CLIENT, at=HandledBy.HERE, needs=[ANY_USER])
     def unregister(self, connection: Connection, command: Command) -> None:
         """Remove a client from a producer group, a consumer group or both."""
         header = command.header(UnregisterClientHeader)
@@ -178,7 +178,7 @@ class ClientProcessor:
             self._notify_later(header.consumer_group)
         connection.reply(command)
 
-    @answers(Code.GET_CONSUMER_LIST_BY_GROUP, at=Place.LEADER, needs=[on_group(SEE)])
+    @handles(Code.GET_CONSUMER_LIST_BY_GROUP, at=HandledBy.LEADER, needs=[on_group(SEE)])
     def consumer_list(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer group's client IDs, optionally for one topic. Leader only.
 
@@ -187,13 +187,13 @@ class ClientProcessor:
         """
         header = command.header(GetConsumerListHeader)
         ids = self._context.clients.client_ids(header.consumer_group, header.topic)
-        if header.consumer_group in self._released and _waits_in_vain(command):
-            ids = [_NOBODY]
+        if header.consumer_group in self._released and _ignores_disconnects(command):
+            ids = [_PLACEHOLDER_ID]
         if not ids:
-            raise NobodyOnlineError(f"no consumer for this group, {header.consumer_group}")
+            raise GroupOfflineError(f"no consumer for this group, {header.consumer_group}")
         connection.reply(command, body=encode_consumer_ids(ids))
 
-    @answers(Code.CHECK_CLIENT_CONFIG, at=Place.HERE, needs=[SUBSCRIPTION_IN_BODY])
+    @handles(Code.CHECK_CLIENT_CONFIG, at=HandledBy.HERE, needs=[SUBSCRIPTION_IN_BODY])
     def check_config(self, connection: Connection, command: Command) -> None:
         """Check that the broker can serve a subscription.
 
@@ -210,7 +210,7 @@ class ClientProcessor:
         if isinstance(wanted, dict) and is_sql(str(wanted.get("expressionType") or "")):
             compile_sql(str(wanted.get("subString") or ""))
         if isinstance(body, dict) and isinstance(wanted, dict) and command.language == LANGUAGE:
-            self._check_agrees(
+            self._check_same_filter(
                 str(body.get("group") or ""), str(body.get("clientId") or ""), wanted
             )
         connection.reply(command)
@@ -224,7 +224,7 @@ class ClientProcessor:
         number = self._context.clients.producer_connection_id(client_id)
         return None if number is None else self._connections.get(number)
 
-    def ask_producer(
+    def send_check_back(
         self, group: str, code: RequestCode, ext: Mapping[str, object], body: bytes, opener: str
     ) -> bool:
         """Send a check-back to a live producer of a group, chosen round robin.
@@ -236,14 +236,14 @@ class ClientProcessor:
             Whether a producer was found.
         """
         members = latest(self._context.clients.producer_members(group))
-        guard, topic = self._context.guard, str(ext.get("topic", ""))
-        self._asked += 1
+        authorizer, topic = self._context.authorizer, str(ext.get("topic", ""))
+        self._round_robin += 1
         for number in range(len(members)):
-            member = members[(self._asked + number) % len(members)]
+            member = members[(self._round_robin + number) % len(members)]
             connection = self._connections.get(member.connection_id)
             if connection is None or connection.is_closing:
                 continue
-            if guard is None or guard.may_end(connection, topic, opener):
+            if authorizer is None or authorizer.may_end(connection, topic, opener):
                 connection.send_oneway(code, ext, body)
                 return True
         return False
@@ -273,7 +273,7 @@ class ClientProcessor:
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Remember the most recent leader other than this replica."""
         if leader_id is not None and leader_id != self._context.config.replica_id:
-            self._leader_before = leader_id
+            self._previous_leader = leader_id
 
     # --- membership changes -----------------------------------------------------------------
 
@@ -283,7 +283,7 @@ class ClientProcessor:
         Membership changes that happened while there was no leader were never announced.
         """
         groups = self._context.clients.consumer_groups()
-        before = self._context.raft.peer_progress().get(self._leader_before)
+        before = self._context.raft.peer_progress().get(self._previous_leader)
         if before is not None and not before["connected"]:
             # The previous leader is down, and the pulls parked there are lost.
             self._released = {group for group in groups if not self._is_ordered(group)}
@@ -311,7 +311,7 @@ class ClientProcessor:
         prefix = group_prefix(group.encode())
         return any(True for _ in self._context.store.rows.scan(LOCKS, prefix, limit=1))
 
-    def _check_agrees(self, group: str, client_id: str, wanted: dict[str, object]) -> None:
+    def _check_same_filter(self, group: str, client_id: str, wanted: dict[str, object]) -> None:
         config = self._context.store.group(group)
         if config is None or config.attributes.get(GUARD) != WARN:
             subscription = SubscriptionData(
@@ -319,7 +319,7 @@ class ClientProcessor:
                 expression=str(wanted.get("subString") or ""),
                 expression_type=str(wanted.get("expressionType") or ""),
             )
-            self._context.clients.check_agrees(group, client_id, subscription)
+            self._context.clients.check_same_filter(group, client_id, subscription)
 
     def _remind(self, left: int) -> None:
         self._reminder = None
@@ -348,7 +348,7 @@ class ClientProcessor:
             kind=(consumer.consume_type, consumer.message_model, consumer.consume_from),
             subscriptions=None if heartbeat.without_subscriptions else consumer.subscriptions,
             now_ms=now_ms,
-            refuse_different=config is not None and config.attributes.get(GUARD) == REFUSE,
+            reject_different=config is not None and config.attributes.get(GUARD) == REFUSE,
         )
         if changed:
             self._notify_later(consumer.group)
@@ -393,10 +393,10 @@ class ClientProcessor:
         return int(self._context.clock.monotonic() * 1000)
 
 
-def _waits_in_vain(command: Command) -> bool:
+def _ignores_disconnects(command: Command) -> bool:
     """Return whether the client keeps waiting for responses on a closed connection."""
     language = language_of(command)
-    gives_up = language == "JAVA" and command.version >= _JAVA_GIVES_UP
+    gives_up = language == "JAVA" and command.version >= _JAVA_5_1_3
     return language != LANGUAGE and not gives_up
 
 

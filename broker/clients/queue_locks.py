@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker.access.permissions import LOCKS_IN_BODY
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated import queue_locks
 from broker.replicated.commands import encode_entry
 from dledger.codes import RequestCode as Code
@@ -25,7 +25,7 @@ class LockProcessor:
         self._context = context
         self._clock = clock
 
-    @answers(Code.LOCK_BATCH_MQ, at=Place.LEADER, needs=[LOCKS_IN_BODY])
+    @handles(Code.LOCK_BATCH_MQ, at=HandledBy.LEADER, needs=[LOCKS_IN_BODY])
     async def lock(self, connection: Connection, command: Command) -> None:
         """Acquire or renew a client's queue locks and respond with the granted queues.
 
@@ -50,7 +50,7 @@ class LockProcessor:
         held = [MessageQueue(topic, name, queue_id) for topic, queue_id in granted]
         connection.reply(command, body=encode_locked_queues(held))
 
-    @answers(Code.UNLOCK_BATCH_MQ, at=Place.LEADER, needs=[LOCKS_IN_BODY])
+    @handles(Code.UNLOCK_BATCH_MQ, at=HandledBy.LEADER, needs=[LOCKS_IN_BODY])
     async def unlock(self, connection: Connection, command: Command) -> None:
         """Release a client's locks on the given queues. Other clients' locks are unaffected."""
         body, wanted = self._wanted(command)
@@ -76,7 +76,7 @@ class LockProcessor:
             raise InvalidParameterError(
                 f"more than {queue_locks.QUEUES_PER_COMMAND_MAX} queues to lock"
             )
-        return body, queue_locks.acceptable(
+        return body, queue_locks.lockable_queues(
             body.queues,
             broker_name=self._context.config.broker_name,
             queue_count=self._queue_count,

@@ -25,40 +25,40 @@ class OtherReplicas:
 
     async def first(self, command: Command, timeout_s: float) -> Command | None:
         """Return the first successful response, or None if there is none."""
-        asked = self._ask(command, timeout_s)
+        tasks = self._broadcast(command, timeout_s)
         try:
-            for answered in asyncio.as_completed(asked):
-                answer = await answered
-                if answer is not None:
-                    return answer
+            for pending in asyncio.as_completed(tasks):
+                response = await pending
+                if response is not None:
+                    return response
             return None
         finally:
-            for each in asked:
+            for each in tasks:
                 each.cancel()
 
     async def all(self, command: Command, timeout_s: float) -> list[Command]:
         """Return all successful responses."""
-        answers = await asyncio.gather(*self._ask(command, timeout_s))
-        return [answer for answer in answers if answer is not None]
+        responses = await asyncio.gather(*self._broadcast(command, timeout_s))
+        return [response for response in responses if response is not None]
 
-    def _ask(self, command: Command, timeout_s: float) -> list[asyncio.Task[Command | None]]:
+    def _broadcast(self, command: Command, timeout_s: float) -> list[asyncio.Task[Command | None]]:
         if command.ext.get(EXT_FORWARDED):
             return []  # the originating replica already queries all others
         fields: dict[str, object] = {**command.ext, EXT_FORWARDED: "1", **on_behalf_of(command)}
 
-        async def ask(address: str) -> Command | None:
+        async def query(address: str) -> Command | None:
             try:
-                answer = await self._remoting.request(
+                response = await self._remoting.request(
                     address, command.code, fields, command.body, timeout_s
                 )
             except DLedgerError:
                 return None  # the replica is unreachable, and so are its clients
-            return answer if answer.code == ResponseCode.SUCCESS else None
+            return response if response.code == ResponseCode.SUCCESS else None
 
         own = self._context.config.replica_id
         members = self._context.raft.configuration.members
         return [
-            asyncio.create_task(ask(member.address), name=f"ask-{member.id}")
+            asyncio.create_task(query(member.address), name=f"ask-{member.id}")
             for member in members
             if member.id != own
         ]

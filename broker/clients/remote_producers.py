@@ -10,7 +10,7 @@ from __future__ import annotations
 from broker.access.permissions import SERVERS
 from broker.clients.heartbeats import ClientProcessor
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, NotFoundError
@@ -19,13 +19,13 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import PassToProducerHeader, to_ext
 from dledger.remoting.server import Connection
 
-ANSWER_S = 3.0
-PASS_S = ANSWER_S + 0.5  # leaves the relaying replica time to report a timeout
+RESPONSE_TIMEOUT_S = 3.0
+RELAY_TIMEOUT_S = RESPONSE_TIMEOUT_S + 0.5  # leaves the relaying replica time to report a timeout
 _OWN_FIELDS = "dl"  # prefix of dledger's internal fields, which are not relayed
 _NOT_THERE = (ResponseCode.QUERY_NOT_FOUND, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
 
 
-class ProducersElsewhere:
+class RemoteProducers:
     """Sender of requests to producers on any replica of the broker group."""
 
     def __init__(
@@ -35,8 +35,8 @@ class ProducersElsewhere:
         self._clients = clients
         self._remoting = remoting
 
-    @answers(Code.PASS_TO_PRODUCER, at=Place.HERE, needs=[SERVERS])
-    async def pass_on(self, connection: Connection, command: Command) -> None:
+    @handles(Code.PASS_TO_PRODUCER, at=HandledBy.HERE, needs=[SERVERS])
+    async def relay(self, connection: Connection, command: Command) -> None:
         """Relay the leader's request to a producer connected to this replica.
 
         Raises:
@@ -49,7 +49,7 @@ class ProducersElsewhere:
         if header.group:
             code = RequestCode(header.code)
             clients = self._clients
-            if not clients.ask_producer(header.group, code, ext, command.body, header.opener):
+            if not clients.send_check_back(header.group, code, ext, command.body, header.opener):
                 raise NotFoundError(f"no producer of {header.group} is connected here")
             connection.reply(command)
             return
@@ -57,17 +57,19 @@ class ProducersElsewhere:
         if target is None:
             raise NotFoundError(f"{header.client_id} is not connected here")
         self._check_replier(target, header)
-        answer = await target.request(header.code, ext, command.body, ANSWER_S)
-        connection.reply(command, answer.code, answer.ext, answer.remark or None, answer.body)
+        response = await target.request(header.code, ext, command.body, RESPONSE_TIMEOUT_S)
+        connection.reply(
+            command, response.code, response.ext, response.remark or None, response.body
+        )
 
-    async def ask_any(
+    async def check_back(
         self, group: str, code: RequestCode, ext: dict[str, object], body: bytes, opener: str
     ) -> bool:
         """Send a check-back to a live producer of a group. Return whether one was found."""
-        if self._clients.ask_producer(group, code, ext, body, opener):
+        if self._clients.send_check_back(group, code, ext, body, opener):
             return True
         header = PassToProducerHeader(code=code, group=group, opener=opener)
-        return await self._ask_replicas(header, ext, body) is not None
+        return await self._relay_through_replicas(header, ext, body) is not None
 
     async def reply(
         self, client_id: str, ext: dict[str, object], body: bytes, replier: tuple[str, str]
@@ -97,16 +99,16 @@ class ProducersElsewhere:
         target = self._clients.connection_of_producer(client_id)
         if target is not None:
             self._check_replier(target, header)
-            return await target.request(header.code, ext, body, ANSWER_S)
-        return await self._ask_replicas(header, ext, body)
+            return await target.request(header.code, ext, body, RESPONSE_TIMEOUT_S)
+        return await self._relay_through_replicas(header, ext, body)
 
     def _check_replier(self, target: Connection, header: PassToProducerHeader) -> None:
-        guard = self._context.guard
-        if guard is not None and header.replier:  # leaders of older versions omit it
+        authorizer = self._context.authorizer
+        if authorizer is not None and header.replier:  # leaders of older versions omit it
             topics = self._context.store.topics
-            guard.check_reply(header.replier, header.replier_host, target, topics)
+            authorizer.check_reply(header.replier, header.replier_host, target, topics)
 
-    async def _ask_replicas(
+    async def _relay_through_replicas(
         self, header: PassToProducerHeader, ext: dict[str, object], body: bytes
     ) -> Command | None:
         fields = {**ext, **to_ext(header)}
@@ -115,11 +117,11 @@ class ProducersElsewhere:
             if address is None or not progress["connected"]:
                 continue
             try:
-                answer = await self._remoting.request(
-                    address, Code.PASS_TO_PRODUCER, fields, body, PASS_S
+                response = await self._remoting.request(
+                    address, Code.PASS_TO_PRODUCER, fields, body, RELAY_TIMEOUT_S
                 )
             except DLedgerError:
                 continue  # the replica is unreachable, and so are its producers
-            if answer.code not in _NOT_THERE:
-                return answer
+            if response.code not in _NOT_THERE:
+                return response
         return None

@@ -7,9 +7,9 @@ import logging
 from functools import partial
 from typing import Protocol
 
-from broker.cluster.local_addresses import is_hidden
-from broker.cluster.peer_status import PeerQuestions
-from broker.config import BrokerConfig, changed_settled, parse_address
+from broker.cluster.local_addresses import is_unreachable
+from broker.cluster.peer_status import PeerStatusClient
+from broker.config import BrokerConfig, changed_internal_settings, parse_address
 from broker.interfaces import RaftView
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
@@ -19,10 +19,10 @@ from dledger.tls.expiry import ExpiryWatch
 logger = logging.getLogger(__name__)
 
 CLOCKS_APART_MAX_MS = 500.0
-FIRST_LOOK_S, LOOK_S = 5.0, 60.0
+FIRST_CHECK_S, CHECK_INTERVAL_S = 5.0, 60.0
 
 
-class ClockQuestions(Protocol):
+class ClockSkewSource(Protocol):
     """Source of other replicas' clock skew. Implemented by `PeerStatusClient`."""
 
     async def clock_ahead(self, replica_id: str, clock: Clock) -> tuple[float, float] | None:
@@ -30,7 +30,7 @@ class ClockQuestions(Protocol):
         ...
 
 
-async def watch_surroundings(
+async def monitor_environment(
     config: BrokerConfig,
     raft: RaftView,
     clock: Clock | None = None,
@@ -48,8 +48,8 @@ async def watch_surroundings(
         clocks_ahead_s: Updated with the measured skew of each other replica.
         expiry: Checks certificate expiry. The certificates may be in use on the Raft port only.
     """
-    warn_doubtful(config)
-    await asyncio.to_thread(warn_hidden, config)
+    warn_questionable_settings(config)
+    await asyncio.to_thread(warn_unreachable_addresses, config)
     own = config.access.credentials
     client = RemotingClient(
         tls=config.tls.for_dialing(),
@@ -61,25 +61,25 @@ async def watch_surroundings(
         member = raft.configuration.member(replica_id)
         return None if member is None else member.address
 
-    questions = PeerQuestions(client, address_of)
-    clocks = ClockWatch(questions, clock or SystemClock(), clocks_ahead_s)
-    pause_s = FIRST_LOOK_S
+    peers = PeerStatusClient(client, address_of)
+    clocks = ClockSkewMonitor(peers, clock or SystemClock(), clocks_ahead_s)
+    pause_s = FIRST_CHECK_S
     try:
         while True:
             await asyncio.sleep(pause_s)
-            pause_s = LOOK_S
+            pause_s = CHECK_INTERVAL_S
             if expiry is not None:
-                expiry.look()
+                expiry.check()
             if raft.is_serving:
                 others = {member.id for member in raft.configuration.members}
-                await clocks.look(sorted(others - {config.replica_id}))
+                await clocks.check(sorted(others - {config.replica_id}))
             else:
-                await clocks.look([])
+                await clocks.check([])
     finally:
         await client.close()
 
 
-def warn_doubtful(config: BrokerConfig) -> None:
+def warn_questionable_settings(config: BrokerConfig) -> None:
     """Warn about settings that are valid but probably unintended."""
     if not config.data_directory.is_absolute():
         logger.warning(
@@ -95,17 +95,17 @@ def warn_doubtful(config: BrokerConfig) -> None:
         logger.warning("nameservers is empty: clients cannot find this replica")
     if len(config.replicas) == 2:
         logger.warning("a broker group of two replicas stops when one is lost: use three")
-    if settled := changed_settled(config):
+    if settled := changed_internal_settings(config):
         logger.warning(
             "remove these settings, their defaults are recommended: %s", ", ".join(settled)
         )
 
 
-def warn_hidden(config: BrokerConfig) -> None:
+def warn_unreachable_addresses(config: BrokerConfig) -> None:
     """Warn if this replica advertises an address on which it does not listen."""
     listening = config.listen_host
     host = config.advertised_address(config.port)[0]
-    if is_hidden(listening, host):
+    if is_unreachable(listening, host):
         logger.warning(
             "the address advertised to clients is %s, but this replica listens on %s: unless a "
             'port mapping connects the two, set listen_host = "%s"',
@@ -114,7 +114,7 @@ def warn_hidden(config: BrokerConfig) -> None:
             host,
         )
     raft_host = parse_address(config.replica.raft_address)[0]
-    if len(config.replicas) > 1 and is_hidden(listening, raft_host):
+    if len(config.replicas) > 1 and is_unreachable(listening, raft_host):
         logger.warning(
             "the other replicas connect to %s, but this one listens on %s: unless a port "
             'mapping connects the two, set listen_host = "%s"',
@@ -124,31 +124,31 @@ def warn_hidden(config: BrokerConfig) -> None:
         )
 
 
-class ClockWatch:
+class ClockSkewMonitor:
     """Monitor of clock skew. Warns once per replica until its clock agrees again."""
 
     def __init__(
         self,
-        questions: ClockQuestions,
+        peers: ClockSkewSource,
         clock: Clock,
         ahead_s: dict[str, float] | None = None,
     ) -> None:
         self._ahead_s = {} if ahead_s is None else ahead_s
-        self._questions = questions
+        self._peers = peers
         self._clock = clock
         self._warned: set[str] = set()
 
-    async def look(self, replica_ids: list[str]) -> None:
+    async def check(self, replica_ids: list[str]) -> None:
         """Measure the clock skew of the given replicas and drop the values of all others."""
         for gone in self._ahead_s.keys() - set(replica_ids):
             del self._ahead_s[gone]
         for replica_id in replica_ids:
-            found = await self._questions.clock_ahead(replica_id, self._clock)
+            found = await self._peers.clock_ahead(replica_id, self._clock)
             if found is None:
                 continue
-            ahead_ms, doubt_ms = found
+            ahead_ms, error_ms = found
             self._ahead_s[replica_id] = ahead_ms / 1000
-            if abs(ahead_ms) - doubt_ms <= CLOCKS_APART_MAX_MS:
+            if abs(ahead_ms) - error_ms <= CLOCKS_APART_MAX_MS:
                 self._warned.discard(replica_id)
             elif replica_id not in self._warned:
                 self._warned.add(replica_id)

@@ -13,8 +13,8 @@ from dledger.errors import DLedgerError
 
 logger = logging.getLogger(__name__)
 
-LOOK_INTERVAL_S = 1.0
-HAND_OVER_S = 0.5
+CHECK_INTERVAL_S = 1.0
+TRANSFER_TIMEOUT_S = 0.5
 
 
 class PreferredLeader:
@@ -61,26 +61,26 @@ async def prefer_leader(
     replica_id: str,
     clock: Clock,
     stable_s: float,
-    has_room: Callable[[str], Awaitable[bool]],
+    has_space: Callable[[str], Awaitable[bool]],
 ) -> None:
     """Transfer leadership to the preferred replica whenever it is ready. Runs forever."""
     preferred = PreferredLeader(replica_id, stable_s)
     while True:
-        await asyncio.sleep(min(LOOK_INTERVAL_S, stable_s))
+        await asyncio.sleep(min(CHECK_INTERVAL_S, stable_s))
         progress = raft.peer_progress() if raft.is_serving else {}
         if not preferred.observe(
             clock.monotonic(), commit_index=raft.commit_index, progress=progress
         ):
             continue
         # A replica with a full disk would give up leadership immediately.
-        if await has_room(replica_id) and raft.is_serving:
+        if await has_space(replica_id) and raft.is_serving:
             try:
                 await raft.transfer_leadership(replica_id)
             except DLedgerError as error:
                 logger.info("leadership transfer failed: preferred=%s reason=%s", replica_id, error)
 
 
-async def hand_over(raft: RaftView, timeout_s: float = HAND_OVER_S) -> None:
+async def transfer_before_stop(raft: RaftView, timeout_s: float = TRANSFER_TIMEOUT_S) -> None:
     """Transfer leadership before a planned stop, if a follower is ready in time."""
     if raft.is_serving and raft.peer_progress():
         # The outer timeout bounds the shutdown even if the transfer never completes.

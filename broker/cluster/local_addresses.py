@@ -11,7 +11,7 @@ from dledger.net.addresses import Address, numeric_address
 from dledger.net.dns import NAMES
 
 ANY_HOST, ANY_HOST_6 = "0.0.0.0", "::"
-KNOWN_S = 30.0
+RESOLVE_TIMEOUT_S = 30.0
 
 
 def own_hosts(hosts: Sequence[str]) -> list[str]:
@@ -34,7 +34,7 @@ def own_hosts(hosts: Sequence[str]) -> list[str]:
     return [host for host in hosts if host in found]
 
 
-def wait_known(host: str, timeout_s: float = KNOWN_S) -> None:
+def wait_resolvable(host: str, timeout_s: float = RESOLVE_TIMEOUT_S) -> None:
     """Wait until a host name resolves. A new container's own name may not resolve yet."""
     deadline = time.monotonic() + timeout_s
     while not addresses_of(host) and time.monotonic() < deadline:
@@ -59,7 +59,7 @@ def listen_host(host: str) -> str:
     return host if any(map(_is_own, found)) else ANY_HOST
 
 
-def is_hidden(listening_at: str, advertised: str) -> bool:
+def is_unreachable(listening_at: str, advertised: str) -> bool:
     """Return whether a server does not listen on the address that it advertises.
 
     Args:

@@ -11,10 +11,10 @@ from dledger.errors import DLedgerError
 from dledger.remoting.bodies import decode_kv_table
 from dledger.remoting.client import RemotingClient
 
-ASK_TIMEOUT_S = 0.5
+REQUEST_TIMEOUT_S = 0.5
 
 
-class PeerQuestions:
+class PeerStatusClient:
     """Client that reads other replicas' status with GET_BROKER_RUNTIME_INFO."""
 
     def __init__(
@@ -23,19 +23,21 @@ class PeerQuestions:
         self._client = client
         self._address_of = address_of
 
-    async def has_room(self, replica_id: str) -> bool:
+    async def has_space(self, replica_id: str) -> bool:
         """Return whether a replica has enough disk space to lead; False without a response."""
-        return (await self._ask(replica_id)).get("roomToLead") == "true"
+        return (await self._runtime_info(replica_id)).get("roomToLead") == "true"
 
     async def wall_clocks(self, replica_ids: Iterable[str]) -> list[int]:
         """Return the wall times, in ms, of the replicas that respond."""
-        answers = await asyncio.gather(*(self._ask(replica_id) for replica_id in replica_ids))
-        told = [answer.get("wallClockMs", "") for answer in answers]
-        return [int(text) for text in told if text.isascii() and text.isdigit()]
+        responses = await asyncio.gather(
+            *(self._runtime_info(replica_id) for replica_id in replica_ids)
+        )
+        texts = [response.get("wallClockMs", "") for response in responses]
+        return [int(text) for text in texts if text.isascii() and text.isdigit()]
 
     async def commit_index(self, replica_id: str) -> int | None:
         """Return a leader's commit index, or None if it does not respond or is not serving."""
-        table = await self._ask(replica_id)
+        table = await self._runtime_info(replica_id)
         text = table.get("commitIndex", "") if table.get("raftServing") == "true" else ""
         return int(text) if text.isascii() and text.isdigit() else None
 
@@ -45,22 +47,22 @@ class PeerQuestions:
         The error bound is half the round trip. Return None if the replica does not respond.
         """
         began, began_ms = clock.monotonic(), clock.wall_ms()
-        text = (await self._ask(replica_id)).get("wallClockMs", "")
+        text = (await self._runtime_info(replica_id)).get("wallClockMs", "")
         if not text.isascii() or not text.isdigit():
             return None
-        doubt_ms = (clock.monotonic() - began) * 500
-        return int(text) - began_ms - doubt_ms, doubt_ms
+        error_ms = (clock.monotonic() - began) * 500
+        return int(text) - began_ms - error_ms, error_ms
 
-    async def _ask(self, replica_id: str) -> dict[str, str]:
+    async def _runtime_info(self, replica_id: str) -> dict[str, str]:
         address = self._address_of(replica_id)
         if address is None:
             return {}
         try:
-            answer = await self._client.request(
-                address, RequestCode.GET_BROKER_RUNTIME_INFO, timeout_s=ASK_TIMEOUT_S
+            response = await self._client.request(
+                address, RequestCode.GET_BROKER_RUNTIME_INFO, timeout_s=REQUEST_TIMEOUT_S
             )
-            if answer.code == ResponseCode.SUCCESS:
-                return decode_kv_table(bytes(answer.body))
+            if response.code == ResponseCode.SUCCESS:
+                return decode_kv_table(bytes(response.body))
         except DLedgerError:
             pass
         return {}

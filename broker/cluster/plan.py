@@ -36,11 +36,11 @@ from typing import Any, Literal
 from broker.config import REPLICA_ID, BrokerConfig, check_variables, parse_address
 from dledger.config import build_config, change_config, config_keys, find_key, read_toml
 from dledger.errors import ConfigError
-from dledger.net.addresses import numeric_address, same_address
+from dledger.net.addresses import canonical_address, numeric_address
 
 DEFAULT_DATA_DIRECTORY = Path("/var/lib/dledger")
 _VARIABLES = "DLEDGER_BROKER__"
-_SAID_ELSEWHERE = {
+_PLAN_OWNED_KEYS = {
     "cluster_name": "must be set at the top level of the plan, for all broker groups",
     "replica_id": "must not be set: it is taken from the replica's id",
 }
@@ -121,23 +121,27 @@ class ClusterPlan:
         if not self.groups:
             raise ConfigError("groups", [], "must have at least one broker group")
         for number, group in enumerate(self.groups):
-            place = f"groups[{number}]"
+            key_path = f"groups[{number}]"
             if not isinstance(group.get("broker_name"), str):
-                raise ConfigError(f"{place}.broker_name", group.get("broker_name"), "is required")
+                raise ConfigError(
+                    f"{key_path}.broker_name", group.get("broker_name"), "is required"
+                )
             replicas = group.get("replicas")
             if not isinstance(replicas, list) or not all(isinstance(r, Mapping) for r in replicas):
-                raise ConfigError(f"{place}.replicas", replicas, "must be a list of tables")
+                raise ConfigError(f"{key_path}.replicas", replicas, "must be a list of tables")
             for entry in replicas:
                 for key in _ADDRESSES:
                     if not isinstance(entry.get(key), str):
-                        raise ConfigError(f"{place}.replicas.{key}", entry.get(key), "is required")
+                        raise ConfigError(
+                            f"{key_path}.replicas.{key}", entry.get(key), "is required"
+                        )
                 parse_address(entry["address"], f"{entry['id']}: address")
         names = [group["broker_name"] for group in self.groups]
         _check_different("groups", "different values of broker_name", names)
         ids = [entry.id for entry in self.nameservers] + [each.id for each in self.replicas()]
         _check_different("plan", "different ids for all nameservers and replicas", ids)
         self._check_identities()
-        addresses = [same_address(address) for address in self._addresses()]
+        addresses = [canonical_address(address) for address in self._addresses()]
         _check_different("plan", "different addresses for all processes", addresses)
         # Validate all entries on every host, so errors show up where the plan is written.
         for replica in self.replicas():
@@ -150,10 +154,10 @@ class ClusterPlan:
         for number, group in enumerate(self.groups):
             tables.append((f"groups[{number}]", {**group, "replicas": None}))
             tables += [(f"groups[{number}].replicas", entry) for entry in group["replicas"]]
-        for place, table in tables:
-            for key, rule in _SAID_ELSEWHERE.items():
+        for key_path, table in tables:
+            for key, rule in _PLAN_OWNED_KEYS.items():
                 if table.get(key) is not None:
-                    raise ConfigError(f"{place}.{key}", table[key], rule)
+                    raise ConfigError(f"{key_path}.{key}", table[key], rule)
 
     def _check_hosts(self) -> None:
         """Reject ports and directories that two processes on one host would share."""
@@ -308,10 +312,10 @@ def load_plan(path: str | Path) -> ClusterPlan:
     keys = {name.split(".")[0] for name in config_keys(BrokerConfig)}
     own = {each.name for each in fields(ClusterPlan)}
     for name, value in raw.items():
-        place = find_key(BrokerConfig, name)
-        if name not in own and (name in keys or place):
+        key_path = find_key(BrokerConfig, name)
+        if name not in own and (name in keys or key_path):
             raise ConfigError(
-                name, value, (f"is not a top-level key; move it to broker.{place or name}")
+                name, value, (f"is not a top-level key; move it to broker.{key_path or name}")
             )
     return build_config(ClusterPlan, raw)
 

@@ -66,14 +66,14 @@ def describe(configuration: Configuration, *, is_settled: bool = True) -> GroupC
     )
 
 
-def _told(told: GroupConfiguration) -> Configuration:
+def _to_raft_configuration(configured: GroupConfiguration) -> Configuration:
     """Convert a configuration received from a leader to a Raft configuration."""
-    members = tuple(Member(**msgspec.structs.asdict(member)) for member in told.members)
+    members = tuple(Member(**msgspec.structs.asdict(member)) for member in configured.members)
     return Configuration(
         members=members,
-        next_incarnation=told.next_incarnation,
-        index=told.index,
-        term=told.term,
+        next_incarnation=configured.next_incarnation,
+        index=configured.index,
+        term=configured.term,
     )
 
 
@@ -112,10 +112,10 @@ def make_raft(
             f"{config.data_directory} was prepared for replica {joining.replica_id}, not for "
             f"{config.replica_id}"
         )
-    told = first_configuration(config)
+    configured = first_configuration(config)
     return RaftNode(
         replica_id=config.replica_id,
-        bootstrap=told if joining is None else _told(joining.configuration),
+        bootstrap=configured if joining is None else _to_raft_configuration(joining.configuration),
         config=config.raft,
         log=log,
         machine=machine,
@@ -127,7 +127,7 @@ def make_raft(
         engine_class=engine_class,
         incarnation=0 if joining is None else joining.incarnation,
         level=NEWEST,
-        told=told,
+        configured=configured,
     )
 
 
@@ -144,7 +144,7 @@ async def raise_level(raft: RaftNode, store: StateStore) -> None:
                 logger.info("feature level raised: level=%d", store.level)
         if store.level > reached:
             with contextlib.suppress(StoreError):  # retried in the next round
-                raft.reach(store.level)
+                raft.set_feature_level(store.level)
                 reached = store.level
         if reached == NEWEST:
             return

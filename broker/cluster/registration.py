@@ -54,12 +54,12 @@ class ChangedTopics:
         self.version = 0
         self._names: deque[tuple[int, tuple[str, ...]]] = deque(maxlen=changes_max)
 
-    def note(self, names: Iterable[str]) -> None:
+    def record(self, names: Iterable[str]) -> None:
         """Record that topics were created, changed or deleted."""
         self.version += 1
         self._names.append((self.version, tuple(names)))
 
-    def note_all(self) -> None:
+    def record_all(self) -> None:
         """Record that any topic may have changed."""
         self.version += 1
         self._names.clear()
@@ -103,7 +103,7 @@ LEADER_ID = 0
 class _Target:
     """The registration state for one nameserver."""
 
-    __slots__ = ("address", "is_known", "known", "role_changed", "told_users", "wanted")
+    __slots__ = ("address", "is_known", "known", "role_changed", "sent_users_version", "wanted")
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -112,7 +112,7 @@ class _Target:
         # The topic version that the nameserver has; the base for incremental registration.
         self.known: DataVersion | None = None
         # The user version last sent to the nameserver.
-        self.told_users: int | None = None
+        self.sent_users_version: int | None = None
         # Whether the last attempt succeeded; None before the first. Changes are logged once.
         self.is_known: bool | None = None
 
@@ -169,9 +169,9 @@ class Registrar:
     def topics_changed(self, names: Sequence[str] | None = None) -> None:
         """Schedule a registration for the named topics, or for all if `names` is None."""
         if names is None:
-            self._changes.note_all()
+            self._changes.record_all()
         else:
-            self._changes.note(names)
+            self._changes.record(names)
         self._topics_changed_ms = self._context.clock.wall_ms()
         self._register_soon()
 
@@ -184,7 +184,7 @@ class Registrar:
         """Schedule a full registration: a nameserver drops a replica when it disconnects."""
         for target in self._targets:
             if target.address == address:
-                target.known = target.told_users = None
+                target.known = target.sent_users_version = None
                 target.wanted.set()
 
     # --- RaftListener -----------------------------------------------------------------------
@@ -208,7 +208,7 @@ class Registrar:
 
     def _role_changed(self) -> None:
         for target in self._targets:
-            target.told_users = None  # the previous leader may have sent another version
+            target.sent_users_version = None  # the previous leader may have sent another version
             target.role_changed.set()
         self._register_soon()
 
@@ -223,7 +223,7 @@ class Registrar:
             reason = await self._register(target, body, version)
             if reason and not is_whole:
                 continue  # the nameserver may have lost the base version: send all topics now
-            self._note(target, reason)
+            self._record_result(target, reason)
             if not reason:
                 pause_s = RETRY_MIN_S
                 if target.known is None:
@@ -244,8 +244,8 @@ class Registrar:
             broker_id=self._broker_id(),
             body_crc32=zlib.crc32(body) & 0x7FFF_FFFF,
             term=self._context.raft.term,
-            shared_address=self._shared_address.held,
-            has_users=self._context.guard is not None,
+            shared_address=self._shared_address.bound_address,
+            has_users=self._context.authorizer is not None,
             life=self._context.boot_ms,
             number=next(self._numbers),
         )
@@ -263,21 +263,21 @@ class Registrar:
             result = response.header(RegisterBrokerResponse)
             if result.knows_users is not None:
                 leads = header.broker_id == LEADER_ID
-                await self._tell_users(target, is_needed=not result.knows_users, leads=leads)
+                await self._send_users(target, is_needed=not result.knows_users, leads=leads)
         except DLedgerError as error:
             return str(error) or type(error).__name__
         if header.broker_id == LEADER_ID and result.takes_changes:
             target.known = version
         return ""
 
-    async def _tell_users(self, target: _Target, *, is_needed: bool, leads: bool) -> None:
+    async def _send_users(self, target: _Target, *, is_needed: bool, leads: bool) -> None:
         """Send the users if the nameserver has none, or if this leader's copy has changed.
 
         Raises:
             DLedgerError: The request failed. The next registration retries it.
         """
         version = self._users_version
-        if not is_needed and (not leads or target.told_users == version):
+        if not is_needed and (not leads or target.sent_users_version == version):
             return
         header = PutUsersHeader(
             broker_name=self._context.config.broker_name, broker_address=self._context.address
@@ -291,9 +291,9 @@ class Registrar:
         )
         if response.code != ResponseCode.SUCCESS:
             raise response_error(response, target.address)
-        target.told_users = version
+        target.sent_users_version = version
 
-    def _note(self, target: _Target, reason: str) -> None:
+    def _record_result(self, target: _Target, reason: str) -> None:
         is_known = self._context.counters.nameservers[target.address] = not reason
         if is_known == target.is_known:
             return

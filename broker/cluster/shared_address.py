@@ -56,12 +56,12 @@ class SharedAddress:
         self._on_changed = callback
 
     @property
-    def held(self) -> str:
+    def bound_address(self) -> str:
         """The address while this replica listens on it, otherwise ""."""
         return self._address if self._listener is not None else ""
 
     @property
-    def held_packed(self) -> bytes:
+    def bound_address_packed(self) -> bytes:
         """The bound address as packed in message ids; empty if unbound or a host name."""
         if self._listener is None:
             return b""
@@ -78,7 +78,7 @@ class SharedAddress:
         self._is_wanted = True
         if self._address and self._listener is None and not self._is_trying:
             self._is_trying = True
-            self._tasks.spawn(self._take(), "shared-address")
+            self._tasks.spawn(self._bind(), "shared-address")
 
     def on_stopped_serving(self) -> None:
         """Release the address. Open connections stay, and their requests are forwarded."""
@@ -94,17 +94,17 @@ class SharedAddress:
 
     # --- internals --------------------------------------------------------------------------
 
-    async def _take(self) -> None:
+    async def _bind(self) -> None:
         host, port = parse_address(self._address, "shared_address")
         pause_s = RETRY_S
-        told = False
+        has_warned = False
         try:
             while self._is_wanted:
                 try:
                     listener = await self._server.listen(host, port)
                 except ConfigError as error:
-                    if not told:
-                        told = True
+                    if not has_warned:
+                        has_warned = True
                         logger.warning(
                             "cannot bind the shared address yet, retrying: reason=%s", error
                         )

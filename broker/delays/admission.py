@@ -8,7 +8,7 @@ from struct import Struct
 
 import msgspec
 
-from broker.append.validation import Intake
+from broker.append.validation import EncodedRequest
 from broker.config import TimersSection, parse_levels
 from broker.messages.delays import DelayRules, Parking
 from broker.replicated.feature_levels import Level
@@ -49,10 +49,10 @@ class Delays:
             properties, topic=topic, queue_id=queue_id, now_ms=self._clock.wall_ms()
         )
         if parking is not None:
-            self.check_room()
+            self.check_capacity()
         return parking
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise `FlowControlError` if the pending timers have reached a limit."""
         timers, config = self._store.timers, self._config
         if timers.count() >= config.pending_max:
@@ -103,12 +103,12 @@ class Delays:
         return RecallHandle(topic, self._broker_name, parking.deliver_ms, unique_key).encode()
 
 
-def parked(intake: Intake, parking: Parking) -> Intake:
+def parked(intake: EncodedRequest, parking: Parking) -> EncodedRequest:
     """Return a message in parked form: the due time as its tag hash, and no indexed keys."""
     message = msgspec.structs.replace(
         intake.single, tag_hash=parking.deliver_ms, unique_key=b"", keys=()
     )
-    return Intake([message], intake.unique_key)
+    return EncodedRequest([message], intake.unique_key)
 
 
 def _identity(identity: SendIdentity, topic_id: int, queue_id: int, name: str = "") -> SendIdentity:

@@ -44,7 +44,7 @@ CLOCK_CHECK_S: Final = 1.0
 RETRY_S: Final = 0.1
 
 
-class AlreadyLeavingError(NotFoundError):
+class TimerInFlightError(NotFoundError):
     """A delivery or recall of the message is already in flight."""
 
 
@@ -68,8 +68,8 @@ class TimerDelivery:
         self._gate = gate
         self._on_fatal = on_fatal
         self._term: int | None = None
-        self._leaving: set[bytes] = set()
-        self._overdue: set[bytes] = set()  # in-flight timers whose proposal is indeterminate
+        self._in_flight: set[bytes] = set()
+        self._indeterminate: set[bytes] = set()  # in-flight timers whose proposal is indeterminate
         self._commands_in_flight = 0
         self._handle: asyncio.TimerHandle | asyncio.Handle | None = None
         self._armed_ms = 0
@@ -95,8 +95,8 @@ class TimerDelivery:
 
     def _reset(self, term: int | None) -> None:
         self._term = term
-        self._leaving = set()
-        self._overdue = set()
+        self._in_flight = set()
+        self._indeterminate = set()
         self._commands_in_flight = 0
         if self._handle is not None:
             self._handle.cancel()
@@ -125,12 +125,12 @@ class TimerDelivery:
         Durability: committed on a majority before a successful callback.
         """
         timer_keys = [timer.key for timer in timers]
-        if not self._leaving.isdisjoint(timer_keys):
-            raise AlreadyLeavingError("the message is being delivered or recalled")
-        term = self._leave(timer_keys)
+        if not self._in_flight.isdisjoint(timer_keys):
+            raise TimerInFlightError("the message is being delivered or recalled")
+        term = self._mark_in_flight(timer_keys)
 
         def decided(result: object, error: DLedgerError | None) -> None:
-            self._arrive(term, timer_keys, error)
+            self._record_outcome(term, timer_keys, error)
             if error is not None:
                 callback(0, error)
             elif isinstance(result, TimersCancelled):
@@ -141,7 +141,7 @@ class TimerDelivery:
         try:
             self._raft.propose(encode_cancel(timer_keys), decided)
         except DLedgerError:
-            self._arrive(term, timer_keys)
+            self._record_outcome(term, timer_keys)
             raise
 
     # --- delivering -------------------------------------------------------------------------
@@ -178,10 +178,10 @@ class TimerDelivery:
             self._on_fatal(error)
 
     def _run(self) -> None:
-        if self._overdue:
-            done = {key for key in self._overdue if not self._store.timers.exists(key)}
-            self._overdue -= done
-            self._leaving -= done
+        if self._indeterminate:
+            done = {key for key in self._indeterminate if not self._store.timers.exists(key)}
+            self._indeterminate -= done
+            self._in_flight -= done
         try:
             self._gate.check()
         except DLedgerError:
@@ -192,7 +192,7 @@ class TimerDelivery:
                 self._clock.wall_ms(),
                 count_max=TIMERS_PER_COMMAND,
                 bytes_max=COMMAND_BYTES_MAX,
-                skip=self._leaving,
+                skip=self._in_flight,
             )
             if not timers:
                 break
@@ -206,7 +206,7 @@ class TimerDelivery:
                 return
         else:
             return  # the next completed command resumes delivery
-        next_ms = self._store.timers.next_due_ms(skip=self._leaving)
+        next_ms = self._store.timers.next_due_ms(skip=self._in_flight)
         if next_ms is not None:
             self._arm(next_ms)
 
@@ -254,11 +254,11 @@ class TimerDelivery:
         timer_keys: list[bytes],
         items: list[tuple[TopicConfig, int, list[EncodedMessage]]],
     ) -> None:
-        term = self._leave(timer_keys)
+        term = self._mark_in_flight(timer_keys)
         self._commands_in_flight += 1
 
         def decided(result: object, error: DLedgerError | None) -> None:
-            self._arrive(term, timer_keys, error)
+            self._record_outcome(term, timer_keys, error)
             if error is not None:
                 logger.warning("timers not delivered: count=%d reason=%s", len(timer_keys), error)
             elif not isinstance(result, TimersDelivered) or result.messages is None:
@@ -271,7 +271,7 @@ class TimerDelivery:
             self._appender.append_within(deliver_prefix(timer_keys), items, decided)
         except DLedgerError:
             self._commands_in_flight -= 1
-            self._arrive(term, timer_keys)
+            self._record_outcome(term, timer_keys)
             raise
 
     def _decided(self, term: int | None, error: DLedgerError | None) -> None:
@@ -283,17 +283,17 @@ class TimerDelivery:
             else:
                 self._retry()
 
-    def _leave(self, timer_keys: Sequence[bytes]) -> int | None:
-        self._leaving.update(timer_keys)
+    def _mark_in_flight(self, timer_keys: Sequence[bytes]) -> int | None:
+        self._in_flight.update(timer_keys)
         return self._term
 
-    def _arrive(
+    def _record_outcome(
         self, term: int | None, timer_keys: Sequence[bytes], error: DLedgerError | None = None
     ) -> None:
         # A leadership change has reset the sets, so these keys are no longer in them.
         if term != self._term:
             return
         if error is None or error.definite:
-            self._leaving.difference_update(timer_keys)
+            self._in_flight.difference_update(timer_keys)
         else:
-            self._overdue.update(timer_keys)
+            self._indeterminate.update(timer_keys)

@@ -9,7 +9,7 @@ from broker.access.permissions import PUB, on_topic
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
 from broker.forwarding import language_of
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated.recalls import was_recalled
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
@@ -55,11 +55,11 @@ class RecallProcessor:
     def __init__(self, context: BrokerContext, timers: TimerDelivery) -> None:
         self._context = context
         self._timers = timers
-        self._under_way: dict[_Name, _Recall] = {}
+        self._in_flight: dict[_Name, _Recall] = {}
         # The term in which each recall got a successful response, oldest first.
-        self._answered: dict[_Name, int] = {}
+        self._responded: dict[_Name, int] = {}
 
-    @answers(Code.RECALL_MESSAGE, at=Place.LEADER, needs=[on_topic(PUB)])
+    @handles(Code.RECALL_MESSAGE, at=HandledBy.LEADER, needs=[on_topic(PUB)])
     async def recall(self, connection: Connection, command: Command) -> None:
         """Recall a delayed message and respond once it can no longer be delivered.
 
@@ -74,20 +74,20 @@ class RecallProcessor:
         header = command.header(RecallMessageHeader)
         handle = self._checked(header)
         name = handle.topic, handle.unique_key
-        is_foreign = language_of(command) != LANGUAGE
-        if not await self._take_back(name):
+        is_rocketmq_client = language_of(command) != LANGUAGE
+        if not await self._cancel_timers(name):
             # A deposed leader might not know of the timer.
             await self._context.raft.read_barrier()
-            if not await self._take_back(name):
-                self._check_gone(handle, is_foreign=is_foreign)
-        answer = {"msgId": handle.unique_key}
-        if is_foreign:
-            answer[Property.REGION] = REGION  # RocketMQ's clients need it to write a trace
-        connection.reply(command, 0, answer)
+            if not await self._cancel_timers(name):
+                self._check_gone(handle, is_rocketmq_client=is_rocketmq_client)
+        response = {"msgId": handle.unique_key}
+        if is_rocketmq_client:
+            response[Property.REGION] = REGION  # RocketMQ's clients need it to write a trace
+        connection.reply(command, 0, response)
         if not connection.is_closing:
-            self._answered.pop(name, None)
-            self._answered[name] = self._context.raft.term
-            _forget_oldest(self._answered)
+            self._responded.pop(name, None)
+            self._responded[name] = self._context.raft.term
+            _forget_oldest(self._responded)
 
     def _checked(self, header: RecallMessageHeader) -> RecallHandle:
         config = self._context.config
@@ -101,7 +101,7 @@ class RecallProcessor:
             raise InvalidParameterError(f"recall failed, not for {config.broker_name}")
         return handle
 
-    async def _take_back(self, name: _Name) -> bool:
+    async def _cancel_timers(self, name: _Name) -> bool:
         """Cancel the pending timers of a message. Return whether there were any.
 
         Raises:
@@ -115,9 +115,9 @@ class RecallProcessor:
             if _matches(timer, topic, unique_key)
         ]
         if not found:
-            self._under_way.pop(name, None)
+            self._in_flight.pop(name, None)
             return False
-        earlier = self._under_way.get(name)
+        earlier = self._in_flight.get(name)
         if earlier is not None and earlier.term == self._context.raft.term:
             error = await asyncio.shield(earlier.outcome)
         else:
@@ -134,27 +134,27 @@ class RecallProcessor:
             if error is None and not count:
                 error = NotFoundError("recall failed, the message is no longer waiting")
             # Keep an indeterminate recall: it may still be applied in this term.
-            if (error is None or error.definite) and self._under_way.get(name) is recall:
-                del self._under_way[name]
+            if (error is None or error.definite) and self._in_flight.get(name) is recall:
+                del self._in_flight[name]
             outcome.set_result(error)
 
         self._timers.cancel(found, decided)
-        self._under_way[name] = recall
-        _forget_oldest(self._under_way)
+        self._in_flight[name] = recall
+        _forget_oldest(self._in_flight)
         return outcome
 
-    def _check_gone(self, handle: RecallHandle, *, is_foreign: bool) -> None:
+    def _check_gone(self, handle: RecallHandle, *, is_rocketmq_client: bool) -> None:
         """Raise unless the recall of a message that is not pending counts as a success."""
         store, name = self._context.store, (handle.topic, handle.unique_key)
         topic = store.topic(handle.topic)
         if topic is None:
             raise TopicNotFoundError(f"recall failed, the topic[{handle.topic}] not exist")
         if was_recalled(store.rows, *name):
-            if is_foreign or self._answered.get(name) != self._context.raft.term:
+            if is_rocketmq_client or self._responded.get(name) != self._context.raft.term:
                 return
         # Check the key index too: an earlier leader with a faster clock may have delivered it.
         elif (
-            is_foreign
+            is_rocketmq_client
             and handle.deliver_ms > self._context.clock.wall_ms()
             and not store.find_by_key(topic.topic_id, handle.unique_key, unique=True, limit=1)
         ):

@@ -17,7 +17,7 @@ import msgspec
 from broker.disk.install_marker import DONE_MARKER, MARKER
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
-from dledger.runtime.private_files import hand_over, make_folder
+from dledger.runtime.private_files import chown_to_parent, make_folder
 from store.durable_io import make_directory, replace_file, sync_directory
 from store.state.lmdb_env import store_errors
 
@@ -61,7 +61,7 @@ def move_aside(directory: Path, stamp: str) -> Path | None:
     aside = directory / f"old-{stamp}"
     with store_errors(directory):
         make_folder(aside)
-        hand_over(aside)
+        chown_to_parent(aside)
         for path in found:
             path.rename(aside / path.name)
         sync_directory(aside)
@@ -75,4 +75,4 @@ def write_joining(directory: Path, joining: Joining) -> None:
     with store_errors(directory):
         make_directory(directory)
         replace_file(directory / JOIN_FILE, msgspec.json.encode(joining))
-        hand_over(directory if is_new else directory / JOIN_FILE)
+        chown_to_parent(directory if is_new else directory / JOIN_FILE)

@@ -28,18 +28,18 @@ from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
 from broker.replicated import commands
-from broker.transactions.retention import keep_open_halves
+from broker.transactions.retention import preserve_half_messages
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
 from store.filesystem import FileSystem
 
 logger = logging.getLogger(__name__)
 
-GROUPS_PER_TURN: Final = 50  # between yields to the event loop
+GROUPS_PER_ITERATION: Final = 50  # between yields to the event loop
 COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
 _NAMED_MAX: Final = 20  # warnings per retention pass
 
 
-class UnreadWatch:
+class UnconsumedTracker:
     """Tracker of the unconsumed messages that one retention pass deletes."""
 
     def __init__(self, context: BrokerContext) -> None:
@@ -54,24 +54,24 @@ class UnreadWatch:
             for (name, queue_id), offset in store.consumer_offsets(group).items():
                 topic = store.topic(name)
                 if topic is not None and not has_left(group, name):
-                    place = (topic.topic_id, queue_id)
-                    self._offsets.setdefault(place, []).append((group, offset))
-            if number % GROUPS_PER_TURN == 0:
+                    key = (topic.topic_id, queue_id)
+                    self._offsets.setdefault(key, []).append((group, offset))
+            if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
 
-    def note(self, topic: str, queue: tuple[int, int], low: int, minimum: int) -> None:
+    def record(self, topic: str, queue: tuple[int, int], low: int, minimum: int) -> None:
         """Record that a queue's messages in `[low, minimum)` are being deleted."""
         for group, offset in self._offsets.get(queue, ()):
             count = minimum - max(low, offset)
             if count > 0:
                 self._lost[topic, group] += count
 
-    def tell(self, why: str) -> None:
+    def report(self, why: str) -> None:
         """Add the unconsumed messages to the counters and log them."""
         totals = self._context.counters.unread_deleted
-        for place, count in self._lost.items():
-            if place in totals or len(totals) < COUNTED_MAX:
-                totals[place] = totals.get(place, 0) + count
+        for key, count in self._lost.items():
+            if key in totals or len(totals) < COUNTED_MAX:
+                totals[key] = totals.get(key, 0) + count
         for (topic, group), count in self._lost.most_common(_NAMED_MAX):
             logger.warning(
                 "deleted %d messages of %s that the consumer group %s had not read: %s",
@@ -87,7 +87,7 @@ class UnreadWatch:
 
 
 MINIMUMS_PER_COMMAND: Final = 1000
-QUEUES_PER_TURN: Final = 128  # between yields to the event loop: about 2 ms
+QUEUES_PER_ITERATION: Final = 128  # between yields to the event loop: about 2 ms
 
 
 def choose_boundary(
@@ -133,7 +133,7 @@ def choose_boundary(
 
 
 @dataclass
-class _Hold:
+class _FollowerWait:
     """The progress of a follower that delays the deletion of segments.
 
     Attributes:
@@ -150,7 +150,7 @@ class _Hold:
     snapshot_bytes: int = 0
     is_over: bool = False
 
-    def take_note(self, now: float, theirs: Mapping[str, int]) -> None:
+    def update(self, now: float, theirs: Mapping[str, int]) -> None:
         """Update `moved` if the follower has made progress since the last call.
 
         Resent chunks of the same snapshot are not progress. A newer snapshot is measured from zero,
@@ -167,7 +167,7 @@ class _Hold:
             self.snapshot_bytes = max(self.snapshot_bytes, received)
 
 
-class Patience:
+class FollowerRetention:
     """Policy for keeping old segments for followers that still need them. No I/O.
 
     Segments are kept for a follower that makes progress, however slowly. If the log were truncated
@@ -179,7 +179,7 @@ class Patience:
 
     def __init__(self, wait_s: float) -> None:
         self._wait_s = wait_s
-        self._holds: dict[str, _Hold] = {}
+        self._waits: dict[str, _FollowerWait] = {}
 
     def needed_index(
         self,
@@ -202,11 +202,11 @@ class Patience:
         needed = [
             theirs["match_index"]
             for peer, theirs in progress.items()
-            if (theirs["connected"] or peer in self._holds)
+            if (theirs["connected"] or peer in self._waits)
             and not self._is_over(peer, now, oldest, theirs, is_short=is_short)
         ]
-        for peer in self._holds.keys() - progress.keys():
-            del self._holds[peer]
+        for peer in self._waits.keys() - progress.keys():
+            del self._waits[peer]
         return min(needed, default=None)
 
     def _is_over(
@@ -220,18 +220,18 @@ class Patience:
     ) -> bool:
         """Return whether to stop keeping segments for a follower."""
         match = theirs["match_index"]
-        hold = self._holds.get(peer)
-        if hold is not None and match > hold.goal:
-            hold = None
-        if hold is None:
-            self._holds.pop(peer, None)
+        wait = self._waits.get(peer)
+        if wait is not None and match > wait.goal:
+            wait = None
+        if wait is None:
+            self._waits.pop(peer, None)
             if oldest is None or match > oldest:
                 return not theirs["connected"]
-            hold = self._holds[peer] = _Hold(now, now, oldest, match)
-        hold.take_note(now, theirs)
-        waited_s = now - (hold.begun if is_short else hold.moved)
+            wait = self._waits[peer] = _FollowerWait(now, now, oldest, match)
+        wait.update(now, theirs)
+        waited_s = now - (wait.begun if is_short else wait.moved)
         is_over = waited_s >= self._wait_s
-        if is_over and not hold.is_over:
+        if is_over and not wait.is_over:
             logger.warning(
                 "old segments are no longer kept for a replica that makes no progress: "
                 "replica=%s match_index=%d waited_s=%.1f disk_short=%s",
@@ -240,7 +240,7 @@ class Patience:
                 waited_s,
                 is_short,
             )
-        hold.is_over = is_over
+        wait.is_over = is_over
         return is_over
 
 
@@ -262,7 +262,7 @@ class Retention:
         self._snapshotter = snapshotter
         self._maintenance = maintenance
         self._fs = fs
-        self._patience = Patience(context.config.timing.retention_wait_s)
+        self._followers = FollowerRetention(context.config.timing.retention_wait_s)
         self._wall_clocks = wall_clocks
         self._ages = SegmentAges(context, stores)
 
@@ -271,11 +271,11 @@ class Retention:
         while True:
             await asyncio.sleep(interval_s)
             try:
-                await self.look()
+                await self.run_once()
             except DiskFullError as error:
                 logger.warning("no old messages deleted: %s", error)
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Run one retention pass.
 
         Raises:
@@ -299,7 +299,7 @@ class Retention:
         retention_ms = int(section.retention_hours * 3_600_000)
         clock = self._context.group_clock
         if clock.runs:
-            await self._ages.note_time(retention_ms)
+            await self._ages.replicate_time(retention_ms)
         now_ms = clock.now_ms()
         by_age = partial(
             choose_boundary,
@@ -323,17 +323,17 @@ class Retention:
         if boundary is None or boundary <= stores.store.retained_offset:
             return
         try:
-            await keep_open_halves(self._context, boundary)
+            await preserve_half_messages(self._context, boundary)
         except DiskFullError as error:
             # Freeing space takes priority, as it does over unconsumed messages.
             logger.warning("open transactions may lose their messages: %s", error)
         old = by_age(bytes_max=0, bytes_short=0, index_max=applied, now_ms=now_ms)
         is_for_room = boundary > (old or 0) and bytes_short > 0
-        unread = UnreadWatch(self._context)
+        unread = UnconsumedTracker(self._context)
         await unread.load_offsets()
         count = await self._trim_queues(boundary, unread)
         why = "the disk is nearly full" if is_for_room else "retention"
-        unread.tell(why)
+        unread.report(why)
         # TRIM_LOG must follow every TRIM_QUEUES, so that no queue points into a deleted segment. If
         # leadership is lost in between, the next leader finishes the job.
         await self._context.raft.submit(commands.encode_trim_log(boundary))
@@ -342,7 +342,7 @@ class Retention:
             level, "old messages dropped: offset_min=%d queues=%d reason=%s", boundary, count, why
         )
 
-    async def _trim_queues(self, boundary: int, unread: UnreadWatch) -> int:
+    async def _trim_queues(self, boundary: int, unread: UnconsumedTracker) -> int:
         """Raise the minimum offset of each queue with messages before `boundary`.
 
         Return the number of such queues.
@@ -356,12 +356,12 @@ class Retention:
             minimum = self._first_kept(topic_id, queue_id, boundary)
             if minimum > low:
                 minimums.append((topic_id, queue_id, minimum))
-                unread.note(names.get(topic_id, ""), (topic_id, queue_id), low, minimum)
+                unread.record(names.get(topic_id, ""), (topic_id, queue_id), low, minimum)
                 count += 1
             if len(minimums) == MINIMUMS_PER_COMMAND:
                 await raft.submit(commands.encode_trim_queues(minimums))
                 minimums = []
-            elif number % QUEUES_PER_TURN == QUEUES_PER_TURN - 1:
+            elif number % QUEUES_PER_ITERATION == QUEUES_PER_ITERATION - 1:
                 await asyncio.sleep(0)
         if minimums:
             await raft.submit(commands.encode_trim_queues(minimums))
@@ -392,7 +392,7 @@ class Retention:
     def _needed_index(self) -> int:
         """Return the oldest index that must be kept for followers."""
         oldest = next((facts.last_index for facts in self._stores.log.segments()), None)
-        needed = self._patience.needed_index(
+        needed = self._followers.needed_index(
             self._context.clock.monotonic(), oldest, self._progress(), is_short=self._is_short()
         )
         return self._stores.store.applied_index if needed is None else needed
@@ -433,7 +433,7 @@ class Retention:
             newest = stores.snapshots.newest
         # Keep every entry needed for recovery, for applying, or by a lagging follower.
         index_max = min(newest.applied_index, stores.store.applied_index, self._needed_index())
-        removal = stores.log.release_front(limit, index_max)
+        removal = stores.log.detach_old_segments(limit, index_max)
         if removal is None:
             return
         try:

@@ -26,14 +26,14 @@ from broker.replicated.group_clock import (
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
 from dledger.errors import DLedgerError
-from store.log.segment import SegmentFacts
+from store.log.segment import SegmentRange
 
 logger = logging.getLogger(__name__)
 
-ENTRIES_LOOKED_AT: Final = 32
+ENTRIES_SCANNED_MAX: Final = 32
 _NEAR: Final = 10_000
 # Elapsed time that is not replicated is lost if all replicas stop at once.
-NOTE_TIME_MS: Final = 60_000
+TIME_INTERVAL_MS: Final = 60_000
 
 
 class DatedSegment(NamedTuple):
@@ -42,7 +42,7 @@ class DatedSegment(NamedTuple):
     The time is a group clock time or, before that clock is in use, the message's timestamp.
     """
 
-    facts: SegmentFacts
+    facts: SegmentRange
     newest_ms: int | None
 
 
@@ -88,11 +88,11 @@ class SegmentAges:
         self._newest_ms: dict[int, int | None] = {}
         self._term = 0
 
-    async def note_time(self, retention_ms: int) -> None:
+    async def replicate_time(self, retention_ms: int) -> None:
         """Replicate the group clock and the end of the sealed segments, if an update is due."""
         store, now_ms = self._stores.store, self._context.group_clock.now_ms()
         complete = max((facts.end for facts in self._stores.log.segments()), default=0)
-        due_ms = min(NOTE_TIME_MS, max(1000, retention_ms // 50))
+        due_ms = min(TIME_INTERVAL_MS, max(1000, retention_ms // 50))
         held_ms = clock_ms(store.rows)
         if held_ms is None or now_ms - held_ms >= due_ms or complete > newest_mark(store.rows):
             command = TimeSeen(now_ms, complete, store.retained_offset)
@@ -132,6 +132,6 @@ class SegmentAges:
         }
         return [DatedSegment(facts, self._newest_ms[facts.base]) for facts in segments]
 
-    def _look_up(self, facts: SegmentFacts) -> int | None:
-        first = max(facts.first_index, facts.last_index - ENTRIES_LOOKED_AT + 1)
+    def _look_up(self, facts: SegmentRange) -> int | None:
+        first = max(facts.first_index, facts.last_index - ENTRIES_SCANNED_MAX + 1)
         return _stamp_before(self._stores.log, facts.last_index, first)

@@ -9,7 +9,7 @@ from functools import partial
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.stores import Stores
 from dledger.errors import DiskFullError
-from store.state.lmdb_env import CopyOvertakenError
+from store.state.lmdb_env import CopyAbortedError
 from store.state.snapshots import SnapshotInfo
 
 logger = logging.getLogger(__name__)
@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 # 200,000 small entries take a few seconds of CPU time. Snapshots triggered by this limit take at
 # most a twentieth of the time.
 REPLAY_ENTRIES_MAX = 200_000
-LOOK_S = 5.0
+POLL_S = 5.0
 _REST = 20
 _SYNC_POLL_S = 0.05
 
@@ -29,7 +29,7 @@ class Snapshotter:
     def __init__(self, stores: Stores, maintenance: Maintenance) -> None:
         self._stores = stores
         self._maintenance = maintenance
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._is_checked = False
         self._took_s = 0.0  # duration of the last copy
 
@@ -68,7 +68,7 @@ class Snapshotter:
                 return
             if newest is None and self._is_file_applied():
                 return  # deleting needs a snapshot, which may not fit once the disk is full
-            await asyncio.sleep(min(interval_s - waited_s, LOOK_S))
+            await asyncio.sleep(min(interval_s - waited_s, POLL_S))
 
     def _is_file_applied(self) -> bool:
         """Return whether the oldest sealed segment is completely applied."""
@@ -91,7 +91,7 @@ class Snapshotter:
             False if this call found the snapshot corrupt.
         """
         snapshots = self._stores.snapshots
-        async with self._turn, self._stores.copying:
+        async with self._lock, self._stores.copying:
             found = snapshots.newest
             if self._is_checked or found is None:
                 return True
@@ -107,7 +107,7 @@ class Snapshotter:
 
         Durability: the snapshot, and the log up to its applied index, are synced on return.
         """
-        async with self._turn:
+        async with self._lock:
             stores, loop = self._stores, asyncio.get_running_loop()
             async with stores.copying:
                 began = loop.time()
@@ -115,14 +115,14 @@ class Snapshotter:
                 self._took_s = loop.time() - began
             # With flush = "async", entries are applied before they are synced. Wait for the sync,
             # or a power failure could leave the snapshot ahead of the log.
-            while not self._is_overtaken(info) and stores.log.synced_index < info.applied_index:
+            while not self._is_superseded(info) and stores.log.synced_index < info.applied_index:
                 stores.log.request_sync()
                 await asyncio.sleep(_SYNC_POLL_S)
             async with stores.copying:
                 newest = stores.snapshots.newest
                 # A snapshot from the leader may have been installed while the lock was released.
                 # Never replace it with an older one, from which the log no longer continues.
-                if newest is not None and self._is_overtaken(info):
+                if newest is not None and self._is_superseded(info):
                     return newest
                 await self._maintenance.run(partial(stores.snapshots.commit, info))
             logger.info(
@@ -139,10 +139,10 @@ class Snapshotter:
                 with stores.store.copying() as copy_to:
                     work = partial(stores.snapshots.prepare, copy_to)
                     return await self._maintenance.run(work, stores.store.release_pages)
-            except CopyOvertakenError as error:
+            except CopyAbortedError as error:
                 logger.info("starting the snapshot again with more room: %s", error)
 
-    def _is_overtaken(self, info: SnapshotInfo) -> bool:
+    def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether an equal or newer snapshot exists, usually one from the leader."""
         newest = self._stores.snapshots.newest
         return newest is not None and newest.applied_index >= info.applied_index

@@ -11,7 +11,7 @@ from broker.disk.install_marker import Installation, finish_installation
 from broker.disk.join_marker import DATA_NAMES
 from dledger.clock import Clock
 from dledger.errors import ConfigError, StoreError
-from dledger.runtime.private_files import narrow
+from dledger.runtime.private_files import make_private
 from store.durable_io import make_directory
 from store.filesystem import FileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
@@ -84,7 +84,7 @@ def open_stores(
         make_directory(directory)
     except OSError as error:
         raise ConfigError("data_directory", str(directory), str(error)) from error
-    narrow(directory / name for name in DATA_NAMES)
+    make_private(directory / name for name in DATA_NAMES)
     log_config = StoreConfig(
         segment_bytes=section.segment_bytes,
         tail_cache_bytes=section.tail_cache_bytes,

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.filters.tags import SubscriptionParseError
 from dledger.message import decode_properties
-from store.reserved_descriptors import SPARE
+from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
 if TYPE_CHECKING:
     import lark
@@ -142,7 +142,7 @@ class SqlFilter:
         return f"<SqlFilter {self.expression!r}>"
 
 
-class _Refusal(Exception):
+class _SemanticError(Exception):
     """The expression is syntactically valid but semantically invalid."""
 
 
@@ -230,7 +230,7 @@ class _Compiler:
     def comparison(self, items: list[_Node | lark.Token]) -> _Node:
         left, sign, right = items
         if not isinstance(left, _Node) or not isinstance(right, _Node):
-            raise _Refusal("malformed comparison")
+            raise _SemanticError("malformed comparison")
         return _compared(left, str(sign), right)
 
     def plain(self, _items: list[object]) -> bool:
@@ -244,7 +244,7 @@ class _Compiler:
         if low.kind == high.kind == "number":
             first, last = _number(low.value), _number(high.value)
             if first is not None and last is not None and first > last:
-                raise _Refusal(
+                raise _SemanticError(
                     f"BETWEEN {first} AND {last}: the lower bound must not exceed the upper bound"
                 )
         if is_inverted:
@@ -330,7 +330,7 @@ def _literal(kind: str, value: Value) -> _Node:
 def _deeper(evaluate: _Evaluate, *inner: _Node) -> _Node:
     depth = 1 + max(node.depth for node in inner)
     if depth > DEPTH_MAX:
-        raise _Refusal(f"more than {DEPTH_MAX} levels deep")
+        raise _SemanticError(f"more than {DEPTH_MAX} levels deep")
     return _Node(evaluate, "condition", depth)
 
 
@@ -339,7 +339,7 @@ def _condition(node: _Node) -> _Node:
     if node.kind in ("condition", "truth", "null"):
         return node
     if node.kind != "property":
-        raise _Refusal(f"{node.value!r} is not a condition")
+        raise _SemanticError(f"{node.value!r} is not a condition")
     evaluate = node.evaluate
     return _Node(lambda properties: _truth(evaluate(properties)), "condition", node.depth + 1)
 
@@ -349,13 +349,13 @@ def _compared(left: _Node, sign: str, right: _Node) -> _Node:
     if sign in ("=", "<>"):
         for node in (left, right):
             if node.kind == "null":
-                raise _Refusal("NULL cannot be compared; use IS NULL")
+                raise _SemanticError("NULL cannot be compared; use IS NULL")
         if sign == "=":
             return _deeper(lambda p: _equal(first(p), second(p)), left, right)
         return _deeper(lambda p: _inverse(_equal(first(p), second(p))), left, right)
     for node in (left, right):
         if node.kind not in ("property", "number"):
-            raise _Refusal(f"only numbers and properties can be compared by {sign}")
+            raise _SemanticError(f"only numbers and properties can be compared by {sign}")
     order = _ORDER[sign]
 
     def evaluate(properties: Properties) -> bool | None:
@@ -367,21 +367,21 @@ def _compared(left: _Node, sign: str, right: _Node) -> _Node:
 
 def _property_of(node: _Node, operator: str) -> _Evaluate:
     if node.kind != "property":
-        raise _Refusal(f"{operator} needs a property on its left")
+        raise _SemanticError(f"{operator} needs a property on its left")
     return node.evaluate
 
 
 def _number_of(node: _Node) -> _Node:
     if node.kind not in ("property", "number"):
-        raise _Refusal("a sign needs a number or a property")
+        raise _SemanticError("a sign needs a number or a property")
     if node.depth >= DEPTH_MAX:
-        raise _Refusal(f"more than {DEPTH_MAX} levels deep")
+        raise _SemanticError(f"more than {DEPTH_MAX} levels deep")
     return node
 
 
 def _short(token: lark.Token) -> str:
     if len(token) > NUMBER_LENGTH_MAX:
-        raise _Refusal(
+        raise _SemanticError(
             f"a number of {len(token)} characters exceeds the limit of {NUMBER_LENGTH_MAX}"
         )
     return str(token)
@@ -409,7 +409,7 @@ def compile_sql(expression: str) -> SqlFilter:
     Raises:
         SubscriptionParseError: The expression is invalid, too long or too deeply nested.
     """
-    parser = SPARE.use(_parser)  # importing lark needs file descriptors
+    parser = RESERVED_DESCRIPTORS.use(_parser)  # importing lark needs file descriptors
     from lark.exceptions import UnexpectedInput, VisitError
 
     if len(expression) > EXPRESSION_LENGTH_MAX:
@@ -420,12 +420,14 @@ def compile_sql(expression: str) -> SqlFilter:
         # With an inline transformer, `parse` returns a node, contrary to lark's type hints.
         node: object = parser.parse(expression)
         if not isinstance(node, _Node):
-            raise _Refusal("not a condition")
+            raise _SemanticError("not a condition")
         return SqlFilter(expression, _condition(node).evaluate)
-    except _Refusal as error:
+    except _SemanticError as error:
         raise SubscriptionParseError(f"SQL filter {expression!r}: {error}") from None
     except VisitError as error:
         raise SubscriptionParseError(f"SQL filter {expression!r}: {error.orig_exc}") from None
     except UnexpectedInput as error:
-        place = f"line {error.line}, column {error.column}" if error.column > 0 else "its end"
-        raise SubscriptionParseError(f"SQL filter {expression!r}: unexpected at {place}") from None
+        location = f"line {error.line}, column {error.column}" if error.column > 0 else "its end"
+        raise SubscriptionParseError(
+            f"SQL filter {expression!r}: unexpected at {location}"
+        ) from None

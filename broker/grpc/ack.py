@@ -15,11 +15,11 @@ from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
 from broker.grpc.encoding import milliseconds
 from broker.grpc.heartbeats import OK
-from broker.grpc.lease_renewal import Renewal
-from broker.grpc.remoting_requests import Answer
+from broker.grpc.lease_renewal import LeaseReporter
+from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRefusedError, status_of
-from broker.pop.acks import BuryHeader
+from broker.grpc.statuses import CallRejectedError, status_of
+from broker.pop.acks import DeadLetterHeader
 from broker.pop.handler import INVISIBLE_MAX_MS
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import InvalidParameterError
@@ -31,10 +31,10 @@ from dledger.remoting.pop_headers import AckMessageHeader, ChangeInvisibleTimeHe
 ENTRIES_MAX: Final = 4096
 
 
-class Acknowledging:
+class AckHandlers:
     """Handlers that complete or extend the delivery of received messages."""
 
-    def __init__(self, context: BrokerContext, renewal: Renewal) -> None:
+    def __init__(self, context: BrokerContext, renewal: LeaseReporter) -> None:
         self._context = context
         self._renewal = renewal
 
@@ -46,11 +46,11 @@ class Acknowledging:
     )
     def acknowledge(self, call: ServiceCall, request: pb.AckMessageRequest) -> None:
         """Acknowledge messages. Each entry of the response has its own status."""
-        self._seen(call)
+        self._record_activity(call)
         entries = request.entries
         if not 0 < len(entries) <= ENTRIES_MAX:
             text = f"invalid entry count {len(entries)}: expected 1 to {ENTRIES_MAX}"
-            raise CallRefusedError(Code.BAD_REQUEST, text)
+            raise CallRejectedError(Code.BAD_REQUEST, text)
         response = pb.AckMessageResponse()
         left = len(entries)
 
@@ -60,7 +60,7 @@ class Acknowledging:
             result.status.message = text
             left -= 1
             if not left:
-                response.status.CopyFrom(_common(response.entries))
+                response.status.CopyFrom(_combined_status(response.entries))
                 call.reply(response)
 
         # Add all entries first, because a callback may run synchronously.
@@ -81,7 +81,7 @@ class Acknowledging:
         text = result.receipt_handle
         try:
             handle, topic = self._handle(request.group, request.topic, text)
-        except CallRefusedError as error:
+        except CallRejectedError as error:
             done(result, *status_of(error))
             return
         header = AckMessageHeader(
@@ -91,8 +91,10 @@ class Acknowledging:
             handle=text,
             queue_offset=handle.offset,
         )
-        call.ask(
-            RequestCode.ACK_MESSAGE, header, done=lambda outcome: done(result, *_told(outcome))
+        call.submit(
+            RequestCode.ACK_MESSAGE,
+            header,
+            done=lambda outcome: done(result, *_status_of_response(outcome)),
         )
 
     @rpc(
@@ -103,10 +105,10 @@ class Acknowledging:
     )
     def change(self, call: ServiceCall, request: pb.ChangeInvisibleDurationRequest) -> None:
         """Change a message's invisibility time and respond with its new receipt handle."""
-        self._seen(call)
+        self._record_activity(call)
         old = request.receipt_handle
 
-        def refuse(code: Code, text: str) -> None:
+        def reject(code: Code, text: str) -> None:
             status = pb.Status(code=code, message=text)
             call.reply(pb.ChangeInvisibleDurationResponse(status=status, receipt_handle=old))
 
@@ -115,12 +117,12 @@ class Acknowledging:
             text = (
                 f"invalid invisible_duration {invisible_ms} ms: expected 0 to {INVISIBLE_MAX_MS} ms"
             )
-            refuse(Code.ILLEGAL_INVISIBLE_TIME, text)
+            reject(Code.ILLEGAL_INVISIBLE_TIME, text)
             return
         try:
             handle, topic = self._handle(request.group, request.topic, old)
-        except CallRefusedError as error:
-            refuse(*status_of(error))
+        except CallRejectedError as error:
+            reject(*status_of(error))
             return
         header = ChangeInvisibleTimeHeader(
             consumer_group=request.group.name,
@@ -131,16 +133,16 @@ class Acknowledging:
             invisible_ms=invisible_ms,
         )
 
-        def done(outcome: Answer) -> None:
+        def done(outcome: RemotingResponse) -> None:
             if outcome.code != ResponseCode.SUCCESS:
-                refuse(*_told(outcome))
+                reject(*_status_of_response(outcome))
                 return
             new = handle._replace(
                 start=handle.offset, pop_ms=int(outcome.ext["popTime"]), invisible_ms=invisible_ms
             )
             call.reply(pb.ChangeInvisibleDurationResponse(status=OK, receipt_handle=new.encode()))
 
-        call.ask(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, header, done=done)
+        call.submit(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, header, done=done)
 
     @rpc(
         "ForwardMessageToDeadLetterQueue",
@@ -148,7 +150,7 @@ class Acknowledging:
         pb.ForwardMessageToDeadLetterQueueResponse,
         needs=[as_request(RequestCode.BURY_POPPED)],
     )
-    def give_up(
+    def dead_letter(
         self, call: ServiceCall, request: pb.ForwardMessageToDeadLetterQueueRequest
     ) -> None:
         """Dead-letter a message whose consumer has exhausted its attempts.
@@ -156,9 +158,9 @@ class Acknowledging:
         Clients retry this call until it succeeds and block the queue meanwhile. It therefore also
         succeeds if the lease has expired; the message is then left to its current consumer.
         """
-        self._seen(call)
+        self._record_activity(call)
         handle, topic = self._handle(request.group, request.topic, request.receipt_handle)
-        header = BuryHeader(
+        header = DeadLetterHeader(
             consumer_group=request.group.name,
             topic=topic,
             queue_id=handle.queue_id,
@@ -167,18 +169,18 @@ class Acknowledging:
             attempts=max(0, request.delivery_attempt),
         )
 
-        def done(outcome: Answer) -> None:
-            code, text = _told(outcome)
+        def done(outcome: RemotingResponse) -> None:
+            code, text = _status_of_response(outcome)
             status = OK
             if code not in (Code.OK, Code.INVALID_RECEIPT_HANDLE):
                 status = pb.Status(code=code, message=text)
             call.reply(pb.ForwardMessageToDeadLetterQueueResponse(status=status))
 
-        call.ask(RequestCode.BURY_POPPED, header, done=done)
+        call.submit(RequestCode.BURY_POPPED, header, done=done)
 
     # --- internals ------------------------------------------------------------------------------
 
-    def _seen(self, call: ServiceCall) -> None:
+    def _record_activity(self, call: ServiceCall) -> None:
         self._renewal.seen(call.client.client_id, call.call.connection)
 
     def _handle(
@@ -192,22 +194,22 @@ class Acknowledging:
         try:
             handle = decode_receipt(text)
         except InvalidParameterError as error:
-            raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, str(error)) from error
+            raise CallRejectedError(Code.INVALID_RECEIPT_HANDLE, str(error)) from error
         if handle.broker_name != self._context.config.broker_name:
             text = f"the receipt handle belongs to another broker group: {handle.broker_name[:128]}"
-            raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, text)
+            raise CallRejectedError(Code.INVALID_RECEIPT_HANDLE, text)
         name = topic.name if handle.retry_mark == NORMAL_MARK else names.retry_topic(group.name)
         return handle, name
 
 
-def _told(outcome: Answer) -> tuple[Code, str]:
+def _status_of_response(outcome: RemotingResponse) -> tuple[Code, str]:
     """Return the gRPC status code and text for a remoting response."""
     if outcome.code == ResponseCode.SUCCESS:
         return Code.OK, ""
     return status_of(outcome.error)
 
 
-def _common(results: Sequence[pb.AckMessageResultEntry]) -> pb.Status:
+def _combined_status(results: Sequence[pb.AckMessageResultEntry]) -> pb.Status:
     """Return the status that all entries share, or MULTIPLE_RESULTS if they differ."""
     first = results[0].status
     if all(result.status.code == first.code for result in results):

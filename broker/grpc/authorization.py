@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast
 
-from broker.access.authorizer import Guard
+from broker.access.authorizer import Authorizer
 from broker.access.permissions import SUB, USE, of_topic
 from broker.grpc.clients import GrpcClient
-from dledger.access.policies import Kind, Need
+from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import RequestCode
 from dledger.grpc.calls import Call
 from dledger.remoting.server import Connection
@@ -41,11 +41,11 @@ def user_of(metadata: Mapping[str, str]) -> str:
     return _parse(metadata).name
 
 
-class Access:
+class CallAuthorizer:
     """Adapter that applies the broker's `Authorizer` to gRPC calls."""
 
-    def __init__(self, guard: Guard) -> None:
-        self._guard = guard
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
 
     def admit(self, client: GrpcClient, call: Call) -> None:
         """Authenticate a call.
@@ -58,34 +58,34 @@ class Access:
         connection = cast("Connection", client)
         signed = _parse(call.metadata)
         if not signed.name:
-            self._guard.forget(connection)
+            self._authorizer.forget(connection)
             if client.client_id or call.method != "Heartbeat":
-                self._guard.check_needs(connection, call.method, ())
-        elif client.context.get(_SIGNED) != signed or not self._guard.is_logged_in(connection):
+                self._authorizer.check_needs(connection, call.method, ())
+        elif client.context.get(_SIGNED) != signed or not self._authorizer.is_logged_in(connection):
             client.context.pop(_SIGNED, None)
-            self._guard.recognise_date(connection, *signed)
+            self._authorizer.verify_signed_date(connection, *signed)
             client.context[_SIGNED] = signed
 
-    def check(self, client: GrpcClient, what: str, *needs: Need) -> None:
+    def check(self, client: GrpcClient, action: str, *needs: RequiredPermission) -> None:
         """Check that the client's user has the required permissions.
 
         Raises:
             PermissionDeniedError: A permission is missing.
         """
-        self._guard.check_needs(cast("Connection", client), what, needs)
+        self._authorizer.check_needs(cast("Connection", client), action, needs)
 
 
-def subscribes(topic: str) -> Need:
+def subscribes(topic: str) -> RequiredPermission:
     """Return the permission required to consume from a topic."""
     return of_topic(topic, SUB)
 
 
-def joins(group: str) -> Need:
+def join_permission(group: str) -> RequiredPermission:
     """Return the permission required to join a consumer group."""
-    return Need(Kind.GROUP, group, SUB)
+    return RequiredPermission(Kind.GROUP, group, SUB)
 
 
-class CallTouch(NamedTuple):
+class CallRequirement(NamedTuple):
     """A declaration of the permissions that a call requires.
 
     Attributes:
@@ -93,28 +93,28 @@ class CallTouch(NamedTuple):
         text: Description for the documentation.
     """
 
-    needs: Callable[[Any], Iterable[Need]]
+    needs: Callable[[Any], Iterable[RequiredPermission]]
     text: str
 
 
-def as_request(code: RequestCode) -> CallTouch:
+def as_request(code: RequestCode) -> CallRequirement:
     """Declare that a call is authorized as the remoting request `code`."""
-    return CallTouch(lambda _request: (), f"as {code.name}")
+    return CallRequirement(lambda _request: (), f"as {code.name}")
 
 
-def _group(request: Any) -> Iterable[Need]:
-    return [joins(request.group.name)] if request.group.name else ()
+def _group(request: Any) -> Iterable[RequiredPermission]:
+    return [join_permission(request.group.name)] if request.group.name else ()
 
 
-GROUP_IF_NAMED: Final = CallTouch(_group, "Sub on the group, if one is named")
-MEMBERSHIP: Final = CallTouch(
-    lambda request: [joins(request.group.name), subscribes(request.topic.name)],
+GROUP_IF_NAMED: Final = CallRequirement(_group, "Sub on the group, if one is named")
+MEMBERSHIP: Final = CallRequirement(
+    lambda request: [join_permission(request.group.name), subscribes(request.topic.name)],
     "Sub on the group; Sub on the topic",
 )
-TOPIC_IN_USE: Final = CallTouch(
+TOPIC_IN_USE: Final = CallRequirement(
     lambda request: [of_topic(request.topic.name, USE)], "Pub or Sub or Get on the topic"
 )
-NOTHING: Final = CallTouch(lambda _request: (), "any user")
+ANY_USER: Final = CallRequirement(lambda _request: (), "any user")
 
 
 def _parse(metadata: Mapping[str, str]) -> _Signature:

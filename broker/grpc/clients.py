@@ -20,7 +20,7 @@ from dledger.net.addresses import split_address
 from dledger.remoting.bodies import HeartbeatData
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.connection import Body
-from dledger.remoting.errors import error_answer
+from dledger.remoting.errors import error_to_response
 
 logger = logging.getLogger(__name__)
 
@@ -30,14 +30,14 @@ _CLIENT_ID, _LANGUAGE = "x-mq-client-id", "x-mq-language"
 _FIRST_ID = 1 << 40
 
 
-class Voice(Protocol):
+class ClientChannel(Protocol):
     """The channel for broker-initiated requests to a client: its Telemetry stream."""
 
-    def tell(self, code: int, ext: Ext, body: Body) -> None:
+    def send_oneway(self, code: int, ext: Ext, body: Body) -> None:
         """Send a one-way request, or drop it if 5.x clients have no equivalent."""
         ...
 
-    async def ask(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
+    async def request(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
         """Send a request and wait for the response.
 
         Raises:
@@ -66,6 +66,7 @@ class GrpcClient:
     """
 
     __slots__ = (
+        "channel",
         "client_id",
         "connection",
         "context",
@@ -77,7 +78,6 @@ class GrpcClient:
         "peer_host",
         "peer_port",
         "user",
-        "voice",
     )
 
     def __init__(self, number: int, client_id: str, call: Call, user: str = "") -> None:
@@ -92,7 +92,7 @@ class GrpcClient:
         self.is_private = call.is_private
         self.groups: HeartbeatData | None = None
         self.is_closing = False
-        self.voice: Voice | None = None
+        self.channel: ClientChannel | None = None
 
     def __repr__(self) -> str:
         return f"<GrpcClient {self.id} {self.client_id} {self.peer_host}:{self.peer_port}>"
@@ -114,27 +114,27 @@ class GrpcClient:
             )
             return
         command.answered = True
-        command.answer(code, ext, remark, body)
+        command.respond(code, ext, remark, body)
 
     def reply_error(
         self, command: Request, error: BaseException, ext: dict[str, object] | None = None
     ) -> None:
         """Respond with an error's code and text, and whether the outcome is unknown."""
-        code, fields, remark = error_answer(error)
+        code, fields, remark = error_to_response(error)
         self.reply(command, code, {**fields, **ext} if ext else fields, remark)
 
     def flush(self) -> None:
         """Do nothing: responses are flushed at the end of the loop iteration."""
 
-    def set_aside(self, command: Request) -> None:
+    def park(self, command: Request) -> None:
         """Do nothing: a waiting call does not block other calls."""
 
     # --- broker-initiated requests ---
 
     def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> None:
         """Send a one-way request if the client has a Telemetry stream."""
-        if self.voice is not None:
-            self.voice.tell(code, ext, body)
+        if self.channel is not None:
+            self.channel.send_oneway(code, ext, body)
 
     async def request(
         self, code: int, ext: Ext = None, body: Body = b"", timeout_s: float = 3.0
@@ -145,9 +145,9 @@ class GrpcClient:
             ConnectFailedError: The client has no Telemetry stream.
             DLedgerError: No response arrived, or 5.x clients do not support the request.
         """
-        if self.voice is None:
+        if self.channel is None:
             raise ConnectFailedError(f"{self.client_id} has no Telemetry stream")
-        return await self.voice.ask(code, ext, body, timeout_s)
+        return await self.channel.request(code, ext, body, timeout_s)
 
 
 class ClientTable:
@@ -203,6 +203,6 @@ class ClientTable:
 
     def _forget(self, client: GrpcClient) -> None:
         client.is_closing = True
-        if client.voice is not None:
-            client.voice.close()
+        if client.channel is not None:
+            client.channel.close()
         self._on_lost(client)

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from broker.grpc.encoding import milliseconds
 from broker.grpc.message_types import check_priority, check_type, type_of
-from broker.grpc.statuses import CallRefusedError
-from broker.send.grpc_fast_path import LoneMessage
+from broker.grpc.statuses import CallRejectedError
+from broker.send.grpc_fast_path import SingleMessage
 from broker.send.handler import SendHeader
 from dledger.checksum import crc32
 from dledger.codes import MESSAGE_BODY_BYTES_MAX, MessageFlag
@@ -40,7 +40,7 @@ _ZLIB_OR_GZIP: Final = 47  # window bits that detect the header automatically
 _PREPARED: Final = int(MessageFlag.TRANSACTION_PREPARED)
 
 
-class Checked(NamedTuple):
+class ValidatedMessage(NamedTuple):
     """A message that passed validation.
 
     Attributes:
@@ -49,7 +49,7 @@ class Checked(NamedTuple):
     """
 
     type_: MessageType
-    message: LoneMessage
+    message: SingleMessage
 
     def header(self, topic: str) -> SendHeader:
         """Return the header of a send request for this message."""
@@ -67,7 +67,7 @@ class Checked(NamedTuple):
 
 def check_message(
     message: pb.Message, topic: TopicConfig | None, *, now_ms: int, delay_max_ms: int
-) -> Checked:
+) -> ValidatedMessage:
     """Validate a message and convert it to the stored form.
 
     Args:
@@ -89,7 +89,7 @@ def check_message(
     if tag:
         _check(tag, "tag", Code.ILLEGAL_MESSAGE_TAG)
         if "|" in tag:
-            raise CallRefusedError(
+            raise CallRejectedError(
                 Code.ILLEGAL_MESSAGE_TAG, (f"invalid tag {tag[:80]!r}: must not contain '|'")
             )
         text += f"TAGS\x01{tag}\x02"
@@ -115,7 +115,7 @@ def check_message(
     born = system.born_timestamp
     born_ms = milliseconds(born) if born.seconds > 0 else now_ms
     body = _body(message.body, system)
-    return Checked(type_, LoneMessage(unique_key, tag, keys, group, text, born_ms, body))
+    return ValidatedMessage(type_, SingleMessage(unique_key, tag, keys, group, text, born_ms, body))
 
 
 def _joined(named: Mapping[str, str]) -> str:
@@ -131,7 +131,7 @@ def _special(
         _check(group, "message group", Code.ILLEGAL_MESSAGE_GROUP)
         if len(group.encode()) >= MESSAGE_GROUP_BYTES_MAX:
             text = f"message group {group!r} is longer than {MESSAGE_GROUP_BYTES_MAX - 1} bytes"
-            raise CallRefusedError(Code.ILLEGAL_MESSAGE_GROUP, text)
+            raise CallRejectedError(Code.ILLEGAL_MESSAGE_GROUP, text)
         return {Property.SHARDING_KEY: group}
     if type_ == MessageType.DELAY:
         deliver_ms = milliseconds(system.delivery_timestamp)
@@ -139,7 +139,7 @@ def _special(
             text = (
                 f"invalid delivery time {deliver_ms} ms: expected 0 to now plus timers.delay_max_s"
             )
-            raise CallRefusedError(Code.ILLEGAL_DELIVERY_TIME, text)
+            raise CallRejectedError(Code.ILLEGAL_DELIVERY_TIME, text)
         return {Property.TIMER_DELIVER_MS: str(deliver_ms)}
     named = {Property.TRANSACTION_PREPARED: "true"}
     if system.HasField("orphaned_transaction_recovery_duration"):
@@ -149,7 +149,7 @@ def _special(
                 f"invalid transaction recovery duration {seconds} s: expected 0 to "
                 f"{RECOVERY_S_MAX} s"
             )
-            raise CallRefusedError(Code.BAD_REQUEST, text)
+            raise CallRejectedError(Code.BAD_REQUEST, text)
         named[Property.CHECK_IMMUNITY_SECONDS] = str(seconds)
     return named
 
@@ -158,25 +158,25 @@ def _check_users(users: Mapping[str, str], size: int) -> None:
     """Validate user properties. `size` is the bytes of tag and keys, which share the limit."""
     if len(users) > USER_PROPERTIES_MAX:
         text = f"too many properties: {len(users)}, the limit is {USER_PROPERTIES_MAX}"
-        raise CallRefusedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
+        raise CallRejectedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
     for name, value in users.items():
         _check(name, "property name", Code.ILLEGAL_MESSAGE_PROPERTY_KEY)
         _check(value, f"value of property {name[:80]}", Code.ILLEGAL_MESSAGE_PROPERTY_KEY)
         if name in RESERVED_PROPERTIES:
             text = f"property name {name} is reserved; choose another"
-            raise CallRefusedError(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
+            raise CallRejectedError(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
         size += len(name.encode()) + len(value.encode())
     if size > USER_PROPERTIES_BYTES_MAX:
         text = f"tag, keys and properties of {size} bytes exceed {USER_PROPERTIES_BYTES_MAX}"
-        raise CallRefusedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
+        raise CallRejectedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
-def _check(text: str, what: str, code: Code) -> None:
+def _check(text: str, label: str, code: Code) -> None:
     """Reject a blank value, or one with control characters, which delimit stored properties."""
     if not text or text.isspace():
-        raise CallRefusedError(code, f"the {what} is blank")
+        raise CallRejectedError(code, f"the {label} is blank")
     if not text.isprintable() and _CONTROL.search(text):
-        raise CallRefusedError(code, f"the {what} contains control characters: {text[:80]!r}")
+        raise CallRejectedError(code, f"the {label} contains control characters: {text[:80]!r}")
 
 
 def _body(body: bytes, system: pb.SystemProperties) -> bytes:
@@ -188,14 +188,14 @@ def _body(body: bytes, system: pb.SystemProperties) -> bytes:
         # Remoting consumers cannot decompress gzip.
         body = _inflated(body)
     elif encoding > _GZIP or encoding < 0:
-        raise CallRefusedError(
+        raise CallRejectedError(
             Code.BAD_REQUEST, (f"unknown body encoding {encoding}: expected IDENTITY or GZIP")
         )
     if not body:
-        raise CallRefusedError(Code.MESSAGE_BODY_EMPTY, "the message has no body")
+        raise CallRejectedError(Code.MESSAGE_BODY_EMPTY, "the message has no body")
     if len(body) > MESSAGE_BODY_BYTES_MAX:
         text = f"the body exceeds {MESSAGE_BODY_BYTES_MAX} bytes"
-        raise CallRefusedError(Code.MESSAGE_BODY_TOO_LARGE, text)
+        raise CallRejectedError(Code.MESSAGE_BODY_TOO_LARGE, text)
     return body
 
 
@@ -204,11 +204,11 @@ def _inflated(body: bytes) -> bytes:
     try:
         inflated = inflater.decompress(body, MESSAGE_BODY_BYTES_MAX + 1)
     except zlib.error as error:
-        raise CallRefusedError(
+        raise CallRejectedError(
             Code.MESSAGE_CORRUPTED, f"the compressed body is corrupt: {error}"
         ) from error
     if not inflater.eof and len(inflated) <= MESSAGE_BODY_BYTES_MAX:
-        raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the compressed body is truncated")
+        raise CallRejectedError(Code.MESSAGE_CORRUPTED, "the compressed body is truncated")
     return inflated
 
 
@@ -216,12 +216,12 @@ def _check_digest(body: bytes, digest: pb.Digest) -> None:
     found = digest.checksum.upper()
     match digest.type:
         case DigestType.CRC32:  # clients differ in zero padding
-            found, right = found.lstrip("0"), f"{crc32(body):X}".lstrip("0")
+            found, expected = found.lstrip("0"), f"{crc32(body):X}".lstrip("0")
         case DigestType.MD5:
-            right = md5(body, usedforsecurity=False).hexdigest().upper()
+            expected = md5(body, usedforsecurity=False).hexdigest().upper()
         case DigestType.SHA1:
-            right = sha1(body, usedforsecurity=False).hexdigest().upper()
+            expected = sha1(body, usedforsecurity=False).hexdigest().upper()
         case _:
             return
-    if found != right:
-        raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the body does not match its digest")
+    if found != expected:
+        raise CallRejectedError(Code.MESSAGE_CORRUPTED, "the body does not match its digest")

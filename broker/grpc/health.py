@@ -23,14 +23,14 @@ from dledger.grpc.calls import Call, GrpcError, GrpcStatus, Stream
 from dledger.grpc.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 SERVICE: Final = "grpc.health.v1.Health"
-LOOK_S: Final = 1.0  # how often a watched service is checked for changes
+CHECK_INTERVAL_S: Final = 1.0  # how often a watched service is checked for changes
 _Status = HealthCheckResponse.ServingStatus
-WhyNot = Callable[[], Awaitable[str]]
+ReadinessProbe = Callable[[], Awaitable[str]]
 DESCRIPTION: Final = describe(
     SERVICE,
     [
         Method("Check", HealthCheckRequest, HealthCheckResponse),
-        Method("Watch", HealthCheckRequest, HealthCheckResponse, answers_often=True),
+        Method("Watch", HealthCheckRequest, HealthCheckResponse, server_streaming=True),
     ],
 )
 
@@ -38,7 +38,7 @@ DESCRIPTION: Final = describe(
 class HealthService:
     """Handlers for the Check and Watch methods."""
 
-    def __init__(self, services: Mapping[str, WhyNot], tasks: Tasks) -> None:
+    def __init__(self, services: Mapping[str, ReadinessProbe], tasks: Tasks) -> None:
         """Create the service.
 
         Args:
@@ -48,8 +48,8 @@ class HealthService:
         """
         self._states = {name: _State(name, why_not, tasks) for name, why_not in services.items()}
         self.methods: Mapping[str, Callable[[Call], Stream]] = {
-            f"/{SERVICE}/Check": lambda call: _Asking(call, self._check),
-            f"/{SERVICE}/Watch": lambda call: _Asking(call, self._watch),
+            f"/{SERVICE}/Check": lambda call: _UnaryStream(call, self._check),
+            f"/{SERVICE}/Watch": lambda call: _UnaryStream(call, self._watch),
         }
 
     def _check(self, call: Call, name: str) -> None:
@@ -61,7 +61,7 @@ class HealthService:
     def _watch(self, call: Call, name: str) -> None:
         state = self._states.get(name)
         if state is None:
-            call.write(_answer(_Status.SERVICE_UNKNOWN))  # the protocol keeps the call open
+            call.write(_encode_status(_Status.SERVICE_UNKNOWN))  # the protocol keeps the call open
         else:
             state.watch(call)
 
@@ -69,59 +69,59 @@ class HealthService:
 class _State:
     """The health of one service. Concurrent callers share one probe."""
 
-    def __init__(self, name: str, why_not: WhyNot, tasks: Tasks) -> None:
+    def __init__(self, name: str, why_not: ReadinessProbe, tasks: Tasks) -> None:
         self._name = name
         self._why_not = why_not
         self._tasks = tasks
         self._checking: list[Call] = []
         self._watching: dict[Call, _Status] = {}  # the last status sent to each watcher
-        self._news = asyncio.Event()
-        self._is_asking = False
+        self._wakeup = asyncio.Event()
+        self._is_probing = False
 
     def check(self, call: Call) -> None:
         """Respond to a call with the result of the next probe."""
         self._checking.append(call)
-        self._ask()
+        self._trigger()
 
     def watch(self, call: Call) -> None:
         """Send the current status to a call, and then every change."""
         self._watching[call] = _Status.UNKNOWN
         call.on_closed = partial(self._leave, call)
-        self._ask()
+        self._trigger()
 
     def _leave(self, call: Call) -> None:
         self._watching.pop(call, None)
 
-    def _ask(self) -> None:
-        self._news.set()
-        if not self._is_asking:
-            self._is_asking = True
+    def _trigger(self) -> None:
+        self._wakeup.set()
+        if not self._is_probing:
+            self._is_probing = True
             self._tasks.spawn(self._run(), f"grpc-health-{self._name}")
 
     async def _run(self) -> None:
         while self._checking or self._watching:
-            self._news.clear()
+            self._wakeup.clear()
             calls, self._checking = self._checking, []
             status = _Status.NOT_SERVING if await self._why_not() else _Status.SERVING
             for call in calls:
-                call.reply(_answer(status))
-            for call, told in list(self._watching.items()):
-                if told != status:
+                call.reply(_encode_status(status))
+            for call, last_status in list(self._watching.items()):
+                if last_status != status:
                     self._watching[call] = status
-                    call.write(_answer(status))
+                    call.write(_encode_status(status))
             if self._watching:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_S):
-                        await self._news.wait()
-        self._is_asking = False
+                    async with asyncio.timeout(CHECK_INTERVAL_S):
+                        await self._wakeup.wait()
+        self._is_probing = False
 
 
-class _Asking:
+class _UnaryStream:
     """A stream that collects a call's single request and dispatches it on half-close."""
 
-    def __init__(self, call: Call, ask: Callable[[Call, str], None]) -> None:
+    def __init__(self, call: Call, trigger: Callable[[Call, str], None]) -> None:
         self._call = call
-        self._ask = ask
+        self._trigger = trigger
         self._message: bytes | None = None
 
     def on_message(self, message: bytes) -> None:
@@ -144,8 +144,8 @@ class _Asking:
             raise GrpcError(
                 GrpcStatus.INVALID_ARGUMENT, f"the request is malformed: {error}"
             ) from error
-        self._ask(self._call, name)
+        self._trigger(self._call, name)
 
 
-def _answer(status: _Status) -> bytes:
+def _encode_status(status: _Status) -> bytes:
     return HealthCheckResponse(status=status).SerializeToString()

@@ -15,9 +15,9 @@ from typing import cast
 
 from broker.clients.heartbeats import ClientProcessor
 from broker.filters import tags
-from broker.grpc.authorization import GROUP_IF_NAMED, NOTHING
+from broker.grpc.authorization import ANY_USER, GROUP_IF_NAMED
 from broker.grpc.clients import ClientTable, GrpcClient
-from broker.grpc.lease_renewal import Renewal
+from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.resources import topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.runtime.client_registry import ClientIdentity
@@ -33,11 +33,11 @@ from dledger.remoting.server import Connection
 OK = pb.Status(code=Code.OK, message="OK")
 
 
-class Membership:
+class HeartbeatHandlers:
     """Handlers that keep 5.x clients up to date in the client registry."""
 
     def __init__(
-        self, clients: ClientProcessor, table: ClientTable, renewal: Renewal, clock: Clock
+        self, clients: ClientProcessor, table: ClientTable, renewal: LeaseReporter, clock: Clock
     ) -> None:
         """Create the handlers.
 
@@ -60,7 +60,7 @@ class Membership:
             if client.groups is None and request.group.name:
                 # Register without subscriptions until its Settings arrive.
                 group = ConsumerData(group=request.group.name, consume_type="CONSUME_POP")
-                self._enrol(client, _heartbeat_of(client, consumers=[group], is_complete=False))
+                self._register(client, _heartbeat_of(client, consumers=[group], is_complete=False))
             else:
                 self.refresh(client)
             is_push = request.client_type == ClientType.PUSH_CONSUMER
@@ -83,11 +83,11 @@ class Membership:
         "SyncLiteSubscription",
         pb.SyncLiteSubscriptionRequest,
         pb.SyncLiteSubscriptionResponse,
-        needs=[NOTHING],
+        needs=[ANY_USER],
     )
     def subscribe_lite(self, call: ServiceCall, request: pb.SyncLiteSubscriptionRequest) -> None:
         """Reject the call: lite topics are not supported."""
-        call.refuse(Code.NOT_IMPLEMENTED, "lite topics are not supported")
+        call.reject(Code.NOT_IMPLEMENTED, "lite topics are not supported")
 
     def publishes(self, client: GrpcClient, topics: Sequence[str]) -> None:
         """Register a client as a producer for `topics`.
@@ -95,7 +95,7 @@ class Membership:
         Raises:
             DLedgerError: A limit is reached, or a topic name is invalid.
         """
-        self._said(client, _heartbeat_of(client, producers=topics))
+        self._set_groups(client, _heartbeat_of(client, producers=topics))
 
     def subscribes(self, client: GrpcClient, settings: pb.Subscription) -> None:
         """Register a client as a member of its consumer group.
@@ -111,25 +111,25 @@ class Membership:
                 _subscription_of(entry, self._clock.wall_ms()) for entry in settings.subscriptions
             ],
         )
-        self._said(client, _heartbeat_of(client, consumers=[group]))
+        self._set_groups(client, _heartbeat_of(client, consumers=[group]))
 
     def refresh(self, client: GrpcClient) -> None:
         """Renew a client's registration."""
         if client.groups is not None:
-            self._enrol(client, client.groups)
+            self._register(client, client.groups)
 
-    def cannot_be_asked(self, client: GrpcClient) -> None:
+    def on_stream_closed(self, client: GrpcClient) -> None:
         """Unregister a producer that can no longer receive transaction checks."""
         if client.groups is not None and client.groups.producers:
             self._clients.connection_lost(cast("Connection", client))
             client.groups = None
 
-    def _said(self, client: GrpcClient, groups: HeartbeatData) -> None:
+    def _set_groups(self, client: GrpcClient, groups: HeartbeatData) -> None:
         if client.client_id:
-            self._enrol(client, groups)
+            self._register(client, groups)
             client.groups = groups
 
-    def _enrol(self, client: GrpcClient, groups: HeartbeatData) -> None:
+    def _register(self, client: GrpcClient, groups: HeartbeatData) -> None:
         identity = ClientIdentity(
             connection_id=client.id,
             client_id=client.client_id,
@@ -137,7 +137,7 @@ class Membership:
             language=client.language if client.language in LANGUAGES else "OTHER",
             version=PROTOCOL_VERSION,
         )
-        self._clients.enrol(cast("Connection", client), identity, groups)
+        self._clients.register(cast("Connection", client), identity, groups)
 
 
 def _heartbeat_of(

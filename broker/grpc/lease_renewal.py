@@ -15,11 +15,17 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from broker.context import FATAL_ERRORS, BrokerContext
-from broker.pop.leases import Gone, HolderReport, Living, PopHolds, encode_report
+from broker.pop.leases import (
+    ConsumerReport,
+    DisconnectedConsumer,
+    LiveConsumer,
+    PopLeases,
+    encode_report,
+)
 from broker.replicated.pop_leases import (
     HOLDERS_PER_COMMAND_MAX,
     RUNS_PER_COMMAND_MAX,
-    HeldRun,
+    LeasedRun,
     holder_of,
 )
 from broker.replicated.pop_table import queue_key, run_row, runs_of_holder
@@ -30,19 +36,19 @@ from dledger.remoting.client import RemotingClient
 
 logger = logging.getLogger(__name__)
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 # A message still unacked after this time is assumed to have arrived and to be in processing.
-SETTLED_S: Final = 1.0
+ARRIVAL_S: Final = 1.0
 # Interval between reports of a consumer that still has leases.
 RENEW_S: Final = 15.0
 # A consumer that has not reconnected within this time is considered gone.
-GONE_S: Final = 5.0
-FORGOTTEN_S: Final = 60.0
+RECONNECT_GRACE_S: Final = 5.0
+EXPIRY_S: Final = 60.0
 CONSUMERS_MAX: Final = 65_536
 REPORT_TIMEOUT_S: Final = 3.0
 
 
-class Answer(Protocol):
+class RespondedCall(Protocol):
     """A call whose response has been written. Implemented by `dledger.grpc.calls.Call`."""
 
     @property
@@ -51,12 +57,12 @@ class Answer(Protocol):
         ...
 
 
-class _Arriving(NamedTuple):
+class _InTransit(NamedTuple):
     """Messages in transit to a consumer."""
 
-    given_s: float
-    answer: Answer
-    runs: Sequence[HeldRun]
+    delivered_s: float
+    answer: RespondedCall
+    runs: Sequence[LeasedRun]
 
 
 @dataclass(slots=True)
@@ -68,34 +74,34 @@ class _Consumer:
         seen_s: When it was last seen.
         lost_s: When that connection was lost; None while it is open.
         reported_s: When it was last reported to the leader, or found to have no leases.
-        arriving: Deliveries not yet reported to the leader as received.
+        in_transit: Deliveries not yet reported to the leader as received.
     """
 
     connection: object
     seen_s: float
     lost_s: float | None = None
     reported_s: float = -math.inf
-    arriving: list[_Arriving] = field(default_factory=list)
+    in_transit: list[_InTransit] = field(default_factory=list)
 
 
 class LiveConsumers:
     """The table of live push consumers. No I/O; all times are from one monotonic clock."""
 
     def __init__(
-        self, holds_messages: Callable[[str], bool], is_out: Callable[[HeldRun], bool]
+        self, has_leases: Callable[[str], bool], is_unacked: Callable[[LeasedRun], bool]
     ) -> None:
         """Create an empty table.
 
         Args:
-            holds_messages: Returns whether the client with this id has leases.
-            is_out: Returns whether a run still has unacked messages.
+            has_leases: Returns whether the client with this id has leases.
+            is_unacked: Returns whether a run still has unacked messages.
         """
-        self._holds_messages = holds_messages
-        self._is_out = is_out
+        self._has_leases = has_leases
+        self._is_unacked = is_unacked
         self._consumers: dict[str, _Consumer] = {}
         self._ids_of: dict[object, set[str]] = {}  # client ids by their latest connection
-        self._gone: dict[str, Gone] = {}
-        self._returned: list[HeldRun] = []
+        self._gone: dict[str, DisconnectedConsumer] = {}
+        self._returned: list[LeasedRun] = []
 
     def __len__(self) -> int:
         return len(self._consumers) + len(self._gone) + len(self._returned)
@@ -112,7 +118,7 @@ class LiveConsumers:
         if consumer.lost_s is not None:
             # The last messages on the old connection may not have arrived. Do not renew them: they
             # are redelivered when their invisibility expires.
-            consumer.arriving.clear()
+            consumer.in_transit.clear()
             consumer.lost_s = None
         if consumer.connection is not connection:
             self._leave_connection(client_id, consumer)
@@ -120,17 +126,19 @@ class LiveConsumers:
             self._ids_of.setdefault(connection, set()).add(client_id)
         consumer.seen_s = now_s
 
-    def given(self, client_id: str, answer: Answer, runs: Sequence[HeldRun], now_s: float) -> None:
+    def record_delivered(
+        self, client_id: str, answer: RespondedCall, runs: Sequence[LeasedRun], now_s: float
+    ) -> None:
         """Record messages that were written to a consumer."""
         consumer = self._consumers.get(client_id)
         if consumer is not None and consumer.lost_s is None:
-            consumer.arriving.append(_Arriving(now_s, answer, runs))
+            consumer.in_transit.append(_InTransit(now_s, answer, runs))
 
-    def not_given(self, runs: Sequence[HeldRun], client_id: str = "") -> None:
+    def record_undelivered(self, runs: Sequence[LeasedRun], client_id: str = "") -> None:
         """Record popped messages that did not reach their consumer."""
         consumer = self._consumers.get(client_id)
         if consumer is not None:
-            consumer.arriving = [a for a in consumer.arriving if a.runs is not runs]
+            consumer.in_transit = [a for a in consumer.in_transit if a.runs is not runs]
         if len(self._returned) < RUNS_PER_COMMAND_MAX:
             self._returned.extend(runs)
 
@@ -144,62 +152,62 @@ class LiveConsumers:
         for client_id in self._ids_of.pop(connection, ()):
             self._consumers[client_id].lost_s = now_s
 
-    def report(self, replica: str, now_s: float) -> HolderReport | None:
+    def report(self, replica: str, now_s: float) -> ConsumerReport | None:
         """Return the next report for the leader, or None if there is nothing to report."""
         for client_id, consumer in list(self._consumers.items()):
             lost_s = consumer.lost_s
-            if lost_s is not None and now_s >= lost_s + GONE_S:
+            if lost_s is not None and now_s >= lost_s + RECONNECT_GRACE_S:
                 self._end(client_id, is_certain=False)
-            elif now_s >= consumer.seen_s + FORGOTTEN_S:
+            elif now_s >= consumer.seen_s + EXPIRY_S:
                 self._forget(client_id)  # its leases have already expired on the leader
-        living: list[Living] = []
+        living: list[LiveConsumer] = []
         for client_id, consumer in self._consumers.items():
             if len(living) < HOLDERS_PER_COMMAND_MAX and consumer.lost_s is None:
-                runs = self._settled(consumer, now_s)
+                runs = self._arrived_runs(consumer, now_s)
                 is_due = consumer.seen_s > consumer.reported_s + RENEW_S
-                if runs or (is_due and self._holds_messages(client_id)):
-                    living.append(Living(client_id, runs))
+                if runs or (is_due and self._has_leases(client_id)):
+                    living.append(LiveConsumer(client_id, runs))
                 elif is_due:
                     consumer.reported_s = now_s
         gone = list(self._gone.values())[:HOLDERS_PER_COMMAND_MAX]
         returned = self._returned[:RUNS_PER_COMMAND_MAX]
         if not living and not gone and not returned:
             return None
-        return HolderReport(replica, living, gone, returned)
+        return ConsumerReport(replica, living, gone, returned)
 
-    def reported(self, report: HolderReport, now_s: float) -> None:
+    def reported(self, report: ConsumerReport, now_s: float) -> None:
         """Record that the leader has accepted a report."""
         for living in report.living:
             consumer = self._consumers.get(living.client_id)
             if consumer is not None:
                 consumer.reported_s = now_s
                 known = set(living.runs)
-                consumer.arriving = [a for a in consumer.arriving if known.isdisjoint(a.runs)]
+                consumer.in_transit = [a for a in consumer.in_transit if known.isdisjoint(a.runs)]
         for gone in report.gone:
             self._gone.pop(gone.client_id, None)
         del self._returned[: len(report.returned)]
 
-    def _settled(self, consumer: _Consumer, now_s: float) -> list[HeldRun]:
+    def _arrived_runs(self, consumer: _Consumer, now_s: float) -> list[LeasedRun]:
         """Return the runs that have arrived and are still unacked. Drop fully acked runs."""
-        settled: list[HeldRun] = []
-        arriving = []
-        for each in consumer.arriving:
-            if now_s < each.given_s + SETTLED_S:
-                arriving.append(each)
+        arrived: list[LeasedRun] = []
+        in_transit = []
+        for each in consumer.in_transit:
+            if now_s < each.delivered_s + ARRIVAL_S:
+                in_transit.append(each)
                 continue
-            runs = [run for run in each.runs if self._is_out(run)]
+            runs = [run for run in each.runs if self._is_unacked(run)]
             if not runs:
                 continue
-            arriving.append(each._replace(runs=runs))
-            if not each.answer.unwritten_bytes and len(settled) < RUNS_PER_COMMAND_MAX:
-                settled.extend(runs)
-        consumer.arriving = arriving
-        return settled
+            in_transit.append(each._replace(runs=runs))
+            if not each.answer.unwritten_bytes and len(arrived) < RUNS_PER_COMMAND_MAX:
+                arrived.extend(runs)
+        consumer.in_transit = in_transit
+        return arrived
 
     def _end(self, client_id: str, *, is_certain: bool) -> None:
-        self._gone[client_id] = Gone(client_id, is_certain)
-        for each in self._forget(client_id).arriving:
-            self.not_given(each.runs)
+        self._gone[client_id] = DisconnectedConsumer(client_id, is_certain)
+        for each in self._forget(client_id).in_transit:
+            self.record_undelivered(each.runs)
 
     def _forget(self, client_id: str) -> _Consumer:
         consumer = self._consumers.pop(client_id)
@@ -214,28 +222,30 @@ class LiveConsumers:
                 del self._ids_of[consumer.connection]
 
 
-class Renewal:
+class LeaseReporter:
     """Reporter of this replica's push consumers to the leader. Call on the event loop."""
 
-    def __init__(self, context: BrokerContext, holds: PopHolds, client: RemotingClient) -> None:
+    def __init__(self, context: BrokerContext, holds: PopLeases, client: RemotingClient) -> None:
         self._context = context
         self._holds = holds
         self._client = client
-        self._consumers = LiveConsumers(self._holds_messages, self._is_out)
-        self._runs = False
+        self._consumers = LiveConsumers(self._has_leases, self._is_unacked)
+        self._is_running = False
 
     def seen(self, client_id: str, connection: object, *, is_push: bool = False) -> None:
         """Record activity of a client. Only push consumers are tracked."""
         self._consumers.seen(client_id, connection, self._now_s(), is_push=is_push)
         self._begin()
 
-    def given(self, client_id: str, answer: Answer, runs: Sequence[HeldRun]) -> None:
+    def record_delivered(
+        self, client_id: str, answer: RespondedCall, runs: Sequence[LeasedRun]
+    ) -> None:
         """Record messages written to a consumer whose leases the broker renews."""
-        self._consumers.given(client_id, answer, runs, self._now_s())
+        self._consumers.record_delivered(client_id, answer, runs, self._now_s())
 
-    def not_given(self, runs: Sequence[HeldRun], client_id: str = "") -> None:
+    def record_undelivered(self, runs: Sequence[LeasedRun], client_id: str = "") -> None:
         """Schedule early redelivery of messages that did not reach their consumer."""
-        self._consumers.not_given(runs, client_id)
+        self._consumers.record_undelivered(runs, client_id)
         self._begin()
 
     def left(self, client_id: str) -> None:
@@ -249,14 +259,14 @@ class Renewal:
     # --- internals ------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        if not self._runs and len(self._consumers):
-            self._runs = True
+        if not self._is_running and len(self._consumers):
+            self._is_running = True
             self._context.tasks.spawn(self._run(), "grpc-consumers")
 
     async def _run(self) -> None:
         replica = self._context.config.replica_id
         while len(self._consumers):
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             now_s = self._now_s()
             report = self._consumers.report(replica, now_s)
             if report is None:
@@ -269,9 +279,9 @@ class Renewal:
                 logger.debug("cannot report consumers to the leader: %s", error)  # will be retried
             else:
                 self._consumers.reported(report, now_s)
-        self._runs = False
+        self._is_running = False
 
-    async def _send(self, report: HolderReport) -> None:
+    async def _send(self, report: ConsumerReport) -> None:
         raft = self._context.raft
         if raft.is_serving:
             taken: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
@@ -300,10 +310,10 @@ class Renewal:
         if answer.code != ResponseCode.SUCCESS:
             raise LeadershipLostError(answer.remark)
 
-    def _holds_messages(self, client_id: str) -> bool:
+    def _has_leases(self, client_id: str) -> bool:
         return bool(runs_of_holder(self._context.store.rows, holder_of(client_id), limit=1))
 
-    def _is_out(self, run: HeldRun) -> bool:
+    def _is_unacked(self, run: LeasedRun) -> bool:
         store = self._context.store
         topic = store.topic(run.topic)
         if topic is None:

@@ -13,7 +13,7 @@ from dledger.grpc.calls import Service
 from dledger.grpc.server import GrpcLimits, GrpcServer
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 
 if TYPE_CHECKING:
     from broker.grpc.service import GrpcService
@@ -29,7 +29,7 @@ class GrpcListener:
     def __init__(
         self,
         services: Services,
-        entrance: Entrance,
+        acceptor: Acceptor,
         *,
         handle: Callable[[Connection, Command], None],
         connection_lost: Callable[[Connection], None],
@@ -38,7 +38,7 @@ class GrpcListener:
 
         Args:
             services: The broker components that the handlers use.
-            entrance: The acceptor for new connections.
+            acceptor: The acceptor for new connections.
             handle: The dispatcher's entry point for remoting requests.
             connection_lost: Called for each client that disconnects.
         """
@@ -51,7 +51,7 @@ class GrpcListener:
             SERVICE_NAME,
             self._load,
             _limits(config),
-            entrance=entrance,
+            acceptor=acceptor,
             remoting_port=services.context.port,
         )
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from broker.grpc.statuses import CallRefusedError
+from broker.grpc.statuses import CallRejectedError
 from broker.messages.priorities import TYPE_ATTRIBUTE, has_priorities
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, MessageType
@@ -39,7 +39,7 @@ def type_of(system: pb.SystemProperties) -> MessageType:
     """
     named = system.message_type
     if named == MessageType.LITE or system.lite_topic:
-        raise CallRefusedError(Code.NOT_IMPLEMENTED, "lite topics are not supported")
+        raise CallRejectedError(Code.NOT_IMPLEMENTED, "lite topics are not supported")
     is_timed = system.HasField("delivery_timestamp")
     if not is_timed and not system.message_group:
         if named != MessageType.TRANSACTION and system.HasField("priority"):
@@ -48,7 +48,7 @@ def type_of(system: pb.SystemProperties) -> MessageType:
     type_ = MessageType.DELAY if is_timed else MessageType.FIFO
     if named == MessageType.TRANSACTION or (is_timed and system.message_group):
         text = "a message can have only one of: message group, delivery time, transaction"
-        raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
+        raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     return type_
 
 
@@ -62,7 +62,7 @@ def check_type(type_: MessageType, topic: TopicConfig) -> None:
         text = (
             f"topic {topic.name} accepts {accepted_types(topic)[0].name} messages, not {type_.name}"
         )
-        raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
+        raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
 
 
 def check_priority(priority: int, type_: MessageType, topic: TopicConfig | None) -> None:
@@ -78,13 +78,13 @@ def check_priority(priority: int, type_: MessageType, topic: TopicConfig | None)
     """
     if type_ == MessageType.FIFO:
         text = "a message cannot have both a message group and a priority"
-        raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
+        raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     if topic is not None and not has_priorities(topic):
         text = (
             f"topic {topic.name} has no priorities: its attribute {TYPE_ATTRIBUTE} is not PRIORITY"
         )
-        raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
+        raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     if priority < 0:
-        raise CallRefusedError(
+        raise CallRejectedError(
             Code.BAD_REQUEST, (f"invalid priority {priority}: expected 0 or more")
         )

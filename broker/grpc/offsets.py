@@ -9,9 +9,9 @@ from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
 from broker.grpc.encoding import encode_message, milliseconds
 from broker.grpc.receive import filter_language, poll_time_s
-from broker.grpc.remoting_requests import Answer
+from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRefusedError
+from broker.grpc.statuses import CallRejectedError
 from dledger.codes import PullFlag, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError
 from dledger.grpc import definitions_pb2 as pb
@@ -30,7 +30,7 @@ PULL_COUNT_MAX: Final = 256
 _NOTHING: Final = (ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_IMMEDIATELY)
 
 
-class Offsets:
+class OffsetHandlers:
     """Handlers that read queues by offset and manage consumer offsets."""
 
     def __init__(self, context: BrokerContext) -> None:
@@ -58,28 +58,28 @@ class Offsets:
             subscription=request.filter_expression.expression or "*",
             expression_type=filter_language(request.filter_expression),
         )
-        answered: asyncio.Future[Answer] = loop.create_future()
+        future: asyncio.Future[RemotingResponse] = loop.create_future()
 
-        def done(answer: Answer) -> None:
-            if not answered.done():
-                answered.set_result(answer)
+        def done(response: RemotingResponse) -> None:
+            if not future.done():
+                future.set_result(response)
 
-        call.ask(RequestCode.PULL_MESSAGE, header, done=done)
-        answer = await answered
-        next_offset = int(answer.ext.get("nextBeginOffset", request.offset))
-        if answer.code == ResponseCode.SUCCESS:
+        call.submit(RequestCode.PULL_MESSAGE, header, done=done)
+        response = await future
+        next_offset = int(response.ext.get("nextBeginOffset", request.offset))
+        if response.code == ResponseCode.SUCCESS:
             call.write(pb.PullMessageResponse(status=pb.Status(code=Code.OK)))
-            for piece in answer.pieces:
+            for piece in response.pieces:
                 for message in iter_stored(piece, decompress=False):
                     call.write(pb.PullMessageResponse(message=encode_message(message, queue.topic)))
-        elif answer.code in _NOTHING:
-            status = pb.Status(code=Code.MESSAGE_NOT_FOUND, message=answer.remark)
+        elif response.code in _NOTHING:
+            status = pb.Status(code=Code.MESSAGE_NOT_FOUND, message=response.remark)
             call.write(pb.PullMessageResponse(status=status))
-        elif answer.code == ResponseCode.PULL_OFFSET_MOVED:
-            status = pb.Status(code=Code.ILLEGAL_OFFSET, message=answer.remark)
+        elif response.code == ResponseCode.PULL_OFFSET_MOVED:
+            status = pb.Status(code=Code.ILLEGAL_OFFSET, message=response.remark)
             call.write(pb.PullMessageResponse(status=status))
         else:
-            raise answer.error
+            raise response.error
         call.write(pb.PullMessageResponse(next_offset=next_offset))
         call.end()
 
@@ -92,7 +92,7 @@ class Offsets:
     async def update(self, call: ServiceCall, request: pb.UpdateOffsetRequest) -> None:
         """Commit a consumer group's offset for a queue."""
         if request.offset < 0:
-            raise CallRefusedError(
+            raise CallRejectedError(
                 Code.ILLEGAL_OFFSET, (f"invalid offset {request.offset}: expected 0 or more")
             )
         queue = request.message_queue
@@ -118,12 +118,12 @@ class Offsets:
             consumer_group=request.group.name, topic=queue.topic.name, queue_id=queue.id
         )
         try:
-            answer = await call.request(RequestCode.QUERY_CONSUMER_OFFSET, header)
+            response = await call.request(RequestCode.QUERY_CONSUMER_OFFSET, header)
         except BrokerResponseError as error:
             if error.code != ResponseCode.QUERY_NOT_FOUND:
                 raise
-            raise CallRefusedError(Code.OFFSET_NOT_FOUND, error.remark) from error
-        offset = int(answer.ext["offset"])
+            raise CallRejectedError(Code.OFFSET_NOT_FOUND, error.remark) from error
+        offset = int(response.ext["offset"])
         call.reply(pb.GetOffsetResponse(status=pb.Status(code=Code.OK), offset=offset))
 
     @rpc(
@@ -152,7 +152,7 @@ class Offsets:
                 text = (
                     f"unknown query_offset_policy {unknown}: expected BEGINNING, END or TIMESTAMP"
                 )
-                raise CallRefusedError(Code.BAD_REQUEST, text)
-        answer = await call.request(code, header)
-        offset = int(answer.ext["offset"])
+                raise CallRejectedError(Code.BAD_REQUEST, text)
+        response = await call.request(code, header)
+        offset = int(response.ext["offset"])
         call.reply(pb.QueryOffsetResponse(status=pb.Status(code=Code.OK), offset=offset))

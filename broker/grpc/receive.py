@@ -21,15 +21,15 @@ from broker.context import BrokerContext
 from broker.filters.tags import SQL, TAG
 from broker.grpc.authorization import MEMBERSHIP, as_request
 from broker.grpc.encoding import encode_message, milliseconds, set_time
-from broker.grpc.lease_renewal import Renewal
-from broker.grpc.remoting_requests import Answer, Request
-from broker.grpc.routes import Routes
+from broker.grpc.lease_renewal import LeaseReporter
+from broker.grpc.remoting_requests import RemotingResponse, Request
+from broker.grpc.routes import RouteHandlers
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRefusedError
+from broker.grpc.statuses import CallRejectedError
 from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS, PopProcessor
 from broker.pop.request_state import ANY_QUEUE
 from broker.pull.latest_offset import came_ms
-from broker.replicated.pop_leases import HeldRun
+from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
 from dledger.codes import EXT_OUTCOME, OUTCOME_UNKNOWN, RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
@@ -50,7 +50,7 @@ from dledger.remoting.server import Connection
 FIRST_INVISIBLE_MS: Final = 30_000
 POLL_MAX_S: Final = 20.0
 # Part of the client's deadline reserved for the response. Clients allow the same margin.
-ANSWER_S: Final = 3.0
+RESPONSE_MARGIN_S: Final = 3.0
 _NO_LEADER_PAUSE_S: Final = 0.1
 _FROM_NEWEST: Final = 1
 _LANGUAGES: Final[Mapping[int, str]] = {
@@ -60,11 +60,15 @@ _LANGUAGES: Final[Mapping[int, str]] = {
 }
 
 
-class Receiving:
+class ReceiveHandlers:
     """Handlers that deliver messages to 5.x consumers."""
 
     def __init__(
-        self, context: BrokerContext, pops: PopProcessor, renewal: Renewal, routes: Routes
+        self,
+        context: BrokerContext,
+        pops: PopProcessor,
+        renewal: LeaseReporter,
+        routes: RouteHandlers,
     ) -> None:
         self._context = context
         self._pops = pops
@@ -83,7 +87,7 @@ class Receiving:
             if queue.permission in (QueuePermission.READ, QueuePermission.READ_WRITE)
         ]
         if not readable:
-            raise CallRefusedError(Code.FORBIDDEN, f"topic {request.topic.name} is not readable")
+            raise CallRejectedError(Code.FORBIDDEN, f"topic {request.topic.name} is not readable")
         if not self._is_ordered(request.group.name):
             # One poll per broker group is enough. Ordered groups keep one poll per queue.
             readable = list({queue.broker.name: queue for queue in readable}.values())
@@ -109,9 +113,11 @@ class Receiving:
         """
         header = self._header(request)
         # Leases cannot be renewed for a client without an id.
-        is_kept = request.auto_renew and bool(call.client.client_id)
-        self._renewal.seen(call.client.client_id, call.call.connection, is_push=is_kept)
-        reception = _Reception(call, self._context, self._pops, self._renewal, is_kept=is_kept)
+        auto_renew = request.auto_renew and bool(call.client.client_id)
+        self._renewal.seen(call.client.client_id, call.call.connection, is_push=auto_renew)
+        receive_call = _ReceiveCall(
+            call, self._context, self._pops, self._renewal, auto_renew=auto_renew
+        )
         if self._may_have_retries(header.consumer_group):
             retries = PopMessageHeader(
                 consumer_group=header.consumer_group,
@@ -120,11 +126,11 @@ class Receiving:
                 message_count_max=header.message_count_max,
                 invisible_ms=header.invisible_ms,
             )
-            popped = await reception.pop(retries)
+            popped = await receive_call.pop(retries)
             if popped is not None and popped.code == ResponseCode.SUCCESS:
-                reception.respond(popped, request.message_queue.topic, retries)
+                receive_call.respond(popped, request.message_queue.topic, retries)
                 return
-        await self._poll(call, request, reception, header)
+        await self._poll(call, request, receive_call, header)
 
     # --- internals ------------------------------------------------------------------------------
 
@@ -132,7 +138,7 @@ class Receiving:
         self,
         call: ServiceCall,
         request: pb.ReceiveMessageRequest,
-        reception: _Reception,
+        receive_call: _ReceiveCall,
         header: PopMessageHeader,
     ) -> None:
         """Pop until messages arrive or the poll times out, across leader changes."""
@@ -141,26 +147,26 @@ class Receiving:
             request.long_polling_timeout if request.HasField("long_polling_timeout") else None
         )
         deadline = loop.time() + poll_time_s(requested, call.call.deadline - loop.time())
-        while not reception.is_closed:
+        while not receive_call.is_closed:
             header.poll_ms = max(0, int((deadline - loop.time()) * 1000))
             was_here = self._context.raft.is_serving
-            popped = await reception.pop(header)
+            popped = await receive_call.pop(header)
             if popped is None:
                 return
             if popped.code == ResponseCode.SUCCESS:
-                reception.respond(popped, request.message_queue.topic, header)
+                receive_call.respond(popped, request.message_queue.topic, header)
                 return
             is_over = loop.time() >= deadline
             if popped.code == ResponseCode.POLLING_TIMEOUT:
                 # A forwarded pop has a shorter timeout, so poll again until the deadline.
                 if is_over or was_here:
-                    call.refuse(Code.MESSAGE_NOT_FOUND, "no new message")
+                    call.reject(Code.MESSAGE_NOT_FOUND, "no new message")
                     return
             elif not _is_interrupted(popped):
                 call.fail(popped.error)
                 return
             elif is_over:
-                call.refuse(Code.MESSAGE_NOT_FOUND, popped.remark)
+                call.reject(Code.MESSAGE_NOT_FOUND, popped.remark)
                 return
             else:
                 # Messages taken by an interrupted pop are redelivered when their invisibility
@@ -176,7 +182,7 @@ class Receiving:
                     f"invalid invisible_duration {invisible_ms} ms: expected 1 to "
                     f"{INVISIBLE_MAX_MS} ms"
                 )
-                raise CallRefusedError(Code.ILLEGAL_INVISIBLE_TIME, text)
+                raise CallRejectedError(Code.ILLEGAL_INVISIBLE_TIME, text)
         group = request.group.name
         is_ordered = self._is_ordered(group)
         topic = request.message_queue.topic.name
@@ -221,7 +227,7 @@ class Receiving:
         return False
 
 
-class _Reception:
+class _ReceiveCall:
     """The state of one ReceiveMessage call until it completes or the client cancels it."""
 
     def __init__(
@@ -229,45 +235,47 @@ class _Reception:
         call: ServiceCall,
         context: BrokerContext,
         pops: PopProcessor,
-        renewal: Renewal,
+        renewal: LeaseReporter,
         *,
-        is_kept: bool,
+        auto_renew: bool,
     ) -> None:
         self.is_closed = False
         self._context = context
         self._call = call
         self._pops = pops
         self._renewal = renewal
-        self._is_kept = is_kept
+        self._auto_renew = auto_renew
         self._request: Request | None = None
-        self._answered: asyncio.Future[Answer | None] | None = None
-        self._given: list[HeldRun] = []
+        self._answered: asyncio.Future[RemotingResponse | None] | None = None
+        self._delivered: list[LeasedRun] = []
         call.call.on_closed = self._closed
 
-    async def pop(self, header: PopMessageHeader) -> Answer | None:
+    async def pop(self, header: PopMessageHeader) -> RemotingResponse | None:
         """Pop once. Return None if the client has cancelled the call."""
         if self.is_closed:
             return None
-        answered = self._answered = asyncio.get_running_loop().create_future()
+        future = self._answered = asyncio.get_running_loop().create_future()
 
-        def done(popped: Answer) -> None:
-            if not answered.done():
-                answered.set_result(popped)
+        def done(popped: RemotingResponse) -> None:
+            if not future.done():
+                future.set_result(popped)
             elif popped.code == ResponseCode.SUCCESS:
-                self._renewal.not_given(_runs_of(popped, header))
+                self._renewal.record_undelivered(_runs_of(popped, header))
 
-        self._request = self._call.ask(RequestCode.POP_MESSAGE, header, done=done)
-        result: Answer | None = await answered
+        self._request = self._call.submit(RequestCode.POP_MESSAGE, header, done=done)
+        result: RemotingResponse | None = await future
         return result
 
-    def respond(self, popped: Answer, topic: pb.Resource, header: PopMessageHeader) -> None:
+    def respond(
+        self, popped: RemotingResponse, topic: pb.Resource, header: PopMessageHeader
+    ) -> None:
         """Send the popped messages to the client."""
         runs = _runs_of(popped, header)
         if self.is_closed:
-            self._renewal.not_given(runs)
+            self._renewal.record_undelivered(runs)
             return
         call = self._call
-        self._given = runs
+        self._delivered = runs
         call.write(pb.ReceiveMessageResponse(status=pb.Status(code=Code.OK)))
         for response in _messages_of(popped, topic, self._context.config.broker_name):
             call.write(response)
@@ -275,14 +283,14 @@ class _Reception:
         set_time(last.delivery_timestamp, self._context.clock.wall_ms())
         call.write(last)
         call.end()
-        if self._is_kept and self._given:
-            self._renewal.given(call.client.client_id, call.call, runs)
+        if self._auto_renew and self._delivered:
+            self._renewal.record_delivered(call.client.client_id, call.call, runs)
 
     def _closed(self) -> None:
         self.is_closed = True
-        if self._given:  # the call closed before the whole response was sent
-            self._renewal.not_given(self._given, self._call.client.client_id)
-            self._given = []
+        if self._delivered:  # the call closed before the whole response was sent
+            self._renewal.record_undelivered(self._delivered, self._call.client.client_id)
+            self._delivered = []
         if self._answered is not None and not self._answered.done():
             self._answered.set_result(None)
             if self._request is not None:
@@ -298,7 +306,7 @@ def filter_language(expression: pb.FilterExpression) -> str:
     language = _LANGUAGES.get(expression.type)
     if language is None:
         text = f"unknown filter type {expression.type}: expected TAG or SQL"
-        raise CallRefusedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
+        raise CallRejectedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
     return language
 
 
@@ -310,27 +318,29 @@ def poll_time_s(requested: pb.Duration | None, remaining_s: float) -> float:
         remaining_s: Time until the call's deadline.
     """
     requested_s = math.inf if requested is None else milliseconds(requested) / 1000
-    return max(0.0, min(requested_s, POLL_MAX_S, remaining_s - min(ANSWER_S, remaining_s / 2)))
+    return max(
+        0.0, min(requested_s, POLL_MAX_S, remaining_s - min(RESPONSE_MARGIN_S, remaining_s / 2))
+    )
 
 
-def _is_interrupted(popped: Answer) -> bool:
+def _is_interrupted(popped: RemotingResponse) -> bool:
     """Return whether a pop failed because of a leader change."""
     is_unknown = popped.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
     return popped.code == ResponseCode.SERVICE_NOT_AVAILABLE or is_unknown
 
 
-def _runs_of(popped: Answer, header: PopMessageHeader) -> list[HeldRun]:
+def _runs_of(popped: RemotingResponse, header: PopMessageHeader) -> list[LeasedRun]:
     """Return the runs of messages that a pop response delivered."""
     pop_ms = int(popped.ext["popTime"])
     starts = decode_start_offsets(popped.ext["startOffsetInfo"])
     return [
-        HeldRun(header.consumer_group, header.topic, queue_id, RunKey(start, pop_ms))
+        LeasedRun(header.consumer_group, header.topic, queue_id, RunKey(start, pop_ms))
         for (_, queue_id), start in starts.items()
     ]
 
 
 def _messages_of(
-    popped: Answer, topic: pb.Resource, broker_name: str
+    popped: RemotingResponse, topic: pb.Resource, broker_name: str
 ) -> Iterator[pb.ReceiveMessageResponse]:
     """Yield the messages of a pop response, each with its receipt handle."""
     fields = popped.ext
@@ -340,15 +350,15 @@ def _messages_of(
     for piece in popped.pieces:
         for message in iter_stored(piece, decompress=False):
             mark = retry_mark(message.topic)
-            place = message.queue_id, message.queue_offset
+            position = message.queue_id, message.queue_offset
             handle = ReceiptHandle(
-                starts[mark, place[0]],
+                starts[mark, position[0]],
                 pop_ms,
                 invisible_ms,
                 revive_queue,
                 mark,
                 broker_name,
-                *place,
+                *position,
             )
             origin = topic
             if mark != NORMAL_MARK:

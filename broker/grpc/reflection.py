@@ -38,8 +38,8 @@ class Method(NamedTuple):
     name: str
     request: type[Message]
     response: type[Message]
-    asks_often: bool = False
-    answers_often: bool = False
+    client_streaming: bool = False
+    server_streaming: bool = False
 
 
 def describe(service: str, methods: Iterable[Method]) -> FileDescriptorProto:
@@ -70,8 +70,8 @@ def describe(service: str, methods: Iterable[Method]) -> FileDescriptorProto:
             name=method.name,
             input_type=renamed(method.request.DESCRIPTOR.full_name),
             output_type=renamed(method.response.DESCRIPTOR.full_name),
-            client_streaming=method.asks_often,
-            server_streaming=method.answers_often,
+            client_streaming=method.client_streaming,
+            server_streaming=method.server_streaming,
         )
     return file
 
@@ -131,7 +131,7 @@ class ReflectionService:
             f"/{name}/{_INFO}": self._open for name in NAMES
         }
 
-    def answer(self, request: ServerReflectionRequest) -> ServerReflectionResponse:
+    def respond(self, request: ServerReflectionRequest) -> ServerReflectionResponse:
         """Return the response to one reflection request."""
         response = ServerReflectionResponse(valid_host=request.host, original_request=request)
         match request.WhichOneof("message_request"):
@@ -165,17 +165,17 @@ class ReflectionService:
             self._admit(call)
         except DLedgerError as error:
             raise GrpcError(GrpcStatus.UNAUTHENTICATED, str(error)) from error
-        return _Questions(call, self.answer)
+        return _ReflectionStream(call, self.respond)
 
 
-class _Questions:
+class _ReflectionStream:
     """The request stream of one reflection call."""
 
     def __init__(
-        self, call: Call, answer: Callable[[ServerReflectionRequest], ServerReflectionResponse]
+        self, call: Call, respond: Callable[[ServerReflectionRequest], ServerReflectionResponse]
     ) -> None:
         self._call = call
-        self._answer = answer
+        self._respond = respond
 
     def on_message(self, message: bytes) -> None:
         """Respond to one request."""
@@ -185,7 +185,7 @@ class _Questions:
             raise GrpcError(
                 GrpcStatus.INVALID_ARGUMENT, f"the request is malformed: {error}"
             ) from error
-        self._call.write(self._answer(request).SerializeToString())
+        self._call.write(self._respond(request).SerializeToString())
 
     def on_half_closed(self) -> None:
         """End the call after the client's last request."""

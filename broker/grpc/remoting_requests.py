@@ -21,7 +21,7 @@ from dledger.remoting.headers import to_ext
 T = TypeVar("T", bound=msgspec.Struct)
 
 
-class Answer(NamedTuple):
+class RemotingResponse(NamedTuple):
     """The response to an in-process remoting request.
 
     Attributes:
@@ -49,7 +49,7 @@ class Answer(NamedTuple):
         return (body,) if isinstance(body, (bytes, bytearray, memoryview)) else body
 
 
-Done = Callable[[Answer], None]
+ResponseCallback = Callable[[RemotingResponse], None]
 
 
 class Request(Command):
@@ -76,13 +76,15 @@ class Request(Command):
         fields = self.fields
         return copy(fields) if isinstance(fields, type_) else super().header(type_)
 
-    def answer(self, code: int, ext: Ext, remark: str | None, body: Body) -> None:
+    def respond(self, code: int, ext: Ext, remark: str | None, body: Body) -> None:
         """Pass the response to the callback."""
         fields = to_ext(ext) if isinstance(ext, msgspec.Struct) else ext or {}
-        self.done(Answer(int(code), fields, remark or "", body))
+        self.done(RemotingResponse(int(code), fields, remark or "", body))
 
 
-def new_request(code: RequestCode, fields: msgspec.Struct, body: bytes, done: Done) -> Request:
+def new_request(
+    code: RequestCode, fields: msgspec.Struct, body: bytes, done: ResponseCallback
+) -> Request:
     """Build a request marked as from a dledger client, so it gets exact response codes.
 
     `done` is called once with the response, possibly synchronously during dispatch.

@@ -5,7 +5,7 @@ A resource's namespace is ignored, as in RocketMQ's proxy.
 
 from __future__ import annotations
 
-from broker.grpc.statuses import CallRefusedError
+from broker.grpc.statuses import CallRejectedError
 from broker.names import FORBIDDEN_SEND_TOPICS
 from dledger.errors import InvalidParameterError
 from dledger.grpc import definitions_pb2 as pb
@@ -23,9 +23,9 @@ def topic_name(topic: pb.Resource) -> str:
     try:
         validate_topic(name)
     except InvalidParameterError as error:
-        raise CallRefusedError(Code.ILLEGAL_TOPIC, str(error)) from error
+        raise CallRejectedError(Code.ILLEGAL_TOPIC, str(error)) from error
     if name in FORBIDDEN_SEND_TOPICS:
-        raise CallRefusedError(Code.ILLEGAL_TOPIC, f"topic {name} is reserved for the broker")
+        raise CallRejectedError(Code.ILLEGAL_TOPIC, f"topic {name} is reserved for the broker")
     return name
 
 
@@ -38,5 +38,5 @@ def group_name(group: pb.Resource) -> str:
     try:
         validate_group(group.name)
     except InvalidParameterError as error:
-        raise CallRefusedError(Code.ILLEGAL_CONSUMER_GROUP, str(error)) from error
+        raise CallRejectedError(Code.ILLEGAL_CONSUMER_GROUP, str(error)) from error
     return group.name

@@ -22,7 +22,7 @@ from broker.grpc.heartbeats import OK
 from broker.grpc.message_types import accepted_types
 from broker.grpc.resources import topic_name
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.topic_locations import Groups, Holder
+from broker.grpc.topic_locations import TopicLocation, TopicLocator
 from broker.topics.catalog import Catalog
 from dledger.codes import AUTO_CREATE_TOPIC, Permission, RequestCode, ResponseCode
 from dledger.errors import (
@@ -39,14 +39,14 @@ from dledger.remoting.bodies import decode_topic_config
 from dledger.remoting.headers import GetTopicConfigHeader
 
 # Clients that support several addresses, by the language name in their calls.
-_READ_SEVERAL: Final = frozenset({"CPP", "GO", "JAVA", "PYTHON", "RUST"})
+_MULTI_ADDRESS_LANGUAGES: Final = frozenset({"CPP", "GO", "JAVA", "PYTHON", "RUST"})
 # With TLS, this client matches the whole address list against the certificate as one name.
-_CHECK_ONE: Final = "PYTHON"
+_SINGLE_TLS_ADDRESS_LANGUAGE: Final = "PYTHON"
 
-Place = tuple[str, int]
+HostPort = tuple[str, int]
 
 
-class Visitor(NamedTuple):
+class RouteRequester(NamedTuple):
     """The client that requests a route.
 
     Attributes:
@@ -63,37 +63,37 @@ class Visitor(NamedTuple):
 
 
 def endpoints(
-    addresses: Mapping[int, str], visitor: Visitor, *, is_own_group: bool
+    addresses: Mapping[int, str], requester: RouteRequester, *, is_own_group: bool
 ) -> pb.Endpoints | None:
     """Return the endpoints of a broker group for a client, or None if there are none.
 
     Args:
         addresses: The replicas' gRPC addresses by broker id; 0 is the leader.
-        visitor: The requesting client.
+        requester: The requesting client.
         is_own_group: Whether this replica belongs to the broker group.
     """
     found = [split_address(addresses[broker_id]) for broker_id in sorted(addresses)]
-    places = [place for place in found if place is not None]
-    if not places:
+    host_ports = [host_port for host_port in found if host_port is not None]
+    if not host_ports:
         return None
-    if _can_use(places, visitor):
-        return _endpoints(places)
-    if is_own_group and visitor.access_point.addresses:
-        return visitor.access_point
-    return _endpoints(places[:1])
+    if _can_use(host_ports, requester):
+        return _endpoints(host_ports)
+    if is_own_group and requester.access_point.addresses:
+        return requester.access_point
+    return _endpoints(host_ports[:1])
 
 
-def _can_use(places: Sequence[Place], visitor: Visitor) -> bool:
-    if len(places) > 1 and (
-        visitor.language not in _READ_SEVERAL
-        or (visitor.is_private and visitor.language == _CHECK_ONE)
+def _can_use(host_ports: Sequence[HostPort], requester: RouteRequester) -> bool:
+    if len(host_ports) > 1 and (
+        requester.language not in _MULTI_ADDRESS_LANGUAGES
+        or (requester.is_private and requester.language == _SINGLE_TLS_ADDRESS_LANGUAGE)
     ):
         return False
-    schemes = {scheme_of(host) for host, _ in places}
+    schemes = {scheme_of(host) for host, _ in host_ports}
     if len(schemes) > 1 or AddressScheme.DOMAIN_NAME in schemes:
         return False
     # A loopback address would lead a remote client to its own machine.
-    return _is_loopback(visitor.host) or not any(_is_loopback(host) for host, _ in places)
+    return _is_loopback(requester.host) or not any(_is_loopback(host) for host, _ in host_ports)
 
 
 def scheme_of(host: str) -> AddressScheme:
@@ -105,13 +105,13 @@ def scheme_of(host: str) -> AddressScheme:
     return AddressScheme.IPV6 if version == 6 else AddressScheme.IPV4
 
 
-def _endpoints(places: Sequence[Place]) -> pb.Endpoints:
-    scheme = scheme_of(places[0][0])
+def _endpoints(host_ports: Sequence[HostPort]) -> pb.Endpoints:
+    scheme = scheme_of(host_ports[0][0])
     # Clients join host and port with a colon, so an IPv6 host needs brackets.
     form = "[{}]" if scheme == AddressScheme.IPV6 else "{}"
     return pb.Endpoints(
         scheme=scheme,
-        addresses=[pb.Address(host=form.format(host), port=port) for host, port in places],
+        addresses=[pb.Address(host=form.format(host), port=port) for host, port in host_ports],
     )
 
 
@@ -124,14 +124,14 @@ def _is_loopback(host: str) -> bool:
 
 # Clients fail to start if the route has no queues, so wait this long for an election.
 ELECTION_S: Final = 2.0
-_LOOK_S: Final = 0.05
+_LEADER_POLL_S: Final = 0.05
 _READ, _WRITE = int(Permission.READ), int(Permission.WRITE)
 
 
-class Routes:
+class RouteHandlers:
     """Handler for QueryRoute."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, groups: Groups) -> None:
+    def __init__(self, context: BrokerContext, catalog: Catalog, groups: TopicLocator) -> None:
         self._context = context
         self._catalog = catalog
         self._groups = groups
@@ -160,21 +160,23 @@ class Routes:
         """
         name = topic_name(topic)
         settings = await self._settings(call, name)
-        holders = await self._groups.others(name, settings)
-        if settings is None and not holders:
-            settings = self._future(name)
+        locations = await self._groups.others(name, settings)
+        if settings is None and not locations:
+            settings = self._auto_created_config(name)
         if settings is not None:
             if await self._has_leader():
-                holders.append(await self._groups.own(settings))
-            elif not holders:
+                locations.append(await self._groups.own(settings))
+            elif not locations:
                 raise NotLeaderError(None, self._context.raft.term)
         own_name = self._context.config.broker_name
         client = call.client
-        visitor = Visitor(client.language, client.peer_host, access_point, client.is_private)
+        requester = RouteRequester(
+            client.language, client.peer_host, access_point, client.is_private
+        )
         queues: list[pb.MessageQueue] = []
-        for location in sorted(holders):
+        for location in sorted(locations):
             broker_endpoints = endpoints(
-                location.addresses, visitor, is_own_group=location.broker_name == own_name
+                location.addresses, requester, is_own_group=location.broker_name == own_name
             )
             if broker_endpoints is not None:
                 queues.extend(_queues_of(location, topic, broker_endpoints))
@@ -189,14 +191,14 @@ class Routes:
             return topic
         try:  # the leader may have a new topic that this follower has not applied yet
             header = GetTopicConfigHeader(topic=name)
-            answer = await call.request(RequestCode.GET_TOPIC_CONFIG, header)
+            response = await call.request(RequestCode.GET_TOPIC_CONFIG, header)
         except BrokerResponseError as error:
             if error.code == ResponseCode.TOPIC_NOT_EXIST:
                 return None
             raise
-        return decode_topic_config(b"".join(answer.pieces))
+        return decode_topic_config(b"".join(response.pieces))
 
-    def _future(self, name: str) -> TopicConfig:
+    def _auto_created_config(self, name: str) -> TopicConfig:
         """Return the configuration that a topic would get if a send created it."""
         config = self._context.config
         template = self._catalog.template(AUTO_CREATE_TOPIC)
@@ -215,15 +217,15 @@ class Routes:
     async def _has_leader(self) -> bool:
         """Return whether this broker group has a leader, waiting up to `ELECTION_S`."""
         raft = self._context.raft
-        for _ in range(int(ELECTION_S / _LOOK_S)):
+        for _ in range(int(ELECTION_S / _LEADER_POLL_S)):
             if raft.leader_id is not None:
                 return True
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_LEADER_POLL_S)
         return raft.leader_id is not None
 
 
 def _queues_of(
-    location: Holder, topic: pb.Resource, broker_endpoints: pb.Endpoints
+    location: TopicLocation, topic: pb.Resource, broker_endpoints: pb.Endpoints
 ) -> Iterator[pb.MessageQueue]:
     settings = location.topic
     readable = settings.read_queue_count if settings.permission & _READ else 0

@@ -12,17 +12,17 @@ from typing import Final, cast
 from broker.access.permissions import needs_to_send
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
-from broker.grpc.decoding import Checked, check_message
+from broker.grpc.decoding import ValidatedMessage, check_message
 from broker.grpc.heartbeats import OK
-from broker.grpc.remoting_requests import Answer
+from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.resources import topic_name
 from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
-from broker.grpc.statuses import CallRefusedError, status_of
-from broker.grpc.topic_locations import Groups
+from broker.grpc.statuses import CallRejectedError, status_of
+from broker.grpc.topic_locations import TopicLocator
 from broker.grpc.transaction_ids import TransactionId, decode_transaction_id
 from broker.names import FORBIDDEN_SEND_TOPICS
 from broker.send.admission import allows_fast_path
-from broker.send.grpc_fast_path import LoneSends
+from broker.send.grpc_fast_path import GrpcFastPath
 from broker.send.remoting_fast_path import peer_host
 from dledger.codes import MessageFlag, RequestCode, ResponseCode
 from dledger.errors import (
@@ -45,7 +45,7 @@ _OK: Final = pb.Status(code=Code.OK, message="OK").SerializeToString()
 _DONE: Final = _STATUS + bytes((len(_OK),)) + _OK
 
 
-def stored_answer(unique_key: str, queue_offset: int) -> bytes:
+def encode_send_response(unique_key: str, queue_offset: int) -> bytes:
     """Encode a successful `SendMessageResponse` with one entry.
 
     Args:
@@ -71,7 +71,7 @@ def _varint(value: int) -> bytes:
     return bytes(pieces)
 
 
-_ENDS: Mapping[int, int] = {
+_RESOLUTION_FLAGS: Mapping[int, int] = {
     TransactionResolution.UNSPECIFIED: 0,  # the producer has not decided yet
     TransactionResolution.COMMIT: int(MessageFlag.TRANSACTION_COMMIT),
     TransactionResolution.ROLLBACK: int(MessageFlag.TRANSACTION_ROLLBACK),
@@ -90,9 +90,9 @@ class _Outcome:
 
     def stored(self, unique_key: str, queue_offset: int) -> None:
         """Respond with success, using the hand-written encoder."""
-        self._call.call.reply(stored_answer(unique_key, queue_offset))
+        self._call.call.reply(encode_send_response(unique_key, queue_offset))
 
-    def settled(self, entry: pb.SendResultEntry) -> None:
+    def complete(self, entry: pb.SendResultEntry) -> None:
         """Respond with an arbitrary result entry."""
         self._call.reply(pb.SendMessageResponse(status=entry.status, entries=(entry,)))
 
@@ -104,11 +104,11 @@ class _Outcomes:
         self._call = call
         self._entries: list[pb.SendResultEntry | None] = [None] * count
 
-    def of(self, number: int) -> _OneOfThem:
+    def of(self, number: int) -> _BatchOutcome:
         """Return the receiver for the result of message `number`."""
-        return _OneOfThem(self._call, self, number)
+        return _BatchOutcome(self._call, self, number)
 
-    def settled(self, number: int, entry: pb.SendResultEntry) -> None:
+    def complete(self, number: int, entry: pb.SendResultEntry) -> None:
         """Record the result of one message, and respond once all results are in."""
         self._entries[number] = entry
         found = [entry for entry in self._entries if entry is not None]
@@ -120,7 +120,7 @@ class _Outcomes:
             self._call.reply(pb.SendMessageResponse(status=status, entries=found))
 
 
-class _OneOfThem(_Outcome):
+class _BatchOutcome(_Outcome):
     """Receiver of the result of one message in a call with several."""
 
     __slots__ = ("_all", "_number")
@@ -132,26 +132,28 @@ class _OneOfThem(_Outcome):
 
     def stored(self, unique_key: str, queue_offset: int) -> None:
         """Record that the message was stored."""
-        self.settled(pb.SendResultEntry(status=OK, message_id=unique_key, offset=queue_offset))
+        self.complete(pb.SendResultEntry(status=OK, message_id=unique_key, offset=queue_offset))
 
-    def settled(self, entry: pb.SendResultEntry) -> None:
+    def complete(self, entry: pb.SendResultEntry) -> None:
         """Record an arbitrary result entry."""
-        self._all.settled(self._number, entry)
+        self._all.complete(self._number, entry)
 
 
-class Sending:
+class SendHandlers:
     """Handlers for the calls of 5.x producers."""
 
-    def __init__(self, context: BrokerContext, lone: LoneSends, groups: Groups) -> None:
+    def __init__(
+        self, context: BrokerContext, fast_path: GrpcFastPath, groups: TopicLocator
+    ) -> None:
         """Create the handlers.
 
         Args:
             context: The broker context.
-            lone: The fast path for ordinary messages, used on the leader.
+            fast_path: The fast path for ordinary messages, used on the leader.
             groups: Locates the cluster's other broker groups.
         """
         self._context = context
-        self._lone = lone
+        self._fast_path = fast_path
         self._groups = groups
 
     @rpc(
@@ -170,10 +172,10 @@ class Sending:
             self._send(call, messages[0], _Outcome(call))
             return
         if not messages:
-            raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the request contains no messages")
+            raise CallRejectedError(Code.MESSAGE_CORRUPTED, "the request contains no messages")
         if len({message.topic.name for message in messages}) > 1:
             text = "all messages of one request must have the same topic"
-            raise CallRefusedError(Code.MESSAGE_CORRUPTED, text)
+            raise CallRejectedError(Code.MESSAGE_CORRUPTED, text)
         outcomes = _Outcomes(call, len(messages))
         for number, message in enumerate(messages):
             self._send(call, message, outcomes.of(number))
@@ -198,16 +200,16 @@ class Sending:
                 and context.raft.is_serving
             ):
                 call.check(*needs_to_send(name))
-                self._take(call, checked, topic, outcome)
+                self._send_fast(call, checked, topic, outcome)
             else:
-                self._ask(call, checked, name, outcome)
+                self._send_as_request(call, checked, name, outcome)
         except InvariantError:
             raise
         except DLedgerError as error:
-            outcome.settled(_refused(error))
+            outcome.complete(_error_entry(error))
 
-    def _take(
-        self, call: ServiceCall, checked: Checked, topic: TopicConfig, outcome: _Outcome
+    def _send_fast(
+        self, call: ServiceCall, checked: ValidatedMessage, topic: TopicConfig, outcome: _Outcome
     ) -> None:
         """Store an ordinary message through the fast path. Leader only."""
         unique_key = checked.message.unique_key
@@ -218,17 +220,17 @@ class Sending:
             elif isinstance(error, (NotLeaderError, LeadershipLostError)):
                 # Retry at the new leader, which deduplicates by message id.
                 unknown = None if error.definite else error
-                self._ask(call, checked, topic.name, outcome, unknown)
+                self._send_as_request(call, checked, topic.name, outcome, unknown)
             else:
-                outcome.settled(_refused(error))
+                outcome.complete(_error_entry(error))
 
         host = peer_host(cast("Connection", call.client))
-        self._lone.take(topic, checked.message, host, stored, call.call.flush)
+        self._fast_path.take(topic, checked.message, host, stored, call.call.flush)
 
-    def _ask(
+    def _send_as_request(
         self,
         call: ServiceCall,
-        checked: Checked,
+        checked: ValidatedMessage,
         topic: str,
         outcome: _Outcome,
         unknown: DLedgerError | None = None,
@@ -239,11 +241,11 @@ class Sending:
         too, that error is reported.
         """
 
-        def done(answer: Answer) -> None:
-            if answer.code != ResponseCode.SUCCESS:
-                outcome.settled(_refused(unknown or answer.error))
+        def done(response: RemotingResponse) -> None:
+            if response.code != ResponseCode.SUCCESS:
+                outcome.complete(_error_entry(unknown or response.error))
                 return
-            ext = answer.ext
+            ext = response.ext
             offset = int(ext["queueOffset"])
             entry = pb.SendResultEntry(
                 status=OK, message_id=checked.message.unique_key, offset=offset
@@ -253,10 +255,10 @@ class Sending:
                 entry.transaction_id = TransactionId(offset, physical_offset).encode()
             elif "recallHandle" in ext:
                 entry.recall_handle = ext["recallHandle"]
-            outcome.settled(entry)
+            outcome.complete(entry)
 
         header, body = checked.header(topic), checked.message.body
-        call.ask(RequestCode.SEND_MESSAGE_V2, header, body, done=done)
+        call.submit(RequestCode.SEND_MESSAGE_V2, header, body, done=done)
 
     @rpc(
         "EndTransaction",
@@ -266,19 +268,19 @@ class Sending:
     )
     async def end_transaction(self, call: ServiceCall, request: pb.EndTransactionRequest) -> None:
         """Commit or roll back a transaction. An UNSPECIFIED resolution changes nothing."""
-        commit_or_rollback = _ENDS.get(request.resolution)
+        commit_or_rollback = _RESOLUTION_FLAGS.get(request.resolution)
         if commit_or_rollback is None:
             text = (
                 f"unknown transaction resolution {request.resolution}: expected COMMIT or ROLLBACK"
             )
-            raise CallRefusedError(Code.BAD_REQUEST, text)
+            raise CallRejectedError(Code.BAD_REQUEST, text)
         if commit_or_rollback:
-            place = decode_transaction_id(request.transaction_id)
+            position = decode_transaction_id(request.transaction_id)
             name = topic_name(request.topic)
             header = EndTransactionHeader(
                 producer_group=name,
-                queue_offset=place.half_offset,
-                physical_offset=place.physical_offset,
+                queue_offset=position.half_offset,
+                physical_offset=position.physical_offset,
                 commit_or_rollback=commit_or_rollback,
                 message_id=request.message_id,
                 transaction_id=request.transaction_id,
@@ -289,7 +291,7 @@ class Sending:
                 await call.request(RequestCode.END_TRANSACTION, header)
             except BrokerResponseError as error:
                 if error.definite and error.code == ResponseCode.SYSTEM_ERROR:
-                    raise CallRefusedError(Code.INVALID_TRANSACTION_ID, error.remark) from error
+                    raise CallRejectedError(Code.INVALID_TRANSACTION_ID, error.remark) from error
                 raise
         call.reply(pb.EndTransactionResponse(status=OK))
 
@@ -315,6 +317,6 @@ class Sending:
         call.reply(pb.RecallMessageResponse(status=OK, message_id=handle.unique_key))
 
 
-def _refused(error: DLedgerError) -> pb.SendResultEntry:
+def _error_entry(error: DLedgerError) -> pb.SendResultEntry:
     code, text = status_of(error)
     return pb.SendResultEntry(status=pb.Status(code=code, message=text))

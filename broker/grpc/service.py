@@ -16,12 +16,12 @@ import msgspec
 from google.protobuf.message import DecodeError, Message
 
 from broker.context import FATAL_ERRORS
-from broker.grpc.authorization import Access, CallTouch, user_of
+from broker.grpc.authorization import CallAuthorizer, CallRequirement, user_of
 from broker.grpc.clients import ClientTable, GrpcClient
-from broker.grpc.remoting_requests import Answer, Done, Request, new_request
-from broker.grpc.statuses import CallRefusedError, status_of
+from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
+from broker.grpc.statuses import CallRejectedError, status_of
 from broker.tasks import Tasks
-from dledger.access.policies import Need
+from dledger.access.policies import RequiredPermission
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError, LeadershipLostError, invariant
 from dledger.grpc.calls import Call, GrpcStatus, Stream
@@ -41,7 +41,7 @@ TELEMETRY = "Telemetry"
 SEND_MESSAGE = "SendMessage"
 # Requests that are safe to retry after an unknown outcome: the retry is idempotent or is rejected.
 # Sends are deduplicated by message id.
-_ASKED_AGAIN: Final = frozenset(
+_RETRYABLE_CODES: Final = frozenset(
     {
         RequestCode.SEND_MESSAGE_V2,
         RequestCode.END_TRANSACTION,
@@ -60,7 +60,7 @@ _MARK = "_rpc"
 
 
 def rpc(
-    name: str, request: type[Message], response: Response, *, needs: Sequence[CallTouch]
+    name: str, request: type[Message], response: Response, *, needs: Sequence[CallRequirement]
 ) -> Callable[[Method], Method]:
     """Mark a method as the handler of the gRPC method `name`.
 
@@ -94,7 +94,7 @@ class ServiceCall:
         client: GrpcClient,
         response: Response,
         handle: Handle,
-        access: Access | None,
+        access: CallAuthorizer | None,
     ) -> None:
         self.call = call
         self.client = client
@@ -102,7 +102,7 @@ class ServiceCall:
         self._handle = handle
         self._access = access
 
-    def check(self, *needs: Need) -> None:
+    def check(self, *needs: RequiredPermission) -> None:
         """Authorize an action that does not go through a remoting request.
 
         Raises:
@@ -115,13 +115,13 @@ class ServiceCall:
         """Respond with one message."""
         self.call.reply(response.SerializeToString())
 
-    def refuse(self, code: Code, text: str) -> None:
+    def reject(self, code: Code, text: str) -> None:
         """Respond with a status only."""
         self.reply(self._response(status=Status(code=code, message=text)))
 
     def fail(self, error: BaseException) -> None:
         """Respond with the status that corresponds to an error."""
-        self.refuse(*status_of(error))
+        self.reject(*status_of(error))
 
     def write(self, response: Message) -> None:
         """Send one message of a streaming response. Call `end` after the last."""
@@ -131,8 +131,13 @@ class ServiceCall:
         """End a streaming response."""
         self.call.end()
 
-    def ask(
-        self, code: RequestCode, fields: msgspec.Struct, body: bytes = b"", *, done: Done
+    def submit(
+        self,
+        code: RequestCode,
+        fields: msgspec.Struct,
+        body: bytes = b"",
+        *,
+        done: ResponseCallback,
     ) -> Request:
         """Dispatch a remoting request, to be handled here or forwarded to the leader.
 
@@ -148,55 +153,61 @@ class ServiceCall:
         Returns:
             The request. Its `answered` flag is set once it has a response.
         """
-        if code in _ASKED_AGAIN:
-            done = self._once_more(code, fields, body, done)
-        return self._hand_on(code, fields, body, done)
+        if code in _RETRYABLE_CODES:
+            done = self._with_retry(code, fields, body, done)
+        return self._dispatch(code, fields, body, done)
 
-    def _once_more(
-        self, code: RequestCode, fields: msgspec.Struct, body: bytes, done: Done
-    ) -> Done:
+    def _with_retry(
+        self, code: RequestCode, fields: msgspec.Struct, body: bytes, done: ResponseCallback
+    ) -> ResponseCallback:
         """Wrap `done` so that the request is retried once after an unknown outcome."""
 
-        def first(answer: Answer) -> None:
-            if answer.code == ResponseCode.SUCCESS or answer.error.definite or self.call.is_over:
-                done(answer)
+        def first(response: RemotingResponse) -> None:
+            if (
+                response.code == ResponseCode.SUCCESS
+                or response.error.definite
+                or self.call.is_over
+            ):
+                done(response)
                 return
 
-            def second(later: Answer) -> None:
+            def second(later: RemotingResponse) -> None:
                 # A rejected retry does not reveal the outcome of the first attempt.
-                done(later if later.code == ResponseCode.SUCCESS else answer)
+                done(later if later.code == ResponseCode.SUCCESS else response)
 
-            self._hand_on(code, fields, body, second)
+            self._dispatch(code, fields, body, second)
 
         return first
 
-    def _hand_on(
-        self, code: RequestCode, fields: msgspec.Struct, body: bytes, done: Done
+    def _dispatch(
+        self, code: RequestCode, fields: msgspec.Struct, body: bytes, done: ResponseCallback
     ) -> Request:
         request = new_request(code, fields, body, done)
         self._handle(cast("Connection", self.client), request)
         return request
 
-    async def request(self, code: RequestCode, fields: msgspec.Struct, body: bytes = b"") -> Answer:
+    async def request(
+        self, code: RequestCode, fields: msgspec.Struct, body: bytes = b""
+    ) -> RemotingResponse:
         """Dispatch a remoting request like `submit`, and wait for the response.
 
         Raises:
             BrokerResponseError: The response code is not SUCCESS.
         """
-        answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[RemotingResponse] = asyncio.get_running_loop().create_future()
 
-        def done(answer: Answer) -> None:
-            if not answered.done():  # the waiter may have been cancelled
-                answered.set_result(answer)
+        def done(response: RemotingResponse) -> None:
+            if not future.done():  # the waiter may have been cancelled
+                future.set_result(response)
 
-        self.ask(code, fields, body, done=done)
-        answer = await answered
-        if answer.code != ResponseCode.SUCCESS:
-            raise answer.error
-        return answer
+        self.submit(code, fields, body, done=done)
+        response = await future
+        if response.code != ResponseCode.SUCCESS:
+            raise response.error
+        return response
 
 
-Answering = Callable[[ServiceCall, Any], Awaitable[None] | None]
+RpcHandler = Callable[[ServiceCall, Any], Awaitable[None] | None]
 
 
 class Telemetry(Protocol):
@@ -210,8 +221,8 @@ class Telemetry(Protocol):
 class _Rpc(NamedTuple):
     """A gRPC method and its bound handler."""
 
-    about: Called
-    handler: Answering
+    about: RpcDeclaration
+    handler: RpcHandler
 
 
 class GrpcService:
@@ -219,27 +230,27 @@ class GrpcService:
 
     def __init__(
         self,
-        families: Iterable[object],
+        handler_objects: Iterable[object],
         telemetry: Telemetry,
         clients: ClientTable,
-        access: Access | None,
+        access: CallAuthorizer | None,
         *,
         others: Mapping[str, Callable[[Call], Stream]],
         handle: Handle,
-        apply_answered: Callable[[], None],
+        apply_deferred: Callable[[], None],
         tasks: Tasks,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         """Create the service.
 
         Args:
-            families: Objects with methods marked by `rpc`.
+            handler_objects: Objects with methods marked by `rpc`.
             telemetry: Handles Telemetry calls.
             clients: The connected clients.
             access: Authorizes calls; None allows all.
             others: Methods of other services, by path.
             handle: The dispatcher's entry point for remoting requests.
-            apply_answered: Applies the sends that were acknowledged but not applied yet.
+            apply_deferred: Applies the sends that were acknowledged but not applied yet.
             tasks: Owner of the coroutine handlers' tasks.
             on_fatal: Terminates the process.
         """
@@ -249,10 +260,10 @@ class GrpcService:
         self._clients = clients
         self._access = access
         self._handle = handle
-        self._apply_answered = apply_answered
+        self._apply_answered = apply_deferred
         self._tasks = tasks
         self._on_fatal = on_fatal
-        self._rpcs = _rpcs_of(families)
+        self._rpcs = _rpcs_of(handler_objects)
 
     def unary(self, call: Call, message: bytes) -> None:
         """Handle a call that has a single request."""
@@ -266,14 +277,14 @@ class GrpcService:
             request = method.request.FromString(message)
         except (DecodeError, DLedgerError) as error:
             if isinstance(error, DecodeError):
-                error = CallRefusedError(Code.BAD_REQUEST, f"the request is malformed: {error}")
+                error = CallRejectedError(Code.BAD_REQUEST, f"the request is malformed: {error}")
             status = Status(code=status_of(error)[0], message=str(error))
             call.reply(method.response(status=status).SerializeToString())
             return
         service_call = ServiceCall(call, client, method.response, self._handle, self._access)
         try:
-            for touch in method.needs:
-                service_call.check(*touch.needs(request))
+            for requirement in method.needs:
+                service_call.check(*requirement.needs(request))
         except DLedgerError as error:
             service_call.fail(error)
             return
@@ -313,10 +324,10 @@ class GrpcService:
     def leave(self) -> None:
         """Tell all clients to connect to another replica before this one stops."""
         for client in self._clients:
-            if client.voice is not None:
-                client.voice.leave()
+            if client.channel is not None:
+                client.channel.leave()
 
-    async def _run(self, handler: Answering, call: ServiceCall, request: Message) -> None:
+    async def _run(self, handler: RpcHandler, call: ServiceCall, request: Message) -> None:
         try:
             await cast("Awaitable[None]", handler(call, request))
         except asyncio.CancelledError:
@@ -333,7 +344,7 @@ class GrpcService:
             self._on_fatal(error)
 
 
-class Called(NamedTuple):
+class RpcDeclaration(NamedTuple):
     """The declaration of an `rpc` handler.
 
     Attributes:
@@ -347,12 +358,12 @@ class Called(NamedTuple):
     name: str
     request: type[Message]
     response: Response
-    needs: tuple[CallTouch, ...]
+    needs: tuple[CallRequirement, ...]
     is_coroutine: bool
     about: str
 
 
-def called(type_: type) -> list[Called]:
+def rpc_declarations(type_: type) -> list[RpcDeclaration]:
     """Return the declarations of a class's `rpc` handlers."""
     found = []
     for attribute, method in inspect.getmembers_static(type_, inspect.isfunction):
@@ -360,16 +371,18 @@ def called(type_: type) -> list[Called]:
             name, request, response, needs = getattr(method, _MARK)
             is_coroutine = inspect.iscoroutinefunction(method)
             about = method.__doc__ or ""
-            found.append(Called(attribute, name, request, response, needs, is_coroutine, about))
+            found.append(
+                RpcDeclaration(attribute, name, request, response, needs, is_coroutine, about)
+            )
     return found
 
 
-def _rpcs_of(families: Iterable[object]) -> dict[str, _Rpc]:
+def _rpcs_of(handler_objects: Iterable[object]) -> dict[str, _Rpc]:
     rpcs: dict[str, _Rpc] = {}
-    for family in families:
-        for method in called(type(family)):
+    for handlers in handler_objects:
+        for method in rpc_declarations(type(handlers)):
             invariant(
                 method.name not in rpcs, "duplicate handler for a gRPC method", name=method.name
             )
-            rpcs[method.name] = _Rpc(method, getattr(family, method.attribute))
+            rpcs[method.name] = _Rpc(method, getattr(handlers, method.attribute))
     return rpcs

@@ -39,7 +39,7 @@ _CODES: Final[Mapping[int, Code]] = MappingProxyType(
 )
 
 
-class CallRefusedError(RequestError):
+class CallRejectedError(RequestError):
     """A call was rejected with a specific 5.x status code and had no effect."""
 
     def __init__(self, status: Code, text: str) -> None:
@@ -50,7 +50,7 @@ class CallRefusedError(RequestError):
 def status_of(error: BaseException) -> tuple[Code, str]:
     """Return the status code and text to report for an error."""
     text = str(error) or type(error).__name__
-    if isinstance(error, CallRefusedError):
+    if isinstance(error, CallRejectedError):
         return error.status, text
     if not isinstance(error, DLedgerError):
         return Code.INTERNAL_SERVER_ERROR, f"internal error: {error!r}"

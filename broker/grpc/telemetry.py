@@ -22,14 +22,14 @@ from google.protobuf.message import DecodeError
 from broker.access.permissions import needs_to_send
 from broker.config import parse_levels
 from broker.context import BrokerContext
-from broker.grpc.authorization import Access, joins, subscribes
+from broker.grpc.authorization import CallAuthorizer, join_permission, subscribes
 from broker.grpc.clients import GrpcClient
 from broker.grpc.encoding import encode_message
-from broker.grpc.heartbeats import OK, Membership
+from broker.grpc.heartbeats import OK, HeartbeatHandlers
 from broker.grpc.resources import group_name, topic_name
-from broker.grpc.statuses import CallRefusedError, status_of
+from broker.grpc.statuses import CallRejectedError, status_of
 from broker.grpc.transaction_ids import TransactionId
-from dledger.access.policies import Need
+from dledger.access.policies import RequiredPermission
 from dledger.codes import MESSAGE_BODY_BYTES_MAX, RequestCode, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
@@ -56,11 +56,11 @@ from dledger.remoting.headers import to_ext
 logger = logging.getLogger(__name__)
 
 
-class CannotBeAskedError(RequestError):
+class UnsupportedClientRequestError(RequestError):
     """The request has no equivalent for 5.x clients."""
 
 
-def notice(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryCommand | None:
+def oneway_to_command(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryCommand | None:
     """Translate a one-way request into a command, or return None if it has no equivalent."""
     if code != RequestCode.CHECK_TRANSACTION_STATE:
         return None
@@ -74,7 +74,7 @@ def notice(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryComman
     )
 
 
-def question(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
+def request_to_command(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
     """Translate a request into a command.
 
     Raises:
@@ -89,7 +89,7 @@ def question(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
             nonce=nonce, message=encode_message(message, pb.Resource(name=message.topic))
         )
         return pb.TelemetryCommand(verify_message_command=verify)
-    raise CannotBeAskedError(f"gRPC clients do not support {RequestCode(code).name}")
+    raise UnsupportedClientRequestError(f"gRPC clients do not support {RequestCode(code).name}")
 
 
 def nonce_of(command: pb.TelemetryCommand) -> str:
@@ -185,7 +185,7 @@ def complete_subscription(
     settings.metric.CopyFrom(pb.Metric(on=False))
 
 
-QUESTIONS_MAX: Final = 256
+REQUESTS_IN_FLIGHT_MAX: Final = 256
 # The permissions that a client's Settings require, for the documentation.
 NEEDS: Final = "Pub on the topics; or Sub on the group and its topics"
 _LITE: Final = (ClientType.LITE_PUSH_CONSUMER, ClientType.LITE_SIMPLE_CONSUMER)
@@ -197,7 +197,7 @@ class Telemetry:
     """Handler for Telemetry calls."""
 
     def __init__(
-        self, context: BrokerContext, membership: Membership, access: Access | None
+        self, context: BrokerContext, membership: HeartbeatHandlers, access: CallAuthorizer | None
     ) -> None:
         """Create the handler. If `access` is None, clients are not authorized."""
         self._context = context
@@ -210,10 +210,10 @@ class Telemetry:
         """Open a client's stream, replacing its previous stream if it has one."""
         stream = TelemetryStream(self, call, client)
         if rejection is not None:
-            stream.refuse(rejection)
+            stream.reject(rejection)
         return stream
 
-    def settle(self, client: GrpcClient, settings: pb.Settings) -> None:
+    def apply_settings(self, client: GrpcClient, settings: pb.Settings) -> None:
         """Validate a client's settings, register the client, and complete the settings.
 
         Raises:
@@ -221,7 +221,7 @@ class Telemetry:
         """
         _check_properties(settings.client_properties)
         if settings.client_type in _LITE:
-            raise CallRefusedError(Code.NOT_IMPLEMENTED, "lite topics are not supported")
+            raise CallRejectedError(Code.NOT_IMPLEMENTED, "lite topics are not supported")
         match settings.WhichOneof("pub_sub"):
             case "publishing":
                 topics = [topic_name(topic) for topic in settings.publishing.topics]
@@ -231,22 +231,22 @@ class Telemetry:
             case "subscription":
                 name = group_name(settings.subscription.group)
                 wanted = [entry.topic.name for entry in settings.subscription.subscriptions]
-                self._check(client, joins(name), *map(subscribes, wanted))
+                self._check(client, join_permission(name), *map(subscribes, wanted))
                 self._membership.subscribes(client, settings.subscription)
                 group = self._context.store.group(name) or GroupConfig(name=name)
                 levels = parse_levels(self._context.config.timers.delay_levels)
                 complete_subscription(settings, group, levels, client.language)
             case _:
                 text = "invalid settings: expected publishing or subscription"
-                raise CallRefusedError(Code.BAD_REQUEST, text)
+                raise CallRejectedError(Code.BAD_REQUEST, text)
 
-    def _check(self, client: GrpcClient, *needs: Need) -> None:
+    def _check(self, client: GrpcClient, *needs: RequiredPermission) -> None:
         if self._access is not None:
             self._access.check(client, "Telemetry", *needs)
 
     def ended(self, client: GrpcClient) -> None:
         """Record that a client's stream has ended."""
-        self._membership.cannot_be_asked(client)
+        self._membership.on_stream_closed(client)
 
 
 class TelemetryStream:
@@ -257,11 +257,11 @@ class TelemetryStream:
         self._call = call
         self._client = client
         self._nonces = itertools.count(1)
-        self._asked: dict[str, asyncio.Future[pb.TelemetryCommand]] = {}
+        self._in_flight: dict[str, asyncio.Future[pb.TelemetryCommand]] = {}
         self._is_over = False
-        if client.voice is not None:
-            client.voice.close()
-        client.voice = self
+        if client.channel is not None:
+            client.channel.close()
+        client.channel = self
         call.on_closed = self._ended
 
     # --- from the client ---
@@ -273,18 +273,18 @@ class TelemetryStream:
         try:
             command = pb.TelemetryCommand.FromString(message)
         except DecodeError as error:
-            self.refuse(CallRefusedError(Code.BAD_REQUEST, f"the command is malformed: {error}"))
+            self.reject(CallRejectedError(Code.BAD_REQUEST, f"the command is malformed: {error}"))
             return
         if command.WhichOneof("command") == "settings":
             settings = command.settings
             try:
-                self._telemetry.settle(self._client, settings)
+                self._telemetry.apply_settings(self._client, settings)
             except DLedgerError as error:
-                self.refuse(error)
+                self.reject(error)
                 return
             self._write(pb.TelemetryCommand(status=OK, settings=settings))
             return
-        waiting = self._asked.get(nonce_of(command))
+        waiting = self._in_flight.get(nonce_of(command))
         if waiting is not None and not waiting.done():
             waiting.set_result(command)
 
@@ -294,34 +294,35 @@ class TelemetryStream:
 
     # --- to the client ---
 
-    def tell(self, code: int, ext: Ext, body: Body) -> None:
+    def send_oneway(self, code: int, ext: Ext, body: Body) -> None:
         """Send a one-way request, or drop it if it has no equivalent command."""
-        command = notice(code, _fields(ext), _joined(body))
+        command = oneway_to_command(code, _fields(ext), _joined(body))
         if command is not None:
             self._write(command)
 
-    async def ask(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
+    async def request(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
         """Send a request and wait for the response. See `ClientChannel.request`."""
-        if len(self._asked) >= QUESTIONS_MAX:
+        if len(self._in_flight) >= REQUESTS_IN_FLIGHT_MAX:
             raise FlowControlError(
-                f"client {self._client.client_id} already has {QUESTIONS_MAX} requests in flight"
+                f"client {self._client.client_id} already has "
+                f"{REQUESTS_IN_FLIGHT_MAX} requests in flight"
             )
         loop = asyncio.get_running_loop()
         nonce = str(next(self._nonces))
-        command = question(code, _joined(body), nonce)
+        command = request_to_command(code, _joined(body), nonce)
         waiting: asyncio.Future[pb.TelemetryCommand] = loop.create_future()
-        self._asked[nonce] = waiting
+        self._in_flight[nonce] = waiting
         began_s = loop.time()
         try:
             self._write(command)
             async with asyncio.timeout(timeout_s):
-                answer = await waiting
+                response = await waiting
         except TimeoutError as error:
             text = f"client {self._client.client_id} did not respond within {timeout_s:g} s"
             raise RequestTimeoutError(text) from error
         finally:
-            del self._asked[nonce]
-        return to_remoting_response(answer, int((loop.time() - began_s) * 1000))
+            del self._in_flight[nonce]
+        return to_remoting_response(response, int((loop.time() - began_s) * 1000))
 
     def leave(self) -> None:
         """Tell the client to connect to another replica, and close the stream."""
@@ -339,7 +340,7 @@ class TelemetryStream:
     def _write(self, command: pb.TelemetryCommand) -> None:
         self._call.write(command.SerializeToString())
 
-    def refuse(self, error: DLedgerError) -> None:
+    def reject(self, error: DLedgerError) -> None:
         """Report an error to the client and close the stream."""
         code, text = status_of(error)
         client = self._client
@@ -359,12 +360,12 @@ class TelemetryStream:
         if self._is_over:
             return
         self._is_over = True
-        for waiting in self._asked.values():
+        for waiting in self._in_flight.values():
             if not waiting.done():
                 gone = f"the Telemetry stream of {self._client.client_id} has ended"
                 waiting.set_exception(ConnectFailedError(gone))
-        if self._client.voice is self:
-            self._client.voice = None
+        if self._client.channel is self:
+            self._client.channel = None
             self._telemetry.ended(self._client)
 
 
@@ -382,7 +383,7 @@ def _check_properties(properties: Mapping[str, str]) -> None:
             f"entries, {_NAME_MAX} characters per name, {_VALUE_MAX} per value and "
             f"{_PROPERTIES_BYTES_MAX} bytes in total"
         )
-        raise CallRefusedError(Code.INVALID_CLIENT_PROPERTIES, text)
+        raise CallRejectedError(Code.INVALID_CLIENT_PROPERTIES, text)
 
 
 def _fields(ext: Ext) -> Mapping[str, Any]:

@@ -32,14 +32,14 @@ from dledger.remoting.nameserver_headers import GetRouteHeader
 logger = logging.getLogger(__name__)
 
 LEADER_ID: Final = 0
-ASK_S: Final = 0.5
+LOOKUP_TIMEOUT_S: Final = 0.5
 REQUEST_S: Final = 3.0
-FRESH_S: Final = 10.0
+CACHE_TTL_S: Final = 10.0
 # Size of each cache. A full cache is cleared.
-REMEMBERED_MAX: Final = 4096
+CACHE_ENTRIES_MAX: Final = 4096
 
 
-class Holder(NamedTuple):
+class TopicLocation(NamedTuple):
     """A broker group that hosts a topic.
 
     Attributes:
@@ -53,7 +53,7 @@ class Holder(NamedTuple):
     addresses: Mapping[int, str]
 
 
-class Groups:
+class TopicLocator:
     """Locator of the broker groups that host a topic. Call on the event loop."""
 
     def __init__(self, context: BrokerContext, client: RemotingClient) -> None:
@@ -62,19 +62,21 @@ class Groups:
         self._nameservers = list(context.config.nameservers)
         self._routes: dict[str, TopicRouteData] = {}
         # By remoting address: the gRPC address and the time it was fetched.
-        self._served: dict[str, tuple[str, float]] = {}
-        self._asked: dict[str, asyncio.Task[None]] = {}
+        self._grpc_addresses: dict[str, tuple[str, float]] = {}
+        self._lookups: dict[str, asyncio.Task[None]] = {}
 
-    async def own(self, topic: TopicConfig) -> Holder:
+    async def own(self, topic: TopicConfig) -> TopicLocation:
         """Return a topic's location in this replica's broker group."""
         raft, config = self._context.raft, self._context.config
         addresses = {
             LEADER_ID if member.id == raft.leader_id else member.number + 1: member.address
             for member in raft.configuration.members
         }
-        return Holder(config.broker_name, topic, await self._serving(addresses))
+        return TopicLocation(
+            config.broker_name, topic, await self._resolve_grpc_addresses(addresses)
+        )
 
-    async def others(self, name: str, topic: TopicConfig | None) -> list[Holder]:
+    async def others(self, name: str, topic: TopicConfig | None) -> list[TopicLocation]:
         """Return a topic's locations in other broker groups, sorted by group name.
 
         Args:
@@ -85,10 +87,10 @@ class Groups:
         if route is None:
             return []
         own_name = self._context.config.broker_name
-        places = {group.broker_name: group.addresses for group in route.broker_datas}
-        holders = []
+        group_addresses = {group.broker_name: group.addresses for group in route.broker_datas}
+        locations = []
         for queues in sorted(route.queue_datas, key=lambda data: data.broker_name):
-            addresses = places.get(queues.broker_name, {})
+            addresses = group_addresses.get(queues.broker_name, {})
             if queues.broker_name == own_name or LEADER_ID not in addresses:
                 continue  # a broker group without a leader serves neither sends nor pops
             if topic is None:
@@ -100,10 +102,10 @@ class Groups:
                 permission=queues.permission,
                 attributes=topic.attributes if topic is not None else {},
             )
-            serving = await self._serving(addresses)
+            serving = await self._resolve_grpc_addresses(addresses)
             if serving:
-                holders.append(Holder(queues.broker_name, settings, serving))
-        return holders
+                locations.append(TopicLocation(queues.broker_name, settings, serving))
+        return locations
 
     async def request(
         self, broker_name: str, topic: str, code: RequestCode, header: msgspec.Struct
@@ -116,32 +118,35 @@ class Groups:
             DLedgerError: No response arrived.
         """
         route = await self._route(topic)
-        places = (
+        group_addresses = (
             {group.broker_name: group.addresses for group in route.broker_datas} if route else {}
         )
-        address = places.get(broker_name, {}).get(LEADER_ID)
+        address = group_addresses.get(broker_name, {}).get(LEADER_ID)
         if address is None:
             raise NotFoundError(f"no leader found for broker group {broker_name} of topic {topic}")
-        answer = await self._client.request(address, code, header, timeout_s=REQUEST_S)
-        if answer.code != ResponseCode.SUCCESS:
-            raise response_error(answer, address)
-        return answer
+        response = await self._client.request(address, code, header, timeout_s=REQUEST_S)
+        if response.code != ResponseCode.SUCCESS:
+            raise response_error(response, address)
+        return response
 
     async def _route(self, topic: str) -> TopicRouteData | None:
         """Fetch a topic's route. Return the cached route if no nameserver responds."""
         header = GetRouteHeader(topic=topic, own_addresses=True)
         for nameserver in list(self._nameservers):
             try:
-                answer = await self._client.request(
-                    nameserver, RequestCode.GET_ROUTEINFO_BY_TOPIC, header, timeout_s=ASK_S
+                response = await self._client.request(
+                    nameserver,
+                    RequestCode.GET_ROUTEINFO_BY_TOPIC,
+                    header,
+                    timeout_s=LOOKUP_TIMEOUT_S,
                 )
-                if answer.code == ResponseCode.TOPIC_NOT_EXIST:
+                if response.code == ResponseCode.TOPIC_NOT_EXIST:
                     self._routes.pop(topic, None)
                     return None
-                if answer.code == ResponseCode.SUCCESS:
-                    if len(self._routes) >= REMEMBERED_MAX:
+                if response.code == ResponseCode.SUCCESS:
+                    if len(self._routes) >= CACHE_ENTRIES_MAX:
                         self._routes.clear()
-                    route = self._routes[topic] = decode_topic_route(answer.body)
+                    route = self._routes[topic] = decode_topic_route(response.body)
                     return route
             except DLedgerError as error:
                 logger.debug("route lookup failed: nameserver=%s reason=%s", nameserver, error)
@@ -154,48 +159,52 @@ class Groups:
         header = GetTopicConfigHeader(topic=topic)
         try:
             code = RequestCode.GET_TOPIC_CONFIG
-            answer = await self._client.request(address, code, header, timeout_s=ASK_S)
-            return decode_topic_config(answer.body) if answer.code == 0 else None
+            response = await self._client.request(address, code, header, timeout_s=LOOKUP_TIMEOUT_S)
+            return decode_topic_config(response.body) if response.code == 0 else None
         except DLedgerError:
             return None
 
     # --- gRPC addresses of replicas ---
 
-    async def _serving(self, addresses: Mapping[int, str]) -> dict[int, str]:
+    async def _resolve_grpc_addresses(self, addresses: Mapping[int, str]) -> dict[int, str]:
         """Map remoting addresses to gRPC addresses, waiting only for uncached ones."""
         now_s = asyncio.get_running_loop().time()
         unknown = []
         for address in addresses.values():
-            known = self._served.get(address)
-            if address != self._context.address and (known is None or now_s > known[1] + FRESH_S):
-                asked = self._asked.get(address)
-                if asked is None:
+            known = self._grpc_addresses.get(address)
+            if address != self._context.address and (
+                known is None or now_s > known[1] + CACHE_TTL_S
+            ):
+                lookup = self._lookups.get(address)
+                if lookup is None:
                     name = f"grpc-address-{address}"
-                    asked = self._context.tasks.spawn(self._ask(address), name)
-                    self._asked[address] = asked
+                    lookup = self._context.tasks.spawn(self._fetch_address(address), name)
+                    self._lookups[address] = lookup
                 if known is None:
-                    unknown.append(asked)
+                    unknown.append(lookup)
         if unknown:
             await asyncio.wait(unknown)
-        found = {broker_id: self._served_at(address) for broker_id, address in addresses.items()}
+        found = {
+            broker_id: self._grpc_address_of(address) for broker_id, address in addresses.items()
+        }
         return {broker_id: address for broker_id, address in found.items() if address}
 
-    def _served_at(self, address: str) -> str:
+    def _grpc_address_of(self, address: str) -> str:
         if address == self._context.address:
             return self._context.grpc_address
-        return self._served.get(address, ("", 0.0))[0]
+        return self._grpc_addresses.get(address, ("", 0.0))[0]
 
-    async def _ask(self, address: str) -> None:
-        served = self._served_at(address)  # keep the cached address if the request fails
+    async def _fetch_address(self, address: str) -> None:
+        served = self._grpc_address_of(address)  # keep the cached address if the request fails
         try:
             code = RequestCode.GET_BROKER_RUNTIME_INFO
-            answer = await self._client.request(address, code, timeout_s=ASK_S)
-            if answer.code == ResponseCode.SUCCESS:
-                served = decode_kv_table(answer.body).get("grpcAddress", "")
+            response = await self._client.request(address, code, timeout_s=LOOKUP_TIMEOUT_S)
+            if response.code == ResponseCode.SUCCESS:
+                served = decode_kv_table(response.body).get("grpcAddress", "")
         except DLedgerError as error:
             logger.debug("cannot fetch the gRPC address: replica=%s reason=%s", address, error)
         finally:
-            del self._asked[address]
-        if len(self._served) >= REMEMBERED_MAX:
-            self._served.clear()
-        self._served[address] = (served, asyncio.get_running_loop().time())
+            del self._lookups[address]
+        if len(self._grpc_addresses) >= CACHE_ENTRIES_MAX:
+            self._grpc_addresses.clear()
+        self._grpc_addresses[address] = (served, asyncio.get_running_loop().time())

@@ -7,25 +7,25 @@ from typing import cast
 
 from google.protobuf.message import Message
 
-from broker.cluster.peer_status import PeerQuestions
-from broker.grpc.ack import Acknowledging
-from broker.grpc.authorization import Access, user_of
+from broker.cluster.peer_status import PeerStatusClient
+from broker.grpc.ack import AckHandlers
+from broker.grpc.authorization import CallAuthorizer, user_of
 from broker.grpc.clients import ClientTable, GrpcClient
 from broker.grpc.health import DESCRIPTION, HealthService
-from broker.grpc.heartbeats import Membership
-from broker.grpc.lease_renewal import Renewal
+from broker.grpc.heartbeats import HeartbeatHandlers
+from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.listener import SERVICE_NAME
-from broker.grpc.offsets import Offsets
-from broker.grpc.receive import Receiving
+from broker.grpc.offsets import OffsetHandlers
+from broker.grpc.receive import ReceiveHandlers
 from broker.grpc.reflection import Method, ReflectionService, describe
-from broker.grpc.routes import Routes
-from broker.grpc.send import Sending
-from broker.grpc.service import TELEMETRY, GrpcService, Handle, called
+from broker.grpc.routes import RouteHandlers
+from broker.grpc.send import SendHandlers
+from broker.grpc.service import TELEMETRY, GrpcService, Handle, rpc_declarations
 from broker.grpc.telemetry import Telemetry
-from broker.grpc.topic_locations import Groups
+from broker.grpc.topic_locations import TopicLocator
 from broker.monitoring.health import Health
 from broker.monitoring.metrics_server import always_ready
-from broker.send.grpc_fast_path import LoneSends
+from broker.send.grpc_fast_path import GrpcFastPath
 from broker.wiring import Services
 from dledger.errors import InvariantError
 from dledger.grpc.calls import Call
@@ -47,52 +47,56 @@ def make_service(
     message_ids = context.appender.message_ids
     if message_ids is None:
         raise InvariantError("the appender has no message id table for deduplication")
-    renewal = Renewal(context, services.holds, services.client)
+    renewal = LeaseReporter(context, services.holds, services.client)
 
     def lost(client: GrpcClient) -> None:
         connection_lost(cast("Connection", client))
 
-    access = None if context.guard is None else Access(context.guard)
+    access = None if context.authorizer is None else CallAuthorizer(context.authorizer)
     table = ClientTable(lost, renewal.connection_lost)
-    groups = Groups(context, services.client)
-    routes = Routes(context, services.catalog, groups)
-    membership = Membership(services.clients, table, renewal, context.clock)
-    families = (
+    groups = TopicLocator(context, services.client)
+    routes = RouteHandlers(context, services.catalog, groups)
+    membership = HeartbeatHandlers(services.clients, table, renewal, context.clock)
+    handler_objects = (
         routes,
         membership,
-        Sending(context, LoneSends(context, services.intake, message_ids), groups),
-        Receiving(context, services.pops, renewal, routes),
-        Acknowledging(context, renewal),
-        Offsets(context),
+        SendHandlers(context, GrpcFastPath(context, services.intake, message_ids), groups),
+        ReceiveHandlers(context, services.pops, renewal, routes),
+        AckHandlers(context, renewal),
+        OffsetHandlers(context),
     )
-    questions = PeerQuestions(services.client, context.address_of)
-    ready = Health(context, questions).why_not_ready
+    peers = PeerStatusClient(services.client, context.address_of)
+    ready = Health(context, peers).why_not_ready
     health = HealthService({"": always_ready, SERVICE_NAME: ready}, context.tasks)
 
     def admit(call: Call) -> None:
         if access is not None:
             access.admit(table.of(call, user_of(call.metadata)), call)
 
-    reflection = ReflectionService([describe(SERVICE_NAME, _methods(families)), DESCRIPTION], admit)
+    reflection = ReflectionService(
+        [describe(SERVICE_NAME, _methods(handler_objects)), DESCRIPTION], admit
+    )
     return GrpcService(
-        families,
+        handler_objects,
         Telemetry(context, membership, access),
         table,
         access,
         others={**health.methods, **reflection.methods},
         handle=handle,
-        apply_answered=context.raft.apply_answered,
+        apply_deferred=context.raft.apply_deferred,
         tasks=context.tasks,
         on_fatal=context.on_fatal,
     )
 
 
-def _methods(families: Iterable[object]) -> Iterator[Method]:
+def _methods(handler_objects: Iterable[object]) -> Iterator[Method]:
     """Yield the signatures of the served methods, for reflection."""
-    for family in families:
-        for each in called(type(family)):
+    for handlers in handler_objects:
+        for each in rpc_declarations(type(handlers)):
             response = cast("type[Message]", each.response)
             # Exactly the streaming responses have a oneof named "content".
             is_stream = "content" in response.DESCRIPTOR.oneofs_by_name
-            yield Method(each.name, each.request, response, answers_often=is_stream)
-    yield Method(TELEMETRY, TelemetryCommand, TelemetryCommand, asks_often=True, answers_often=True)
+            yield Method(each.name, each.request, response, server_streaming=is_stream)
+    yield Method(
+        TELEMETRY, TelemetryCommand, TelemetryCommand, client_streaming=True, server_streaming=True
+    )

@@ -74,7 +74,7 @@ def copy_of(
 RETRY_REASON: Final = "DL_RETRY_REASON"
 RETRY_HISTORY: Final = "DL_RETRY_HISTORY"
 # Properties that the broker adds, least important first.
-_NOTES: Final = (
+_BROKER_PROPERTIES: Final = (
     RETRY_REASON,
     RETRY_HISTORY,
     Property.TRANSACTION_CHECK_TIMES,
@@ -83,7 +83,7 @@ _NOTES: Final = (
     Property.CLUSTER,
     Property.ORIGIN_MESSAGE_ID,
 )
-_NOTES_OF_DEAD: Final = (
+_DEAD_LETTER_PROPERTIES: Final = (
     Property.REAL_TOPIC,
     Property.REAL_QUEUE_ID,
     Property.RETRY_TOPIC,
@@ -92,14 +92,14 @@ _NOTES_OF_DEAD: Final = (
 )
 
 
-def make_room(properties: dict[str, str], bytes_wanted: int = 0) -> bool:
+def free_property_space(properties: dict[str, str], bytes_wanted: int = 0) -> bool:
     """Drop broker properties until `bytes_wanted` bytes are free; return whether they are."""
-    return _drop(properties, _NOTES, PROPERTIES_BYTES_MAX - bytes_wanted) >= 0
+    return _drop(properties, _BROKER_PROPERTIES, PROPERTIES_BYTES_MAX - bytes_wanted) >= 0
 
 
 def make_fit(properties: dict[str, str]) -> None:
     """Shrink a dead letter's properties to the limit: broker properties, then the longest."""
-    names = (*_NOTES, *_NOTES_OF_DEAD)
+    names = (*_BROKER_PROPERTIES, *_DEAD_LETTER_PROPERTIES)
     while _drop(properties, names, PROPERTIES_BYTES_MAX) < 0:
         # Reached only if invalid UTF-8 in the original grew when it was decoded.
         del properties[max(properties, key=lambda name: len(properties[name]))]

@@ -26,7 +26,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker import names
-from broker.messages.copies import RETRY_HISTORY, RETRY_REASON, make_fit, make_room
+from broker.messages.copies import RETRY_HISTORY, RETRY_REASON, free_property_space, make_fit
 from dledger.message import (
     RECONSUME_TIMES_MAX,
     Property,
@@ -106,7 +106,7 @@ def send_back(
     if cleaned := clean_reason(reason):
         properties[RETRY_REASON] = cleaned
     origin = properties[Property.RETRY_TOPIC], properties[Property.ORIGIN_MESSAGE_ID]
-    if not is_dead and make_room(properties, PARKING_BYTES + len(retry_topic)):
+    if not is_dead and free_property_space(properties, PARKING_BYTES + len(retry_topic)):
         level = delay_level or FIRST_RETRY_LEVEL + message.reconsume_times
         properties[Property.DELAY] = str(level)
         return SendBack(retry_topic, level, properties, times)

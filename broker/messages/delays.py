@@ -140,10 +140,10 @@ def is_delayed(raw: bytes) -> bool:
 
 
 def _park(
-    named: dict[str, str], target: tuple[str, int], place: tuple[str, int], deliver_ms: int
+    named: dict[str, str], target: tuple[str, int], parking_queue: tuple[str, int], deliver_ms: int
 ) -> Parking:
     properties = dict(named)
-    if place[0] == SCHEDULE_TOPIC:
+    if parking_queue[0] == SCHEDULE_TOPIC:
         for name in _TIMER_NAMES:
             properties.pop(name, None)
     else:
@@ -151,7 +151,7 @@ def _park(
     properties[Property.REAL_TOPIC] = target[0]
     properties[Property.REAL_QUEUE_ID] = str(target[1])
     properties[Property.TIMER_OUT_MS] = str(deliver_ms)
-    return Parking(*place, deliver_ms, encode_properties(properties).decode())
+    return Parking(*parking_queue, deliver_ms, encode_properties(properties).decode())
 
 
 def _number(named: dict[str, str], name: str) -> int | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.messages.copies import make_room
+from broker.messages.copies import free_property_space
 from broker.messages.delays import is_delayed
 from dledger.codes import MessageFlag
 from dledger.errors import MessageRejectedError, RemoteProtocolError
@@ -72,7 +72,7 @@ def half_properties(
     return encode_properties(values).decode(), group, None if seconds == -1 else seconds
 
 
-def real_place(half: ReceivedMessage) -> tuple[str, int]:
+def target_queue(half: ReceivedMessage) -> tuple[str, int]:
     """Return the target topic and queue ID of a half message.
 
     Raises:
@@ -91,9 +91,9 @@ def decode_half(stored: memoryview) -> ReceivedMessage:
 
 def committed(half: ReceivedMessage, queue_id: int, *, store_host: bytes) -> tuple[bytes, bytes]:
     """Return the record and properties to store when a half message is committed."""
-    place = real_place(half)[0], queue_id
+    target = target_queue(half)[0], queue_id
     values = _without_half_names(half)
-    return _rewritten(half, _COMMIT, half.physical_offset, store_host, values, place)
+    return _rewritten(half, _COMMIT, half.physical_offset, store_host, values, target)
 
 
 def given_up(half: ReceivedMessage, topic: str, *, store_host: bytes) -> tuple[bytes, bytes]:
@@ -104,17 +104,17 @@ def given_up(half: ReceivedMessage, topic: str, *, store_host: bytes) -> tuple[b
     return _rewritten(half, 0, half.physical_offset, store_host, values, (topic, 0))
 
 
-def question(half: ReceivedMessage, checks: int) -> bytes:
+def check_request_body(half: ReceivedMessage, checks: int) -> bytes:
     """Return a CHECK_TRANSACTION_STATE body: the half message under its target topic.
 
     `checks` is the number of earlier checks.
     """
     values = {**half.properties, Property.TRANSACTION_CHECK_TIMES: str(checks + 1)}
     values.pop(Property.OPENER, None)
-    make_room(values)
+    free_property_space(values)
     host, _, port = half.store_host.rpartition(":")
     host_bytes = pack_host(host.strip("[]"), int(port))
-    record, _ = _rewritten(half, 0, 0, host_bytes, values, real_place(half))
+    record, _ = _rewritten(half, 0, 0, host_bytes, values, target_queue(half))
     return record
 
 
@@ -134,9 +134,9 @@ def _rewritten(
     prepared_offset: int,
     store_host: bytes,
     properties: dict[str, str],
-    place: tuple[str, int],
+    target: tuple[str, int],
 ) -> tuple[bytes, bytes]:
-    topic, queue_id = place
+    topic, queue_id = target
     host, _, port = half.born_host.rpartition(":")
     raw = encode_properties(properties)
     record = encode_stored(

@@ -60,14 +60,14 @@ def _queue(topic: TopicConfig, properties: bytes) -> int:
     return min(int(raw), max(1, topic.write_queue_count) - 1)
 
 
-def priority_counts(group: GroupConfig | None, turn: int) -> bool:
+def follows_priority(group: GroupConfig | None, pop_count: int) -> bool:
     """Return whether a pop follows priorities rather than round robin.
 
     Args:
         group: The consumer group, if known.
         pop_count: The number of earlier pops.
     """
-    return turn % FACTOR_MAX < _factor(group)
+    return pop_count % FACTOR_MAX < _factor(group)
 
 
 def check_factor(attributes: Mapping[str, str]) -> None:

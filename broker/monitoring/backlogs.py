@@ -13,7 +13,7 @@ from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 
 
-class Waiting(NamedTuple):
+class FirstUnconsumed(NamedTuple):
     """The position of a consumer group's first unconsumed message in a queue."""
 
     topic_id: int
@@ -32,7 +32,7 @@ class Backlog(NamedTuple):
     topic: str
     group: str
     messages: int
-    waiting: Collection[Waiting]
+    waiting: Collection[FirstUnconsumed]
 
 
 class Backlogs:
@@ -51,7 +51,7 @@ class Backlogs:
         self._store = store
         self._reader = reader
         self._has_left = has_left
-        self._known: dict[Waiting, int] = {}
+        self._known: dict[FirstUnconsumed, int] = {}
 
     def all(self, count_max: int) -> Iterator[Backlog]:
         """Yield the backlog of each consumer group and topic, up to about `count_max`.
@@ -73,7 +73,7 @@ class Backlogs:
             group: The consumer group.
             offsets: Its committed offsets by topic and queue id.
         """
-        waiting: dict[str, list[Waiting]] = {}
+        waiting: dict[str, list[FirstUnconsumed]] = {}
         messages: dict[str, int] = {}
         for (name, queue_id), offset in offsets.items():
             topic = self._store.topic(name)
@@ -83,10 +83,10 @@ class Backlogs:
             messages[name] = messages.get(name, 0) + behind
             queues = waiting.setdefault(name, [])
             if behind:
-                queues.append(Waiting(topic.topic_id, queue_id, position))
+                queues.append(FirstUnconsumed(topic.topic_id, queue_id, position))
         return [Backlog(name, group, messages[name], waiting[name]) for name in sorted(waiting)]
 
-    def since_ms(self, waiting: Collection[Waiting]) -> int:
+    def since_ms(self, waiting: Collection[FirstUnconsumed]) -> int:
         """Return the earliest store timestamp of the given messages, or 0 if there are none.
 
         Cost: one read of about 10 µs for each message that is not cached.
@@ -104,7 +104,7 @@ class Backlogs:
                 found.append(stored_ms)
         return min(found, default=0)
 
-    def forget(self, still: Collection[Waiting]) -> None:
+    def forget(self, still: Collection[FirstUnconsumed]) -> None:
         """Evict all cached timestamps except those of the given messages."""
         self._known = {each: self._known[each] for each in still if each in self._known}
 
@@ -122,7 +122,7 @@ def unread(
 
 
 def count_unacked(
-    context: BrokerContext, group: str, first: Waiting, popped: Mapping[bytes, QueueRow]
+    context: BrokerContext, group: str, first: FirstUnconsumed, popped: Mapping[bytes, QueueRow]
 ) -> int:
     """Return how many messages were delivered from the first unconsumed message on.
 
@@ -133,7 +133,7 @@ def count_unacked(
         popped: The result of `queue_rows`.
     """
     topic_id, queue_id, at = first
-    given = context.statistics.place(group, topic_id, queue_id) or 0
+    given = context.statistics.pull_offset(group, topic_id, queue_id) or 0
     row = popped.get(queue_key(group, topic_id, queue_id))
     cursor = valid_cursor(row, at)
     high = context.store.queue_bounds(topic_id, queue_id)[1]

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from broker import names
 from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluster, on_group
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.monitoring.backlogs import unread
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import Flow, Meter, Rate
@@ -41,9 +41,9 @@ class StatisticsProcessor:
         self._context = context
         self._reader = reader
 
-    @answers(
+    @handles(
         Code.GET_CONSUME_STATS,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[on_group(SEE), checks("Pub, Sub or Get on the topics")],
     )
     def consume_stats(self, connection: Connection, command: Command) -> None:
@@ -60,7 +60,7 @@ class StatisticsProcessor:
         stats = self._stats(header.consumer_group, topics, stored)
         connection.reply(command, body=encode_consume_stats(stats))
 
-    @answers(Code.GET_BROKER_CONSUME_STATS, at=Place.LEADER, needs=[on_cluster(GET)])
+    @handles(Code.GET_BROKER_CONSUME_STATS, at=HandledBy.LEADER, needs=[on_cluster(GET)])
     def all_consume_stats(self, connection: Connection, command: Command) -> None:
         """Report the lag and rate of every consumer group, with one record per topic."""
         store = self._context.store
@@ -76,7 +76,7 @@ class StatisticsProcessor:
         body = encode_broker_consume_stats(self._context.address, groups)
         connection.reply(command, body=body)
 
-    @answers(Code.VIEW_BROKER_STATS_DATA, at=Place.HERE, needs=[on_cluster(GET)])
+    @handles(Code.VIEW_BROKER_STATS_DATA, at=HandledBy.HERE, needs=[on_cluster(GET)])
     def view(self, connection: Connection, command: Command) -> None:
         """Report one statistic for the last minute, hour and day.
 
@@ -147,7 +147,7 @@ class StatisticsProcessor:
         offset_max = store.queue_bounds(topic.topic_id, queue_id)[1]
         # Messages deleted by retention do not count as lag.
         position, behind = unread(store, topic, queue_id, consumed)
-        given = self._context.statistics.place(group, topic.topic_id, queue_id) or 0
+        given = self._context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
         last_ms = self._reader.store_timestamp(topic.topic_id, queue_id, position - 1)
         return OffsetWrapper(
             broker_offset=offset_max,

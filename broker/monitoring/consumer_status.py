@@ -17,8 +17,8 @@ import msgspec
 from broker import names
 from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
-from broker.monitoring.backlogs import Backlogs, Waiting, count_unacked, unread
+from broker.handler_registry import HandledBy, handles
+from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, count_unacked, unread
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import (
     QueueRow,
@@ -32,9 +32,9 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.runtime.client_registry import latest
-from broker.runtime.consumer_activity import QueueOf
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
-from dledger.access.policies import Kind, Need
+from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.message import Property, decode_properties, stored_properties
@@ -44,24 +44,24 @@ from dledger.remoting.bodies import backlogs as bodies
 from dledger.remoting.bodies.backlogs import (
     Backlog,
     GroupBacklog,
-    MemberSeen,
+    MemberInfo,
     QueueBacklog,
-    RunOut,
-    encode_waiting,
+    UnackedRange,
+    encode_backlog_body,
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 RUNS_SHOWN_MAX: Final = 20  # per queue
 QUEUES_SHOWN_MAX: Final = 2000
-TIMERS_SEEN_MAX: Final = 1000
-TIMERS_SEEN_BYTES_MAX: Final = 1024 * 1024
+TIMER_SCAN_COUNT_MAX: Final = 1000
+TIMER_SCAN_BYTES_MAX: Final = 1024 * 1024
 _ALL: Final = 1 << 62
 _RETRY: Final = RETRY_PREFIX.encode()
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 
 
-class StandingProcessor:
+class ConsumerStatusProcessor:
     """Handlers that report consumer groups' progress and unacked messages."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
@@ -69,9 +69,9 @@ class StandingProcessor:
         self._reader = reader
         self._backlogs = Backlogs(context.store, reader, context.clients.has_left)
 
-    @answers(
+    @handles(
         Code.GET_BACKLOGS,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[
             checks("Sub or Get on any group, or Get on the cluster; lists what the user may see")
         ],
@@ -86,12 +86,14 @@ class StandingProcessor:
         store, clock = context.store, context.clock
         known = {name for name in store.groups if not names.is_system_group(name)}
         known.update(n for n in store.groups_with_offsets() if not names.is_system_group(n))
-        shown = context.visible(command, known, lambda name: Need(Kind.GROUP, name, SEE))
+        shown = context.visible(
+            command, known, lambda name: RequiredPermission(Kind.GROUP, name, SEE)
+        )
         sees_all = context.may(command, SEE_ALL)
         popped = queue_rows(store.rows)
         retries = self._retries()
         groups: list[GroupBacklog] = []
-        seen: list[Waiting] = []
+        seen: list[FirstUnconsumed] = []
         began = clock.monotonic()
         for name in sorted(shown):
             row = self._group(command, name, popped, seen, sees_all=sees_all)
@@ -103,11 +105,11 @@ class StandingProcessor:
             self._backlogs.forget(seen)
         timers = store.timers.count() if sees_all else 0
         body = bodies.Backlogs(now_ms=clock.wall_ms(), groups=groups, timers=timers)
-        connection.reply(command, body=encode_waiting(body))
+        connection.reply(command, body=encode_backlog_body(body))
 
-    @answers(
+    @handles(
         Code.GET_BACKLOG,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
     )
     def backlog(self, connection: Connection, command: Command) -> None:
@@ -128,7 +130,7 @@ class StandingProcessor:
         body = Backlog(
             now_ms=context.clock.wall_ms(),
             members=[
-                MemberSeen(
+                MemberInfo(
                     client_id=each.client_id,
                     address=each.address,
                     language=each.language,
@@ -138,7 +140,7 @@ class StandingProcessor:
             ],
             queues=queues[:QUEUES_SHOWN_MAX],
         )
-        connection.reply(command, body=encode_waiting(body))
+        connection.reply(command, body=encode_backlog_body(body))
 
     # --- all consumer groups ----------------------------------------------------------------
 
@@ -146,7 +148,7 @@ class StandingProcessor:
         """Count each consumer group's scheduled redeliveries among the earliest timers."""
         found: Counter[str] = Counter()
         timers = self._context.store.timers.due(
-            _ALL, count_max=TIMERS_SEEN_MAX, bytes_max=TIMERS_SEEN_BYTES_MAX
+            _ALL, count_max=TIMER_SCAN_COUNT_MAX, bytes_max=TIMER_SCAN_BYTES_MAX
         )
         for timer in timers:
             if _RETRY in timer.stored:
@@ -159,14 +161,14 @@ class StandingProcessor:
         command: Command,
         name: str,
         popped: dict[bytes, QueueRow],
-        seen: list[Waiting],
+        seen: list[FirstUnconsumed],
         *,
         sees_all: bool,
     ) -> GroupBacklog:
         context = self._context
         store = context.store
         behind = given = 0
-        oldest: tuple[int, str, Waiting | None] = (0, "", None)
+        oldest: tuple[int, str, FirstUnconsumed | None] = (0, "", None)
         for backlog in self._backlogs.of_group(name, store.consumer_offsets(name)):
             if not (sees_all or context.may(command, of_topic(backlog.topic, USE))):
                 continue
@@ -212,11 +214,11 @@ class StandingProcessor:
         context = self._context
         low, high = context.store.queue_bounds(topic.topic_id, queue_id)
         at, _ = unread(context.store, topic, queue_id, offset)
-        group_queue = QueueOf(group, topic.name, queue_id)
+        group_queue = GroupQueue(group, topic.name, queue_id)
         row = queue_row(context.store.rows, queue_key(group, topic.topic_id, queue_id))
         # An offset reset invalidates the pop cursor; unacked messages are then redelivered.
         cursor = valid_cursor(row, -1 if offset is None else offset)
-        given = context.statistics.place(group, topic.topic_id, queue_id) or 0
+        given = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
         return QueueBacklog(
             topic=topic.name,
             queue_id=queue_id,
@@ -227,12 +229,12 @@ class StandingProcessor:
             moved_ms=context.activity.moved_ms(group_queue),
             given=max(given, cursor),
             is_popped=cursor >= 0,
-            out=self._out(group_queue, topic, holders) if cursor >= 0 else [],
+            out=self._unacked_runs(group_queue, topic, holders) if cursor >= 0 else [],
         )
 
-    def _out(
-        self, group_queue: QueueOf, topic: TopicConfig, holders: dict[bytes, str]
-    ) -> list[RunOut]:
+    def _unacked_runs(
+        self, group_queue: GroupQueue, topic: TopicConfig, holders: dict[bytes, str]
+    ) -> list[UnackedRange]:
         """Return the popped, unacked runs of a queue."""
         rows = self._context.store.rows
         key = queue_key(group_queue.group, topic.topic_id, group_queue.queue_id)
@@ -244,12 +246,12 @@ class StandingProcessor:
 
     def _run(
         self,
-        group_queue: QueueOf,
+        group_queue: GroupQueue,
         key: bytes,
         run: RunKey,
         until_ms: int,
         holders: dict[bytes, str],
-    ) -> RunOut | None:
+    ) -> UnackedRange | None:
         row = run_row(self._context.store.rows, key, run)
         if row is None:
             return None
@@ -257,13 +259,13 @@ class StandingProcessor:
         skipped = (bits & -bits).bit_length() - 1
         holder = holders.get(row.holder, "") if row.holder else ""
         left_ms = until_ms - self._context.group_clock.now_ms()
-        return RunOut(
+        return UnackedRange(
             offset=run.start + skipped,
             count=bits.bit_count(),
             bits=f"{bits >> skipped:x}",
             since_ms=run.pop_ms,
             until_ms=self._context.clock.wall_ms() + left_ms,
-            deliveries=max(times for times, _ in row.tallies()),
+            deliveries=max(times for times, _ in row.delivery_counts()),
             client_id=holder or self._context.activity.holder(group_queue, run),
         )
 

@@ -11,7 +11,7 @@ CATCH_UP_S = 1.0  # how long a check waits for the replica to apply the latest e
 _POLL_S = 0.01
 
 
-class LeaderQuestions(Protocol):
+class CommitIndexSource(Protocol):
     """Source of the leader's commit index, such as `cluster.peer_status.PeerStatusClient`."""
 
     async def commit_index(self, replica_id: str) -> int | None:
@@ -22,9 +22,9 @@ class LeaderQuestions(Protocol):
 class Health:
     """The readiness check of this replica."""
 
-    def __init__(self, context: BrokerContext, questions: LeaderQuestions) -> None:
+    def __init__(self, context: BrokerContext, peers: CommitIndexSource) -> None:
         self._context = context
-        self._questions = questions
+        self._peers = peers
 
     async def why_not_ready(self) -> str:
         """Return the reason why this replica is not ready, or "" if it is ready.
@@ -44,7 +44,7 @@ class Health:
             return "not a voter yet: still catching up"
         if leader == context.config.replica_id:
             return "is the leader, but is not serving at the moment"
-        wanted = await self._questions.commit_index(leader)
+        wanted = await self._peers.commit_index(leader)
         if wanted is None:
             address = context.address_of(leader)
             return f"the leader {leader} does not respond at {address}, or is not serving"

@@ -20,7 +20,7 @@ from broker.access.permissions import (
 from broker.clients.heartbeats import connections_of
 from broker.context import BrokerContext
 from broker.filters.tags import subscription_codes
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import GuardCounts
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode as Code
@@ -62,7 +62,7 @@ class InspectionProcessor:
         self._context = context
         self._reader = reader
 
-    @answers(Code.GET_ALL_CONSUMER_OFFSET, at=Place.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_ALL_CONSUMER_OFFSET, at=HandledBy.HERE, needs=[on_cluster(GET)])
     def all_offsets(self, connection: Connection, command: Command) -> None:
         """Report the committed offsets of all consumer groups."""
         store = self._context.store
@@ -72,8 +72,10 @@ class InspectionProcessor:
                 table.setdefault((topic, group), {})[queue_id] = offset
         connection.reply(command, body=encode_consumer_offsets(table))
 
-    @answers(
-        Code.QUERY_CONSUME_TIME_SPAN, at=Place.HERE, needs=[on_group(SEE, "group"), on_topic(SEE)]
+    @handles(
+        Code.QUERY_CONSUME_TIME_SPAN,
+        at=HandledBy.HERE,
+        needs=[on_group(SEE, "group"), on_topic(SEE)],
     )
     def time_spans(self, connection: Connection, command: Command) -> None:
         """Report the store times of each queue's oldest, newest and last consumed message."""
@@ -102,9 +104,9 @@ class InspectionProcessor:
             )
         connection.reply(command, body=encode_time_spans(spans))
 
-    @answers(
+    @handles(
         Code.QUERY_CONSUME_QUEUE,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[on_topic(SEE), on_group(SEE, is_optional=True)],
     )
     def consume_queue(self, connection: Connection, command: Command) -> None:
@@ -128,7 +130,7 @@ class InspectionProcessor:
         body = encode_consume_queue(rows, offset_min=low, offset_max=high, subscription=wanted)
         connection.reply(command, body=body)
 
-    @answers(Code.GET_ALL_PRODUCER_INFO, at=Place.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_ALL_PRODUCER_INFO, at=HandledBy.HERE, needs=[on_cluster(GET)])
     def producers(self, connection: Connection, command: Command) -> None:
         """List the producers connected to this replica, by producer group."""
         clients = self._context.clients
@@ -139,7 +141,7 @@ class InspectionProcessor:
         body = encode_producers(groups, self._context.clock.wall_ms())
         connection.reply(command, body=body)
 
-    @answers(Code.QUERY_TOPICS_BY_CONSUMER, at=Place.HERE, needs=[on_group(SEE, "group")])
+    @handles(Code.QUERY_TOPICS_BY_CONSUMER, at=HandledBy.HERE, needs=[on_group(SEE, "group")])
     def topics_of_group(self, connection: Connection, command: Command) -> None:
         """List the topics that a consumer group subscribes to or has offsets in."""
         group = command.header(QueryTopicsOfGroupHeader).group
@@ -150,9 +152,9 @@ class InspectionProcessor:
         shown = [name for name in sorted(topics) if self._context.may(command, of_topic(name, USE))]
         connection.reply(command, body=encode_topic_list(shown))
 
-    @answers(
+    @handles(
         Code.QUERY_SUBSCRIPTION_BY_CONSUMER,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[on_group(SEE, "group"), on_topic(SEE)],
     )
     def subscription(self, connection: Connection, command: Command) -> None:
@@ -163,7 +165,9 @@ class InspectionProcessor:
         body = encode_subscription(header.group, header.topic, wanted)
         connection.reply(command, body=body)
 
-    @answers(Code.GET_SUBSCRIPTION_DIFFERENCES, at=Place.HERE, needs=[on_group_or_cluster("group")])
+    @handles(
+        Code.GET_SUBSCRIPTION_DIFFERENCES, at=HandledBy.HERE, needs=[on_group_or_cluster("group")]
+    )
     def differences(self, connection: Connection, command: Command) -> None:
         """List the consumer groups whose members have different subscriptions."""
         wanted = command.header(SubscriptionDifferencesHeader).group
@@ -174,14 +178,16 @@ class InspectionProcessor:
             if not wanted or group == wanted
         }
         # The counters cover all consumer groups.
-        guard = clients.guard_counts if self._context.may(command, SEE_ALL) else GuardCounts()
-        answer = SubscriptionDifferences(
-            groups=groups, detected=guard.detected, refused=guard.refused
+        authorizer = clients.guard_counts if self._context.may(command, SEE_ALL) else GuardCounts()
+        response = SubscriptionDifferences(
+            groups=groups, detected=authorizer.detected, refused=authorizer.refused
         )
-        connection.reply(command, body=encode_differences(answer))
+        connection.reply(command, body=encode_differences(response))
 
-    @answers(
-        Code.LOCATE_MESSAGE, at=Place.HERE, needs=[checks("Sub or Get on the message's own topic")]
+    @handles(
+        Code.LOCATE_MESSAGE,
+        at=HandledBy.HERE,
+        needs=[checks("Sub or Get on the message's own topic")],
     )
     def locate(self, connection: Connection, command: Command) -> None:
         """Report the Raft index, term and state of the message at a physical offset.
@@ -191,13 +197,13 @@ class InspectionProcessor:
         """
         offset = command.header(LocateMessageHeader).physical_offset
         data = self._reader.view(offset) if offset >= 0 else None
-        place = self._context.log.locate(offset)
-        if data is None or place is None:
+        position = self._context.log.locate(offset)
+        if data is None or position is None:
             raise NotFoundError(f"no message starts at physical offset {offset} on this replica")
         self._context.require(command, of_topic(real_topic(data), SEE))
-        index, term = place
+        index, term = position
         raft = self._context.raft
-        answer = LocateMessageResponse(
+        response = LocateMessageResponse(
             replica_id=self._context.config.replica_id,
             index=index,
             term=term,
@@ -206,7 +212,7 @@ class InspectionProcessor:
             is_applied=raft.applied_index >= index,
             is_leader=raft.is_serving,
         )
-        connection.reply(command, 0, to_ext(answer))
+        connection.reply(command, 0, to_ext(response))
 
     def _topic(self, name: str) -> TopicConfig:
         topic = self._context.store.topic(name)

@@ -31,7 +31,13 @@ from broker.context import BrokerContext
 from broker.monitoring.backlogs import Backlog, Backlogs, count_unacked
 from broker.replicated.pop_table import queue_rows
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import TIME_CLASSES_S, Counters, Flow, Statistics, Times
+from broker.runtime.statistics import (
+    LATENCY_BUCKETS_S,
+    Counters,
+    Flow,
+    LatencyHistogram,
+    Statistics,
+)
 from dledger.model import Role
 from dledger.tls.config import TlsSection
 from dledger.tls.expiry import days_left
@@ -51,7 +57,9 @@ def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[F
     host = _host_memory()
     days = days_left(tls)
     yield _gauge(
-        "dledger_memory_bytes", ("Resident memory of this process, excluding mapped files."), _own()
+        "dledger_memory_bytes",
+        ("Resident memory of this process, excluding mapped files."),
+        _process_memory(),
     )
     yield _gauge("dledger_host_memory_bytes", "Total memory of this host.", host.get("MemTotal", 0))
     yield _gauge(
@@ -82,7 +90,7 @@ def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[F
     yield nameservers
 
 
-def _own() -> int:
+def _process_memory() -> int:
     try:
         _, resident, shared, *_ = map(int, _STATM.read_bytes().split())
     except (OSError, ValueError):  # not Linux
@@ -196,10 +204,10 @@ class BrokerMetrics(Collector):
 
     def pieces(self) -> Iterator[bytes]:
         """Yield all metrics in the Prometheus text format, in chunks."""
-        self._context.raft.apply_answered()
+        self._context.raft.apply_deferred()
         name = ""
         for family in self.collect():
-            text = generate_latest(_Only(family))
+            text = generate_latest(_SingleFamily(family))
             if family.name == name:  # same family as the previous chunk: omit HELP and TYPE
                 text = text.split(b"\n", 2)[2]
             name = family.name
@@ -207,7 +215,7 @@ class BrokerMetrics(Collector):
 
     def rocketmq_pieces(self) -> Iterator[bytes]:
         """Yield the metrics under RocketMQ 5 names, in chunks."""
-        self._context.raft.apply_answered()
+        self._context.raft.apply_deferred()
         config, statistics = self._context.config, self._context.statistics
         metrics = RocketmqMetrics(config.cluster_name, config.replica_id, statistics)
         found: list[tuple[Backlog, float]] = []
@@ -217,7 +225,7 @@ class BrokerMetrics(Collector):
                 if len(found) % AGES_AT_ONCE == 0:
                     yield b""
         for family in metrics.collect(found):
-            yield generate_latest(_Only(family))
+            yield generate_latest(_SingleFamily(family))
         self._backlogs.forget([each for backlog, _ in found for each in backlog.waiting])
 
     def collect(self) -> Iterator[Family]:
@@ -336,7 +344,7 @@ class BrokerMetrics(Collector):
     def _limits(self) -> Iterator[Family]:
         context = self._context
         clients, polls = context.clients.statistics(), context.long_polls.statistics()
-        counters, guard = context.counters, context.clients.guard_counts
+        counters, authorizer = context.counters, context.clients.guard_counts
         yield _gauge(
             "dledger_disk_full",
             (
@@ -378,7 +386,7 @@ class BrokerMetrics(Collector):
         yield _counter(
             "dledger_subscription_refusals",
             "Consumers rejected because their subscription differs from their group's.",
-            guard.refused,
+            authorizer.refused,
         )
 
     def _consumers(self) -> Iterator[Family]:
@@ -392,7 +400,7 @@ class BrokerMetrics(Collector):
                     yield _lags(found[-SAMPLES_AT_ONCE:])
             yield _lags(found[len(found) // SAMPLES_AT_ONCE * SAMPLES_AT_ONCE :])
         yield from self._ages(found)
-        yield from self._in_hand(found)
+        yield from self._unacked(found)
         yield from self._dead_letters(found)
         # Start each series at 0, or Prometheus would not see the first loss as an increase.
         deleted = dict.fromkeys(((each.topic, each.group) for each in found), 0)
@@ -403,8 +411,8 @@ class BrokerMetrics(Collector):
                 "Messages that retention deleted before a consumer group read them.",
                 labels=["topic", "group"],
             )
-            for place, count in part:
-                family.add_metric(place, count)
+            for label_values, count in part:
+                family.add_metric(label_values, count)
             yield family
 
     def _ages(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
@@ -420,7 +428,7 @@ class BrokerMetrics(Collector):
             yield family
         self._backlogs.forget([each for backlog in backlogs for each in backlog.waiting])
 
-    def _in_hand(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
+    def _unacked(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the counts of messages that consumers are processing or have prefetched."""
         popped = queue_rows(self._context.store.rows) if backlogs else {}
         for part in _parts(backlogs):
@@ -467,7 +475,7 @@ class BrokerMetrics(Collector):
             yield family
 
 
-class _Only(Collector):
+class _SingleFamily(Collector):
     """A collector for a single metric family."""
 
     def __init__(self, family: Family) -> None:
@@ -520,10 +528,10 @@ def _bytes(
     return family
 
 
-def _histogram(name: str, text: str, times: Times) -> Family:
+def _histogram(name: str, text: str, times: LatencyHistogram) -> Family:
     total = 0
     buckets: list[tuple[str, float]] = []
-    for bound, count in zip((*TIME_CLASSES_S, "+Inf"), times.counts, strict=True):
+    for bound, count in zip((*LATENCY_BUCKETS_S, "+Inf"), times.counts, strict=True):
         total += count
         buckets.append((str(bound), total))
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=times.sum_s)

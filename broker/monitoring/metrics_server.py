@@ -23,7 +23,7 @@ from dledger.access.token_file import TokenFile
 from dledger.errors import ConfigError
 from dledger.net.addresses import plain_host
 from dledger.net.sockets import close_listener
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.stream import MakeProtocol
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ async def always_ready() -> str:
     return ""
 
 
-class Watchers:
+class MetricsAccess:
     """Access control for metrics, which reveal topic and group names. Health is public."""
 
     def __init__(self, token_file: Path | None = None, *, needs_certificate: bool = False) -> None:
@@ -55,7 +55,7 @@ class Watchers:
         self._token = None if token_file is None else TokenFile(token_file)
         self._needs_certificate = needs_certificate
 
-    def lacks(self, head: bytes, writer: asyncio.StreamWriter) -> str:
+    def missing_credential(self, head: bytes, writer: asyncio.StreamWriter) -> str:
         """Return the name of a required credential that a request lacks, or "".
 
         Args:
@@ -65,15 +65,15 @@ class Watchers:
         is_tls = writer.get_extra_info("ssl_object") is not None
         if self._needs_certificate and is_tls and not writer.get_extra_info("peercert"):
             return "a client certificate"
-        if self._token is not None and not self._token.is_shown(_header(head, b"authorization")):
+        if self._token is not None and not self._token.accepts(_header(head, b"authorization")):
             return "a valid bearer token"
         return ""
 
 
-EVERYBODY: Final = Watchers()
+OPEN_ACCESS: Final = MetricsAccess()
 
 
-def watchers_of(config: BrokerConfig) -> Watchers:
+def metrics_access_of(config: BrokerConfig) -> MetricsAccess:
     """Return the access control for a replica's metrics.
 
     Raises:
@@ -81,8 +81,8 @@ def watchers_of(config: BrokerConfig) -> Watchers:
     """
     needs_certificate = config.tls.client_certificates == "required"
     if config.metrics_token_file is None and not needs_certificate:
-        return EVERYBODY
-    return Watchers(config.metrics_token_file, needs_certificate=needs_certificate)
+        return OPEN_ACCESS
+    return MetricsAccess(config.metrics_token_file, needs_certificate=needs_certificate)
 
 
 class MetricsServer:
@@ -92,7 +92,7 @@ class MetricsServer:
         self,
         pieces: Callable[[], Iterable[bytes]],
         why_not_ready: Callable[[], Awaitable[str]] = always_ready,
-        watchers: Watchers = EVERYBODY,
+        access: MetricsAccess = OPEN_ACCESS,
         rocketmq_pieces: Callable[[], Iterable[bytes]] = tuple,
     ) -> None:
         """Create the server without binding the port.
@@ -100,14 +100,14 @@ class MetricsServer:
         Args:
             pieces: Renders the metrics in chunks; called for each scrape.
             why_not_ready: Returns "" if the replica is ready, otherwise the reason.
-            watchers: Access control for the metrics.
+            access: Access control for the metrics.
             rocketmq_pieces: Like `pieces`, for `/metrics/rocketmq`.
         """
         self._pages = {b"/metrics": pieces, b"/metrics/rocketmq": rocketmq_pieces}
-        self._watchers = watchers
+        self._access = access
         self._why_not_ready = why_not_ready
         self._server: asyncio.Server | None = None
-        self._entrance: Entrance | None = None
+        self._acceptor: Acceptor | None = None
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     @property
@@ -115,13 +115,13 @@ class MetricsServer:
         """The bound port; 0 if the server is not listening."""
         return self._server.sockets[0].getsockname()[1] if self._server else 0
 
-    async def start(self, host: str, port: int, entrance: Entrance | None = None) -> None:
+    async def start(self, host: str, port: int, acceptor: Acceptor | None = None) -> None:
         """Start listening.
 
         Args:
             host: The address to bind.
             port: The port to bind; 0 selects a free port.
-            entrance: The acceptor for new connections; None for plain text only.
+            acceptor: The acceptor for new connections; None for plain text only.
 
         Raises:
             ConfigError: The address cannot be bound, or a certificate cannot be used.
@@ -131,11 +131,15 @@ class MetricsServer:
             reader = asyncio.StreamReader(limit=HEAD_BYTES_MAX)
             return asyncio.StreamReaderProtocol(reader, self._on_connected)
 
-        self._entrance = entrance
+        self._acceptor = acceptor
         made: MakeProtocol = make
-        if entrance is not None:
-            made = entrance.protect(
-                make, "metrics", protocols=("http/1.1",), is_balanced=False, asks_itself=True
+        if acceptor is not None:
+            made = acceptor.protect(
+                make,
+                "metrics",
+                protocols=("http/1.1",),
+                is_balanced=False,
+                checks_certificates=True,
             )
         try:
             self._server = await asyncio.get_running_loop().create_server(
@@ -149,8 +153,8 @@ class MetricsServer:
         if self._server is not None:
             await close_listener(self._server)
             self._server = None
-        if self._entrance is not None:
-            await self._entrance.send_away("metrics")
+        if self._acceptor is not None:
+            await self._acceptor.close_pending("metrics")
         if self._open:
             for writer in self._open.values():
                 writer.transport.abort()
@@ -168,20 +172,20 @@ class MetricsServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             async with asyncio.timeout(REQUEST_S):
-                await self._answer(reader, writer)
+                await self._respond(reader, writer)
         except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError) as error:
             logger.debug("metrics request failed: %s", error)
             writer.transport.abort()  # close() would wait for a peer that is not reading
         finally:
             writer.close()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         method, _, rest = head.partition(b" ")
         path = rest.partition(b" ")[0].partition(b"?")[0]
         if method not in (b"GET", b"HEAD"):
             status, body = "405 Method Not Allowed", b"only GET\n"
-        elif path in self._pages and (lacking := self._watchers.lacks(head, writer)):
+        elif path in self._pages and (lacking := self._access.missing_credential(head, writer)):
             status, body = "401 Unauthorized", f"metrics require {lacking}\n".encode()
         elif path in self._pages:
             status, body = "200 OK", await self._text(self._pages[path])

@@ -8,8 +8,8 @@ from typing import Final, TypeVar
 
 from broker.access.permissions import SEE, SEE_ALL, checks, of_topic
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
-from broker.replicated.transaction_table import HalfRow, halves_before, kept_message
+from broker.handler_registry import HandledBy, handles
+from broker.replicated.transaction_table import HalfRow, kept_message, transactions_before
 from dledger.codes import RequestCode as Code
 from dledger.errors import OffsetOutOfRangeError
 from dledger.message import Property, decode_stored
@@ -19,30 +19,30 @@ from dledger.remoting.bodies.backlogs import (
     HalfList,
     TimerInfo,
     TimerList,
-    encode_waiting,
+    encode_backlog_body,
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from store.state.timer_table import Timer
 
 SHOWN_MAX: Final = 1000
-LOOKED_AT_MAX: Final = 5000
-LOOKED_AT_BYTES_MAX: Final = 8 * 1024 * 1024
+SCAN_COUNT_MAX: Final = 5000
+SCAN_BYTES_MAX: Final = 8 * 1024 * 1024
 STEP: Final = 50  # messages decoded per loop iteration
 _ALL: Final = 1 << 62
 
 T = TypeVar("T")
 
 
-class WaitingProcessor:
+class PendingMessagesProcessor:
     """Handlers that list delayed messages and half messages. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @answers(
+    @handles(
         Code.LIST_TIMERS,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[checks("Sub or Get on the topic; without one lists those that the user may see")],
     )
     async def timers(self, connection: Connection, command: Command) -> None:
@@ -62,7 +62,7 @@ class WaitingProcessor:
             candidates = store.find(header.unique_key.encode())
             is_whole = True
         else:
-            candidates = store.due(_ALL, count_max=LOOKED_AT_MAX, bytes_max=LOOKED_AT_BYTES_MAX)
+            candidates = store.due(_ALL, count_max=SCAN_COUNT_MAX, bytes_max=SCAN_BYTES_MAX)
             is_whole = len(candidates) >= total
         found: list[TimerInfo] = []
         named = header.topic.encode()
@@ -86,11 +86,11 @@ class WaitingProcessor:
             is_total_exact=sees_all or is_whole,
             is_whole=is_whole and len(found) <= limit,
         )
-        connection.reply(command, body=encode_waiting(body))
+        connection.reply(command, body=encode_backlog_body(body))
 
-    @answers(
+    @handles(
         Code.LIST_HALVES,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[
             checks("any user; lists those that the user may see, by Sub or Get on their topics")
         ],
@@ -98,7 +98,7 @@ class WaitingProcessor:
     async def halves(self, connection: Connection, command: Command) -> None:
         """List the half messages of open transactions, oldest first."""
         rows = self._context.store.rows
-        opened = halves_before(rows, _ALL, limit=SHOWN_MAX + 1)
+        opened = transactions_before(rows, _ALL, limit=SHOWN_MAX + 1)
         found: list[HalfInfo] = []
         for part in _parts(opened[:SHOWN_MAX]):
             for half_offset, half in part:
@@ -107,7 +107,7 @@ class WaitingProcessor:
                     found.append(info)
             await asyncio.sleep(0)
         body = HalfList(halves=found, is_whole=len(opened) <= SHOWN_MAX)
-        connection.reply(command, body=encode_waiting(body))
+        connection.reply(command, body=encode_backlog_body(body))
 
     def _half(self, half_offset: int, half: HalfRow) -> HalfInfo | None:
         stored: bytes | memoryview | None = kept_message(self._context.store.rows, half_offset)

@@ -14,10 +14,10 @@ from typing import Final
 
 from broker.access.permissions import GET, on_cluster
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
-from broker.runtime.statistics import TIME_CLASSES_S, Meter, Times
+from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
 from dledger.model import Role
@@ -29,13 +29,13 @@ from dledger.tls.expiry import days_left
 from dledger.version import VERSION
 
 # Upper bounds (ms) and labels of the latency buckets that RocketMQ's tools expect.
-_CLASSES_MS: Final = (0, 10, 50, 100, 200, 500, 1000, 2000, 3000, 4000, 5000, 10_000)
-_CLASS_NAMES: Final = (
+_BUCKETS_MS: Final = (0, 10, 50, 100, 200, 500, 1000, 2000, 3000, 4000, 5000, 10_000)
+_BUCKET_NAMES: Final = (
     "<=0ms", "0~10ms", "10~50ms", "50~100ms", "100~200ms", "200~500ms", "500ms~1s",
     "1~2s", "2~3s", "3~4s", "4~5s", "5~10s", "10s~",
 )  # fmt: skip
-_ENTRIES_LOOKED_AT: Final = 32
-_NOTHING_LIKE_IT: Mapping[str, int] = MappingProxyType(
+_ENTRIES_SCANNED_MAX: Final = 32
+_ZERO_PLACEHOLDERS: Mapping[str, int] = MappingProxyType(
     {
         f"{pool}ThreadPoolQueue{what}": 0
         for pool in ("send", "pull", "query")
@@ -61,7 +61,7 @@ def status_for_tools(context: BrokerContext) -> dict[str, object]:
         0 if context.raft.durable_index >= log.last_index else context.raft.pending_bytes
     )
     return {
-        **_NOTHING_LIKE_IT,
+        **_ZERO_PLACEHOLDERS,
         "commitLogDiskRatio": used_ratio,
         "consumeQueueDiskRatio": used_ratio,
         "commitLogDirCapacity": (
@@ -88,21 +88,21 @@ def readable_bytes(count: int) -> str:
     return f"{size:.1f} {'KMGTPE'[unit - 1]}iB"
 
 
-def distribution(times: Times) -> str:
+def distribution(times: LatencyHistogram) -> str:
     """Format the send latency histogram with RocketMQ's buckets."""
-    counts = [0] * len(_CLASS_NAMES)
-    for bound_s, count in zip((*TIME_CLASSES_S, float("inf")), times.counts, strict=True):
-        counts[bisect_left(_CLASSES_MS, bound_s * 1000)] += count
-    return " ".join(f"[{name}]:{count}" for name, count in zip(_CLASS_NAMES, counts, strict=True))
+    counts = [0] * len(_BUCKET_NAMES)
+    for bound_s, count in zip((*LATENCY_BUCKETS_S, float("inf")), times.counts, strict=True):
+        counts[bisect_left(_BUCKETS_MS, bound_s * 1000)] += count
+    return " ".join(f"[{name}]:{count}" for name, count in zip(_BUCKET_NAMES, counts, strict=True))
 
 
-def longest_ms(times: Times) -> int:
+def longest_ms(times: LatencyHistogram) -> int:
     """Return the upper bound of the highest non-empty latency bucket, in ms."""
     reached = [
-        bound_s for bound_s, count in zip(TIME_CLASSES_S, times.counts, strict=False) if count
+        bound_s for bound_s, count in zip(LATENCY_BUCKETS_S, times.counts, strict=False) if count
     ]
     if times.counts[-1]:
-        return int(TIME_CLASSES_S[-1] * 1000)
+        return int(LATENCY_BUCKETS_S[-1] * 1000)
     return int(max(reached, default=0) * 1000)
 
 
@@ -118,7 +118,7 @@ def _disk(context: BrokerContext) -> tuple[int, int, int]:
 def _earliest_ms(context: BrokerContext) -> int:
     """Return the store time of the log's first message; -1 if its first entries have none."""
     log = context.log
-    for entry in log.read_entries(log.first_index, _ENTRIES_LOOKED_AT, 1024 * 1024):
+    for entry in log.read_entries(log.first_index, _ENTRIES_SCANNED_MAX, 1024 * 1024):
         messages = messages_of(entry.body)
         if messages is not None:
             return stored_at_ms(messages)
@@ -134,7 +134,7 @@ class InfoProcessor:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @answers(Code.GET_BROKER_RUNTIME_INFO, at=Place.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_BROKER_RUNTIME_INFO, at=HandledBy.HERE, needs=[on_cluster(GET)])
     def runtime_info(self, connection: Connection, command: Command) -> None:
         """Respond with a table of strings: RocketMQ's keys and dledger's replica state."""
         connection.reply(command, body=encode_kv_table(self._table()))
@@ -187,7 +187,7 @@ class InfoProcessor:
             "logBytes": log.size_bytes,
             "retainedOffset": store.retained_offset,
             "diskFull": context.gate.is_disk_full,
-            "roomToLead": context.gate.has_room_to_lead,
+            "roomToLead": context.gate.has_space_to_lead,
             "certificateDaysLeft": "" if certificate_days is None else certificate_days,
             "pid": context.pid,
             "topicCount": len(store.topics),

@@ -22,7 +22,7 @@ from dledger.errors import DLedgerError, FlowControlError
 logger = logging.getLogger(__name__)
 
 # A batch of this size is proposed at once. Well below the limit of one command.
-GATHER_MAX = 4096
+BATCH_OFFSETS_MAX = 4096
 WAITERS_MAX = 65_536
 
 Committed = Callable[[DLedgerError | None], None]
@@ -32,10 +32,10 @@ _Queue = tuple[str, str, int]  # consumer group, topic, queue ID
 class OffsetCommits:
     """Batcher of consumer offset commits."""
 
-    def __init__(self, raft: RaftView, gate: WriteGate, *, gather_ms: float) -> None:
+    def __init__(self, raft: RaftView, gate: WriteGate, *, linger_ms: float) -> None:
         self._raft = raft
         self._gate = gate
-        self._gather_s = gather_ms / 1000
+        self._linger_s = linger_ms / 1000
         self._offsets: dict[_Queue, int] = {}
         self._proposed: dict[_Queue, dict[_Queue, int]] = {}  # the latest proposal for each queue
         self._waiters: list[Committed] = []
@@ -60,17 +60,17 @@ class OffsetCommits:
             self._waiting += 1
             self._waiters.append(callback)
         self._offsets[group, topic, queue_id] = offset
-        if len(self._offsets) >= GATHER_MAX:
+        if len(self._offsets) >= BATCH_OFFSETS_MAX:
             self.flush()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._gather_s, self.flush)
+            self._timer = asyncio.get_running_loop().call_later(self._linger_s, self.flush)
 
-    def under_way(self, group: str, topic: str, queue_id: int) -> int | None:
+    def in_flight(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the newest accepted offset of a queue that is not applied yet, or None."""
         queue = group, topic, queue_id
         return self._offsets.get(queue, self._proposed.get(queue, {}).get(queue))
 
-    def overtaken(self, group: str, topic: str, queue_id: int) -> None:
+    def discard_proposed(self, group: str, topic: str, queue_id: int) -> None:
         """Forget a queue's proposed offset, which an earlier reset will cause to be ignored."""
         self._proposed.pop((group, topic, queue_id), None)
 

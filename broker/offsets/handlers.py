@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 from broker.access.permissions import SEE, SUB, USE, on_group, on_topic
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers, settle
+from broker.handler_registry import HandledBy, handles, respond
 from broker.offsets.commit_batcher import OffsetCommits
-from broker.pull.latest_offset import came_ms, end_at
+from broker.pull.latest_offset import came_ms, end_offset_at
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.topic_generations import first_offset
-from broker.runtime.consumer_activity import QueueOf
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
@@ -62,7 +62,7 @@ class OffsetProcessor:
         self._reader = reader
         self._resets = resets
 
-    @answers(Code.QUERY_CONSUMER_OFFSET, at=Place.LEADER, needs=[on_group(SEE), on_topic(SEE)])
+    @handles(Code.QUERY_CONSUMER_OFFSET, at=HandledBy.LEADER, needs=[on_group(SEE), on_topic(SEE)])
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the next offset that a consumer group will consume.
 
@@ -81,14 +81,16 @@ class OffsetProcessor:
         if offset is None:
             offset = store.consumer_offset(header.consumer_group, header.topic, header.queue_id)
         if offset is None and header.set_zero_if_not_found is not False:
-            offset = self._young_beginning(header.topic, header.queue_id)
+            offset = self._young_queue_start(header.topic, header.queue_id)
             if offset is None:
-                offset = self._end_at_start(header.consumer_group, header.topic, header.queue_id)
+                offset = self._end_at_subscription(
+                    header.consumer_group, header.topic, header.queue_id
+                )
         if offset is None:
             raise NotFoundError("Not found, maybe this group consumer boot first")
         connection.reply(command, 0, {"offset": str(offset)})
 
-    @answers(Code.UPDATE_CONSUMER_OFFSET, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.UPDATE_CONSUMER_OFFSET, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def update_consumer_offset(self, connection: Connection, command: Command) -> None:
         """Commit the next offset that a consumer group will consume. It may move backwards.
 
@@ -117,7 +119,7 @@ class OffsetProcessor:
             if error is None and offset != header.commit_offset:
                 connection.reply(command, 0, {EXT_KEPT: offset})
             else:
-                settle(connection, command, error, self._redirect)
+                respond(connection, command, error, self._redirect)
 
         def with_group(group: GroupConfig | None, error: DLedgerError | None) -> None:
             nonlocal offset
@@ -125,18 +127,18 @@ class OffsetProcessor:
                 # The group's creation may be indeterminate, but the offset was not stored.
                 committed(definite_failure(error, f"group {header.consumer_group}"))
                 return
-            place = group.name, topic.name, header.queue_id
+            queue_ref = group.name, topic.name, header.queue_id
             if EXT_ONLY in command.ext:
-                ahead = self._commits.under_way(*place)
-                known = self._context.store.consumer_offset(*place) if ahead is None else ahead
+                ahead = self._commits.in_flight(*queue_ref)
+                known = self._context.store.consumer_offset(*queue_ref) if ahead is None else ahead
                 if known is not None and (command.ext[EXT_ONLY] == ONLY_FIRST or offset <= known):
                     offset = known  # commit it again, so that it is durable before the response
             try:
-                self._commits.add(*place, offset, committed)
-            except DLedgerError as refused:
-                committed(refused)
+                self._commits.add(*queue_ref, offset, committed)
+            except DLedgerError as rejected:
+                committed(rejected)
             else:
-                self._note_offset(*place, offset)
+                self._record_activity(*queue_ref, offset)
 
         name = header.consumer_group
         if self._context.store.group(name) is None and not self._catalog.may_create_group(name):
@@ -163,7 +165,7 @@ class OffsetProcessor:
         """
         if not self._context.raft.is_serving or self._context.store.group(group) is None:
             return
-        known = self._commits.under_way(group, topic, queue_id)
+        known = self._commits.in_flight(group, topic, queue_id)
         if known is None:
             known = self._context.store.consumer_offset(group, topic, queue_id)
         if known is not None and offset <= known:
@@ -174,13 +176,13 @@ class OffsetProcessor:
             self._commits.add(group, topic, queue_id, offset)
         except DLedgerError:
             return
-        self._note_offset(group, topic, queue_id, offset)
+        self._record_activity(group, topic, queue_id, offset)
 
-    def _note_offset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        queue = QueueOf(group, topic, queue_id)
+    def _record_activity(self, group: str, topic: str, queue_id: int, offset: int) -> None:
+        queue = GroupQueue(group, topic, queue_id)
         self._context.activity.committed(queue, offset, self._context.clock.wall_ms())
 
-    @answers(Code.GET_MAX_OFFSET, at=Place.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_MAX_OFFSET, at=HandledBy.LEADER, needs=[on_topic(USE)])
     async def max_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the offset that a queue's next message will get."""
         header = command.header(GetMaxOffsetHeader)
@@ -189,14 +191,14 @@ class OffsetProcessor:
         now_ms = self._context.clock.wall_ms()
         connection.reply(command, 0, {"offset": str(offset_max), EXT_WALL_MS: str(now_ms)})
 
-    @answers(Code.GET_MIN_OFFSET, at=Place.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_MIN_OFFSET, at=HandledBy.LEADER, needs=[on_topic(USE)])
     def min_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the offset of a queue's oldest retained message."""
         header = command.header(GetMinOffsetHeader)
         offset_min, _ = self._bounds(header.topic, header.queue_id)
         connection.reply(command, 0, {"offset": str(offset_min)})
 
-    @answers(Code.SEARCH_OFFSET_BY_TIMESTAMP, at=Place.LEADER, needs=[on_topic(USE)])
+    @handles(Code.SEARCH_OFFSET_BY_TIMESTAMP, at=HandledBy.LEADER, needs=[on_topic(USE)])
     def search_by_time(self, connection: Connection, command: Command) -> None:
         """Respond with the queue offset for a store timestamp."""
         header = command.header(SearchOffsetHeader)
@@ -208,7 +210,7 @@ class OffsetProcessor:
         )
         connection.reply(command, 0, {"offset": str(offset)})
 
-    @answers(Code.GET_EARLIEST_MESSAGE_STORE_TIME, at=Place.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_EARLIEST_MESSAGE_STORE_TIME, at=HandledBy.LEADER, needs=[on_topic(USE)])
     def earliest_store_time(self, connection: Connection, command: Command) -> None:
         """Respond with the store time of a queue's oldest message, or -1 if it is empty."""
         header = command.header(GetEarliestStoreTimeHeader)
@@ -231,12 +233,12 @@ class OffsetProcessor:
         if target is not None and offset != target:
             return True
         if target is not None:
-            self._resets.has_come((group, topic.topic_id, queue_id), offset)
+            self._resets.record_reached((group, topic.topic_id, queue_id), offset)
         elif offset < store.queue_bounds(topic.topic_id, queue_id)[0]:
             return offset < first_offset(store.rows, topic.name, queue_id)
         return False
 
-    def _young_beginning(self, name: str, queue_id: int) -> int | None:
+    def _young_queue_start(self, name: str, queue_id: int) -> int | None:
         """Return the first offset of a queue if the queue is young, else None."""
         store = self._context.store
         topic = store.topic(name)
@@ -244,10 +246,10 @@ class OffsetProcessor:
             return None
         first = first_offset(store.rows, name, queue_id)
         young_bytes = self._context.config.young_queue_bytes
-        is_young = self._reader.begins_young(topic.topic_id, queue_id, young_bytes, first=first)
+        is_young = self._reader.is_young_queue(topic.topic_id, queue_id, young_bytes, first=first)
         return first if is_young else None
 
-    def _end_at_start(self, group: str, name: str, queue_id: int) -> int | None:
+    def _end_at_subscription(self, group: str, name: str, queue_id: int) -> int | None:
         """Return a queue's end offset when the group subscribed, if it starts at the latest."""
         context, topic = self._context, self._context.store.topic(name)
         entry = context.clients.consumer_group(group)
@@ -256,7 +258,7 @@ class OffsetProcessor:
             return None
         if entry.consume_from != ConsumeFrom.LATEST.value or queue_id >= topic.read_queue_count:
             return None
-        return end_at(context, self._reader, topic, queue_id, at_ms)
+        return end_offset_at(context, self._reader, topic, queue_id, at_ms)
 
     def _bounds(self, name: str, queue_id: int) -> tuple[int, int]:
         topic = self._topic(name)

@@ -6,11 +6,11 @@ import logging
 
 from broker.access.permissions import MAKE, SEE, USE, on_group, on_topic
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
-from broker.runtime.bulk_changes import change_in_turn
+from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
 from dledger.codes import RequestCode as Code
@@ -48,9 +48,9 @@ class ResetProcessor:
         self._reader = reader
         self.pending = PendingResets(context.store.rows, self._follow)
 
-    @answers(
+    @handles(
         Code.INVOKE_BROKER_TO_RESET_OFFSET,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[on_group(MAKE, "group"), on_topic(USE)],
     )
     async def reset(self, connection: Connection, command: Command) -> None:
@@ -91,9 +91,9 @@ class ResetProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command, body=encode_offset_table(table))
 
-    @answers(
+    @handles(
         Code.CLONE_GROUP_OFFSET,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup")],
     )
     async def clone(self, connection: Connection, command: Command) -> None:
@@ -113,7 +113,7 @@ class ResetProcessor:
             is_consumed = header.offline or online is None or topic in online.subscriptions
             if is_consumed and header.topic in ("", topic):
                 by_topic.setdefault(topic, []).append((queue_id, offset))
-        await change_in_turn(
+        await change_each(
             by_topic, lambda topic: self._propose(header.target_group, topic, by_topic[topic])
         )
         await self._context.raft.apply_barrier()
@@ -163,7 +163,7 @@ class ResetProcessor:
         self._commits.flush()  # commits made before the consumer reached the target
         topic = self._context.store.topic_by_id(topic_id)
         if topic is not None:
-            self._commits.overtaken(group, topic.name, queue_id)
+            self._commits.discard_proposed(group, topic.name, queue_id)
         try:
             self._context.raft.propose(command, done)
         except DLedgerError as error:

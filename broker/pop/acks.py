@@ -20,11 +20,11 @@ from msgspec import field
 from broker import names
 from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers, settle
+from broker.handler_registry import HandledBy, handles, respond
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import INVISIBLE_MAX_MS
-from broker.pop.pending_acks import PopAcks, UnderWay
-from broker.pop.selection import Dead
+from broker.pop.pending_acks import PendingChanges, PopAcks
+from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Acked, Change, ChangeVisibility
 from broker.replicated.pop_table import (
@@ -37,7 +37,7 @@ from broker.replicated.pop_table import (
     run_row,
     unpack_bits,
 )
-from dledger.codes import EXT_PATIENCE_MS, RETRY_PREFIX, ResponseCode
+from dledger.codes import EXT_LINGER_MS, RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -58,7 +58,7 @@ from dledger.remoting.pop_headers import (
 )
 from dledger.remoting.server import Connection
 
-PATIENCE_MAX_MS: Final = 200
+LINGER_MAX_MS: Final = 200
 
 
 class StaleHandleError(RequestError):
@@ -85,7 +85,7 @@ class PopAckProcessor:
         context: BrokerContext,
         acks: PopAcks,
         dead_letters: PopDeadLetters,
-        under_way: UnderWay,
+        in_flight: PendingChanges,
         *,
         on_acknowledged: Callable[[str], None],
         on_visibility: Callable[[str], None],
@@ -97,7 +97,7 @@ class PopAckProcessor:
             context: The broker context.
             acks: The batcher of acknowledgements.
             dead_letters: Knows the messages being dead-lettered, which cannot be acknowledged.
-            under_way: Tracks the messages whose visibility is being changed.
+            in_flight: Tracks the messages whose visibility is being changed.
             on_acknowledged: Called with a topic that now has fewer unacked messages.
             on_visibility: Called with a topic in which more messages may be visible.
             redirect: Receives requests that had no effect because leadership was lost.
@@ -105,12 +105,12 @@ class PopAckProcessor:
         self._context = context
         self._acks = acks
         self._dead_letters = dead_letters
-        self._under_way = under_way
+        self._pending_changes = in_flight
         self._on_acknowledged = on_acknowledged
         self._on_visibility = on_visibility
         self._redirect = redirect
 
-    @answers(Code.ACK_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.ACK_MESSAGE, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def ack(self, connection: Connection, command: Command) -> None:
         """Acknowledge one message.
 
@@ -121,7 +121,7 @@ class PopAckProcessor:
         """
         header = command.header(AckMessageHeader)
         handle = decode_receipt(header.handle, header.queue_offset)
-        bits = pack_bits(1 << _place(handle, header.queue_offset))
+        bits = pack_bits(1 << _bit_index(handle, header.queue_offset))
         ack = self._checked(
             header.consumer_group,
             header.topic,
@@ -131,7 +131,7 @@ class PopAckProcessor:
         )
         self._add(connection, command, [ack], order=handle.revive_queue == ORDER_REVIVE_QUEUE)
 
-    @answers(Code.BATCH_ACK_MESSAGE, at=Place.LEADER, needs=[ACKS_IN_BODY])
+    @handles(Code.BATCH_ACK_MESSAGE, at=HandledBy.LEADER, needs=[ACKS_IN_BODY])
     def batch_ack(self, connection: Connection, command: Command) -> None:
         """Acknowledge several messages. The request succeeds only if no handle is stale.
 
@@ -147,13 +147,13 @@ class PopAckProcessor:
             raise InvalidParameterError("empty acknowledgement batch: expected at least one entry")
         acks = [self._of_entry(entry) for entry in body.acks]
         order = any(entry.revive_queue == ORDER_REVIVE_QUEUE for entry in body.acks)
-        patience = command.ext.get(EXT_PATIENCE_MS, "")
-        patience_ms = int(patience) if patience.isascii() and patience.isdigit() else 0
-        patience_s = min(patience_ms, PATIENCE_MAX_MS) / 1000
-        self._add(connection, command, acks, order=order, patience_s=patience_s)
+        linger = command.ext.get(EXT_LINGER_MS, "")
+        linger_ms = int(linger) if linger.isascii() and linger.isdigit() else 0
+        linger_s = min(linger_ms, LINGER_MAX_MS) / 1000
+        self._add(connection, command, acks, order=order, linger_s=linger_s)
 
-    @answers(
-        Code.CHANGE_MESSAGE_INVISIBLETIME, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)]
+    @handles(
+        Code.CHANGE_MESSAGE_INVISIBLETIME, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)]
     )
     def change(self, connection: Connection, command: Command) -> None:
         """Set a new invisibility time for a message, which gives it a new receipt handle."""
@@ -163,20 +163,20 @@ class PopAckProcessor:
                 f"invalid invisibleTime {header.invisible_ms}: expected 0 to {INVISIBLE_MAX_MS} ms"
             )
         handle = decode_receipt(header.handle, header.queue_offset)
-        _place(handle, header.queue_offset)
+        _bit_index(handle, header.queue_offset)
         key = RunKey(handle.start, handle.pop_ms)
         # Apply the same checks as to an acknowledgement.
         self._checked(header.consumer_group, header.topic, header.queue_id, key, b"\1")
-        place = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
-        if self._dead_letters.is_under_way(place):
+        message_key = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
+        if self._dead_letters.is_in_flight(message_key):
             raise StaleHandleError("the message is being moved to the dead letters")
         self._context.gate.check()
-        changed = Change(*place[:3], key, header.queue_offset, header.invisible_ms)
+        changed = Change(*message_key[:3], key, header.queue_offset, header.invisible_ms)
         now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
         command_bytes = encode_entry(ChangeVisibility(now_ms, [changed], group_ms))
 
         def done(result: object, error: DLedgerError | None) -> None:
-            self._under_way.end([place], error)
+            self._pending_changes.end([message_key], error)
             if error is not None:
                 self._fail(connection, command, error)
                 return
@@ -185,19 +185,19 @@ class PopAckProcessor:
             if not result[0]:
                 self._fail(connection, command, StaleHandleError("the receipt handle has expired"))
                 return
-            answer = ChangeInvisibleTimeResponse(
+            response = ChangeInvisibleTimeResponse(
                 pop_ms=result[0],
                 invisible_ms=header.invisible_ms,
                 revive_queue=handle.revive_queue,
             )
-            connection.reply(command, 0, to_ext(answer))
+            connection.reply(command, 0, to_ext(response))
             self._on_visibility(header.topic)
 
-        self._under_way.begin([place])
+        self._pending_changes.begin([message_key])
         try:
             self._context.raft.propose(command_bytes, done)
         except DLedgerError:
-            self._under_way.end([place])
+            self._pending_changes.end([message_key])
             raise
 
     # --- helpers --------------------------------------------------------------------------------
@@ -209,7 +209,7 @@ class PopAckProcessor:
         acks: Sequence[Ack],
         *,
         order: bool,
-        patience_s: float = 0.0,
+        linger_s: float = 0.0,
     ) -> None:
         left, ended = len(acks), 0
         worst: DLedgerError | None = None
@@ -236,9 +236,9 @@ class PopAckProcessor:
 
         for ack in acks:
             try:
-                self._acks.add(ack, done, patience_s)
-            except DLedgerError as refused:
-                done(None, refused)
+                self._acks.add(ack, done, linger_s)
+            except DLedgerError as rejected:
+                done(None, rejected)
 
     def _of_entry(self, entry: BatchAckEntry) -> Ack:
         bits = pack_bits(unpack_bits(entry.bitmap()))
@@ -261,15 +261,15 @@ class PopAckProcessor:
         if len(bits) > SPAN_MAX // 8 or key.start >= 1 << 62 or key.pop_ms >= 1 << 62:
             raise InvalidParameterError("the handle is out of range")
         for offset in offsets_of(key.start, unpack_bits(bits)):
-            if self._dead_letters.is_under_way((group, topic, queue_id, offset)):
+            if self._dead_letters.is_in_flight((group, topic, queue_id, offset)):
                 raise StaleHandleError("the message is being moved to the dead letters")
         return Ack(group, topic, queue_id, key, bits)
 
     def _fail(self, connection: Connection, command: Command, error: DLedgerError) -> None:
-        settle(connection, command, error, self._redirect)
+        respond(connection, command, error, self._redirect)
 
 
-def _place(handle: ReceiptHandle, queue_offset: int) -> int:
+def _bit_index(handle: ReceiptHandle, queue_offset: int) -> int:
     index = queue_offset - handle.start
     if not 0 <= index < SPAN_MAX:
         raise InvalidParameterError(f"offset {queue_offset} does not belong to the handle")
@@ -278,17 +278,17 @@ def _place(handle: ReceiptHandle, queue_offset: int) -> int:
 
 REJECTED_REASON: Final = "given up by its consumer"
 # Reject dead-lettering with less invisibility left: the message could be redelivered first.
-ROOM_MS: Final = 5000
+INVISIBLE_LEFT_MIN_MS: Final = 5000
 _UNIT: Final = Struct(">qiq")
 
 
-class BuryHeader(AckMessageHeader, kw_only=True):
+class DeadLetterHeader(AckMessageHeader, kw_only=True):
     """The BURY_POPPED header: an acknowledgement plus the consumer's attempt count."""
 
     attempts: Int32 = field(name="attempts", default=0)
 
 
-class PopBurials:
+class PopDeadLetterProcessor:
     """Handler that dead-letters popped messages at the consumer's request."""
 
     def __init__(
@@ -303,8 +303,8 @@ class PopBurials:
         self._dead_letters = dead_letters
         self._redirect = redirect
 
-    @answers(Code.BURY_POPPED, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
-    async def bury(self, connection: Connection, command: Command) -> None:
+    @handles(Code.BURY_POPPED, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    async def dead_letter(self, connection: Connection, command: Command) -> None:
         """Move a popped message to its consumer group's dead-letter topic.
 
         Raises:
@@ -312,7 +312,7 @@ class PopBurials:
 
         Durability: committed on a majority before a successful response.
         """
-        header = command.header(BuryHeader)
+        header = command.header(DeadLetterHeader)
         self._context.gate.check()
         dead = self._find(header)
         if dead is None:
@@ -324,13 +324,13 @@ class PopBurials:
             return
 
         def done(error: DLedgerError | None) -> None:
-            settle(connection, command, error, self._redirect)
+            respond(connection, command, error, self._redirect)
 
-        place = (header.consumer_group, header.topic, header.queue_id)
-        if not self._dead_letters.bury(*place, dead, done):
+        message_key = (header.consumer_group, header.topic, header.queue_id)
+        if not self._dead_letters.dead_letter(*message_key, dead, done):
             raise FlowControlError("another request for this message is in progress; try again")
 
-    def _find(self, header: BuryHeader) -> Dead | None:
+    def _find(self, header: DeadLetterHeader) -> DeadLetterCandidate | None:
         """Return the message that a handle refers to, or None if it is already acknowledged."""
         store, offset = self._context.store, header.queue_offset
         topic = store.topic(header.topic)
@@ -340,14 +340,17 @@ class PopBurials:
         key = RunKey(handle.start, handle.pop_ms)
         queue = queue_key(header.consumer_group, topic.topic_id, header.queue_id)
         run = run_row(store.rows, queue, key)
-        if run is not None and run.until_ms < self._context.group_clock.now_ms() + ROOM_MS:
+        if (
+            run is not None
+            and run.until_ms < self._context.group_clock.now_ms() + INVISIBLE_LEFT_MIN_MS
+        ):
             raise StaleHandleError("the message is about to be delivered again")
-        for deliveries, bits in () if run is None else run.tallies():
+        for deliveries, bits in () if run is None else run.delivery_counts():
             if offset >= key.start and bits >> offset - key.start & 1:
                 unit = store.read_unit_bytes(topic.topic_id, header.queue_id, offset, 1)
                 at, size_bytes, _ = _UNIT.unpack(unit)
                 times = max(deliveries, header.attempts)
-                return Dead(key, offset, at, size_bytes, times, REJECTED_REASON)
+                return DeadLetterCandidate(key, offset, at, size_bytes, times, REJECTED_REASON)
         if are_done(store.rows, queue, offset, 1):
             return None
         raise StaleHandleError("the receipt handle has expired or is unknown")

@@ -16,10 +16,10 @@ from broker import names
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
-from broker.pop.pending_acks import PoppedMessageKey, UnderWay
-from broker.pop.selection import Dead
+from broker.pop.pending_acks import PendingChanges, PoppedMessageKey
+from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
-from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, ended_rider
+from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack
 from broker.replicated.pop_table import pack_bits
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.errors import DLedgerError
@@ -29,8 +29,8 @@ from dledger.model import GroupConfig, TopicConfig
 logger = logging.getLogger(__name__)
 
 TIMEOUT_REASON = "not acknowledged in time"
-UNDER_WAY_MAX = 4096
-PUT_OFF_MS = 10_000
+IN_FLIGHT_MAX = 4096
+POSTPONE_MS = 10_000
 
 
 class PopDeadLetters:
@@ -40,10 +40,10 @@ class PopDeadLetters:
         self,
         context: BrokerContext,
         catalog: Catalog,
-        kept: UnderWay,
+        kept: PendingChanges,
         *,
         store_host: bytes,
-        on_buried: Callable[[str], None],
+        on_dead_lettered: Callable[[str], None],
     ) -> None:
         """Create the writer.
 
@@ -55,19 +55,19 @@ class PopDeadLetters:
         self._catalog = catalog
         self._kept = kept
         self._store_host = store_host
-        self._on_buried = on_buried
-        self._under_way = UnderWay(context.raft, context.log)
+        self._on_buried = on_dead_lettered
+        self._pending_changes = PendingChanges(context.raft, context.log)
 
-    def is_under_way(self, place: PoppedMessageKey) -> bool:
+    def is_in_flight(self, message_key: PoppedMessageKey) -> bool:
         """Return whether a message is being dead-lettered."""
-        return place in self._under_way
+        return message_key in self._pending_changes
 
-    def bury(
+    def dead_letter(
         self,
         group: str,
         topic: str,
         queue_id: int,
-        dead: Dead,
+        dead: DeadLetterCandidate,
         callback: Callable[[DLedgerError | None], None] | None = None,
     ) -> bool:
         """Start dead-lettering a message, unless another change to it is in flight.
@@ -78,23 +78,23 @@ class PopDeadLetters:
         Returns:
             Whether dead-lettering was started.
         """
-        place = (group, topic, queue_id, dead.offset)
-        if place in self._under_way or place in self._kept:
+        message_key = (group, topic, queue_id, dead.offset)
+        if message_key in self._pending_changes or message_key in self._kept:
             return False
         config = self._context.store.group(group)
-        if config is None or not self._has_room():
+        if config is None or not self._has_capacity():
             return False
-        self._under_way.begin([place])
+        self._pending_changes.begin([message_key])
 
         def settled(error: DLedgerError | None) -> None:
             if callback is not None:
-                self._end(place, error)
+                self._end(message_key, error)
                 callback(error)
             elif error is None or not error.definite:
-                self._end(place, error)
+                self._end(message_key, error)
             else:
-                logger.warning("dead letter not stored: place=%s reason=%s", place, error)
-                self._put_off(place, dead)
+                logger.warning("dead letter not stored: place=%s reason=%s", message_key, error)
+                self._postpone(message_key, dead)
 
         def made(letters: TopicConfig | None, error: DLedgerError | None) -> None:
             if letters is None:
@@ -104,8 +104,8 @@ class PopDeadLetters:
                 self._store(config, letters, topic, queue_id, dead, settled)
             except FATAL_ERRORS:
                 raise
-            except DLedgerError as refused:
-                settled(refused)
+            except DLedgerError as rejected:
+                settled(rejected)
 
         try:
             self._catalog.ensure_topic(names.dead_letter_topic_config(group), made)
@@ -115,31 +115,31 @@ class PopDeadLetters:
             settled(error)
         return True
 
-    def _put_off(self, place: PoppedMessageKey, dead: Dead) -> None:
+    def _postpone(self, message_key: PoppedMessageKey, dead: DeadLetterCandidate) -> None:
         """Postpone the redelivery of a message that cannot be dead-lettered now."""
-        change = Change(*place[:3], dead.key, dead.offset, PUT_OFF_MS)
+        change = Change(*message_key[:3], dead.key, dead.offset, POSTPONE_MS)
         now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
         command = ChangeVisibility(now_ms, [change], group_ms)
         try:
             self._context.gate.check()
             self._context.raft.propose(
-                encode_entry(command), lambda _result, error: self._end(place, error)
+                encode_entry(command), lambda _result, error: self._end(message_key, error)
             )
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.debug("message not postponed: place=%s reason=%s", place, error)
-            self._under_way.end([place])
+            logger.debug("message not postponed: place=%s reason=%s", message_key, error)
+            self._pending_changes.end([message_key])
 
-    def _end(self, place: PoppedMessageKey, error: DLedgerError | None) -> None:
-        self._under_way.end([place], error)
+    def _end(self, message_key: PoppedMessageKey, error: DLedgerError | None) -> None:
+        self._pending_changes.end([message_key], error)
         if error is None:
-            self._on_buried(place[1])
+            self._on_buried(message_key[1])
 
-    def _has_room(self) -> bool:
-        if len(self._under_way) >= UNDER_WAY_MAX:
-            self._under_way.forget_decided()
-        return len(self._under_way) < UNDER_WAY_MAX
+    def _has_capacity(self) -> bool:
+        if len(self._pending_changes) >= IN_FLIGHT_MAX:
+            self._pending_changes.drop_resolved()
+        return len(self._pending_changes) < IN_FLIGHT_MAX
 
     def _store(
         self,
@@ -147,7 +147,7 @@ class PopDeadLetters:
         letters: TopicConfig,
         topic: str,
         queue_id: int,
-        dead: Dead,
+        dead: DeadLetterCandidate,
         settled: Callable[[DLedgerError | None], None],
     ) -> None:
         ack = Ack(
@@ -178,5 +178,5 @@ class PopDeadLetters:
             0,
             [copy],
             lambda _first, _offsets, error: settled(error),
-            rider=ended_rider(ack),
+            attached=attached_ack(ack),
         )

@@ -22,14 +22,20 @@ from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
-from broker.handler_registry import Place, answers, settle
+from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.dead_letters import deliveries_max
-from broker.messages.priorities import has_priorities, priority_counts
+from broker.messages.priorities import follows_priority, has_priorities
 from broker.pop.dead_letters import PopDeadLetters
-from broker.pop.request_state import ANY_QUEUE, Look, PopRequest, is_worth, note_taker
-from broker.pop.selection import Choice, QueueView, Test, Wish
+from broker.pop.request_state import (
+    ANY_QUEUE,
+    PopRequest,
+    QueueScan,
+    is_worth_proposing,
+    record_receiver,
+)
+from broker.pop.selection import Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import check_group, count_fetched, readable_topic
-from broker.pull.latest_offset import came_ms, end_at
+from broker.pull.latest_offset import came_ms, end_offset_at
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
@@ -71,7 +77,7 @@ logger = logging.getLogger(__name__)
 Found = Sequence[tuple[int, Choice]]
 
 
-def answer_ext(topic: str, found: Found, *, order: bool) -> dict[str, str]:
+def response_fields(topic: str, found: Found, *, order: bool) -> dict[str, str]:
     """Return the response fields from which a client builds its receipt handles.
 
     `found` pairs each queue ID with its selection. `order` is true for an ordered pop. The caller
@@ -125,7 +131,7 @@ _ALL_OFFSETS: Final = 1 << 62
 _FROM_NEWEST: Final = 1
 # The fraction of a follower's forwarding timeout for which a forwarded pop may be parked.
 _FORWARDED_SHARE: Final = 0.6
-LOOK_MAX_MS: Final = 1000
+SCAN_MAX_MS: Final = 1000
 
 
 class PopProcessor:
@@ -154,8 +160,8 @@ class PopProcessor:
         self.dead_letters: PopDeadLetters | None = None  # set during broker wiring
         # (group, topic ID, queue ID) with a pop in flight, and those that other pops skipped.
         self._busy: set[tuple[str, int, int]] = set()
-        self._wanted: set[tuple[str, int, int]] = set()
-        self._turn = itertools.count()
+        self._contended: set[tuple[str, int, int]] = set()
+        self._round_robin = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
         # By ID of a topic with parked pops: the group clock time of the next redelivery.
@@ -166,7 +172,7 @@ class PopProcessor:
 
     # --- requests -------------------------------------------------------------------------------
 
-    @answers(Code.POP_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.POP_MESSAGE, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def pop(self, connection: Connection, command: Command) -> None:
         """Deliver messages, or park the request until some are available.
 
@@ -190,34 +196,34 @@ class PopProcessor:
             request.since_ms = min(filter(None, (here_ms, header.came_ms)), default=None)
         self._run(request)
 
-    @answers(Code.NOTIFICATION, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.NOTIFICATION, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def notify(self, connection: Connection, command: Command) -> None:
         """Respond when a pop would find a message, or when the request times out."""
         request = self._admit(connection, command, command.header(NotificationHeader))
-        request.is_question = True
+        request.is_notification = True
         self._run(request)
 
-    @answers(Code.PEEK_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.PEEK_MESSAGE, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def peek(self, connection: Connection, command: Command) -> None:
         """Respond with the undelivered messages that a pop would get, without leasing them."""
         header = command.header(PeekMessageHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         check_group(self._context, self._catalog, header.consumer_group)
         request = PopRequest(connection, command, topic)
-        request.wish = Wish(header.consumer_group)
+        request.criteria = PopCriteria(header.consumer_group)
         request.queue_id = header.queue_id
         request.count_max = max(1, min(header.message_count_max, COUNT_MAX))
-        look = self._look(request)
-        self._answer(request, look, self._context.clock.wall_ms())
+        scan = self._scan(request)
+        self._respond(request, scan, self._context.clock.wall_ms())
 
-    @answers(Code.POLLING_INFO, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.POLLING_INFO, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def polling_info(self, connection: Connection, command: Command) -> None:
         """Respond with the number of a consumer group's pops parked on a queue."""
         header = command.header(PollingInfoHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         waiting = self._polls.waiting(topic.topic_id, header.queue_id)
         group = header.consumer_group
-        count = sum(1 for parked in waiting if parked.request.wish.group == group)
+        count = sum(1 for parked in waiting if parked.request.criteria.group == group)
         connection.reply(command, 0, {"pollingNum": str(count)})
 
     def _admit(
@@ -240,7 +246,7 @@ class PopProcessor:
                 codes = parse_tag_expression(header.expression)
         request = PopRequest(connection, command, topic)
         request.queue_id = header.queue_id
-        request.wish = Wish(
+        request.criteria = PopCriteria(
             header.consumer_group,
             codes,
             test,
@@ -282,72 +288,72 @@ class PopProcessor:
     # --- selection and delivery -----------------------------------------------------------------
 
     def _run(self, request: PopRequest) -> None:
-        look = self._look(request)
-        if request.is_question:
-            if look.count or look.is_unfinished:
-                self._answer_question(request, has_message=True)
+        scan = self._scan(request)
+        if request.is_notification:
+            if scan.count or scan.is_unfinished:
+                self._respond_to_notification(request, has_message=True)
             else:
-                self._wait(request, look)
-        elif look.count or (look.is_unfinished and self._has_time(request)):
-            self._take(request, look)
+                self._wait(request, scan)
+        elif scan.count or (scan.is_unfinished and self._has_time(request)):
+            self._take(request, scan)
         else:
-            if look.found:
-                self._note_skipped(request, look)
-            self._wait(request, look)
+            if scan.found:
+                self._propose_skip(request, scan)
+            self._wait(request, scan)
 
     def _has_time(self, request: PopRequest) -> bool:
         """Return whether an unfinished scan may continue, even for a pop that does not wait."""
-        return self._now_ms() < request.deadline_ms + LOOK_MAX_MS
+        return self._now_ms() < request.deadline_ms + SCAN_MAX_MS
 
-    def _look(self, request: PopRequest) -> Look:
+    def _scan(self, request: PopRequest) -> QueueScan:
         """Select messages from the request's queues, one queue after another."""
-        look = Look()
-        context, wish = self._context, request.wish
+        scan = QueueScan()
+        context, criteria = self._context, request.criteria
         # The topic may have gained queues since the pop was parked.
         topic = context.store.topic_by_id(request.topic.topic_id) or request.topic
         request.topic = topic
         now_ms = context.group_clock.now_ms()
         size = 0
         for queue_id in self._queues(request):
-            place = (wish.group, topic.topic_id, queue_id)
-            if place in self._busy:
-                look.busy = True
-                self._wanted.add(place)
+            queue_ref = (criteria.group, topic.topic_id, queue_id)
+            if queue_ref in self._busy:
+                scan.busy = True
+                self._contended.add(queue_ref)
                 continue
             choice = self._view(request, queue_id).choose(
-                now_ms, count_max=request.count_max - look.count, bytes_max=BYTES_MAX - size
+                now_ms, count_max=request.count_max - scan.count, bytes_max=BYTES_MAX - size
             )
-            self._bury(request, queue_id, choice)
-            look.rest += choice.rest
+            self._dead_letter(request, queue_id, choice)
+            scan.rest += choice.rest
             if choice.is_full:
                 self._full.add(topic.topic_id)
             if choice.visible_ms is not None:
-                look.visible_ms = min(look.visible_ms or choice.visible_ms, choice.visible_ms)
-            if choice.part is not None and (choice.messages or is_worth(choice)):
-                look.found.append((queue_id, choice))
-                look.is_unfinished |= choice.is_unfinished
-            look.count += len(choice.messages)
+                scan.visible_ms = min(scan.visible_ms or choice.visible_ms, choice.visible_ms)
+            if choice.part is not None and (choice.messages or is_worth_proposing(choice)):
+                scan.found.append((queue_id, choice))
+                scan.is_unfinished |= choice.is_unfinished
+            scan.count += len(choice.messages)
             size += sum(message.size_bytes for message in choice.messages)
-            if look.count >= request.count_max or size >= BYTES_MAX:
+            if scan.count >= request.count_max or size >= BYTES_MAX:
                 break
-        return look
+        return scan
 
     def _queues(self, request: PopRequest) -> Iterable[int]:
         if request.queue_id != ANY_QUEUE:
             return (request.queue_id,)
-        turn, wish, topic = next(self._turn), request.wish, request.topic
+        rotation, criteria, topic = next(self._round_robin), request.criteria, request.topic
         count = topic.read_queue_count
-        is_ranked = not wish.order and has_priorities(topic)
-        if is_ranked and priority_counts(self._context.store.group(wish.group), turn):
+        is_ranked = not criteria.order and has_priorities(topic)
+        if is_ranked and follows_priority(self._context.store.group(criteria.group), rotation):
             return range(count - 1, -1, -1)
-        queues = ((turn + number) % count for number in range(count))
-        if not wish.order or not wish.attempt_id:
+        queues = ((rotation + number) % count for number in range(count))
+        if not criteria.order or not criteria.attempt_id:
             return queues
         # A retry scans its earlier queues first: they are blocked for other consumers.
-        return sorted(queues, key=lambda queue_id: not self._is_repeated(request, queue_id))
+        return sorted(queues, key=lambda queue_id: not self._is_retry(request, queue_id))
 
-    def _is_repeated(self, request: PopRequest, queue_id: int) -> bool:
-        group, attempt_id = request.wish.group, request.wish.attempt_id
+    def _is_retry(self, request: PopRequest, queue_id: int) -> bool:
+        group, attempt_id = request.criteria.group, request.criteria.attempt_id
         key = queue_key(group, request.topic.topic_id, queue_id)
         row = queue_row(self._context.store.rows, key)
         return row is not None and row.attempt_id == attempt_id
@@ -358,22 +364,24 @@ class PopProcessor:
         def first_offset() -> int:
             low, high = store.queue_bounds(topic.topic_id, queue_id)
             young_bytes = self._context.config.young_queue_bytes
-            if not request.from_newest or self._reader.begins_young(
+            if not request.from_newest or self._reader.is_young_queue(
                 topic.topic_id, queue_id, young_bytes
             ):
                 return low
             if request.since_ms is None:
                 return high
-            return end_at(self._context, self._reader, topic, queue_id, request.since_ms)
+            return end_offset_at(self._context, self._reader, topic, queue_id, request.since_ms)
 
-        return QueueView(store, request.wish, topic, queue_id, first_offset)
+        return QueueView(store, request.criteria, topic, queue_id, first_offset)
 
-    def _bury(self, request: PopRequest, queue_id: int, choice: Choice) -> None:
+    def _dead_letter(self, request: PopRequest, queue_id: int, choice: Choice) -> None:
         if self.dead_letters is not None:
             for dead in choice.dead:
-                self.dead_letters.bury(request.wish.group, request.topic.name, queue_id, dead)
+                self.dead_letters.dead_letter(
+                    request.criteria.group, request.topic.name, queue_id, dead
+                )
 
-    def _take(self, request: PopRequest, look: Look) -> None:
+    def _take(self, request: PopRequest, scan: QueueScan) -> None:
         """Propose the selection, then deliver its messages, or scan again if there are none."""
 
         def decided(popped: Popped | None, error: DLedgerError | None) -> None:
@@ -383,28 +391,28 @@ class PopProcessor:
                     error or InvariantError("a pop completed with neither a result nor an error"),
                 )
                 return
-            pairs = zip(look.found, popped.accepted, strict=True)
-            look.found = [found for found, is_accepted in pairs if is_accepted]
-            if any(choice.messages for _, choice in look.found):
+            pairs = zip(scan.found, popped.accepted, strict=True)
+            scan.found = [found for found, is_accepted in pairs if is_accepted]
+            if any(choice.messages for _, choice in scan.found):
                 visible_ms = self._context.group_clock.now_ms() + request.invisible_ms
-                self._note_visible(request, visible_ms)
+                self._wake_at(request, visible_ms)
                 # Retention may have deleted a message since it was selected.
-                self._guarded(lambda given: self._answer(given, look, popped.pop_ms), request)
+                self._guarded(lambda given: self._respond(given, scan, popped.pop_ms), request)
             else:
                 # All messages were filtered out or the offset changed: scan from the new cursor.
                 self._guarded(self._run, request)
 
         try:
-            self._propose(request, look, decided)
+            self._propose(request, scan, decided)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
             self._fail(request, error)
 
-    def _note_skipped(self, request: PopRequest, look: Look) -> None:
+    def _propose_skip(self, request: PopRequest, scan: QueueScan) -> None:
         """Advance the cursor past filtered messages, on a best-effort basis."""
         try:
-            self._propose(request, look, lambda _popped, _error: None)
+            self._propose(request, scan, lambda _popped, _error: None)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
@@ -413,57 +421,57 @@ class PopProcessor:
     def _propose(
         self,
         request: PopRequest,
-        look: Look,
+        scan: QueueScan,
         decided: Callable[[Popped | None, DLedgerError | None], None],
     ) -> None:
         self._context.gate.check()
-        group, topic = request.wish.group, request.topic
-        parts: list[Part] = [choice.part for _, choice in look.found if choice.part is not None]
-        places = {(group, topic.topic_id, queue_id) for queue_id, _ in look.found}
+        group, topic = request.criteria.group, request.topic
+        parts: list[Part] = [choice.part for _, choice in scan.found if choice.part is not None]
+        queue_refs = {(group, topic.topic_id, queue_id) for queue_id, _ in scan.found}
         command = PopMessages(
             group,
             self._context.clock.wall_ms(),
             request.invisible_ms,
-            request.wish.attempt_id if request.wish.order else "",
+            request.criteria.attempt_id if request.criteria.order else "",
             parts,
             self._context.group_clock.stamp_ms(),
         )
-        self._busy |= places
+        self._busy |= queue_refs
 
         def done(result: object, error: DLedgerError | None) -> None:
-            self._free(places)
+            self._free(queue_refs)
             if error is None and not isinstance(result, Popped):
                 raise InvariantError(f"popping returned {result!r}")
-            for place in sorted(places):
-                self._follow_reset(place)
+            for queue_ref in sorted(queue_refs):
+                self._follow_reset(queue_ref)
             decided(result if isinstance(result, Popped) else None, error)
 
         try:
             self._context.raft.propose(encode_entry(command), done)
         except DLedgerError:
-            self._free(places)
+            self._free(queue_refs)
             raise
 
-    def _follow_reset(self, place: tuple[str, int, int]) -> None:
+    def _follow_reset(self, queue_ref: tuple[str, int, int]) -> None:
         """Complete a pending offset reset: pops use the new offset immediately."""
-        target = self._resets.target(place)
+        target = self._resets.target(queue_ref)
         if target is not None and self._context.raft.is_serving:
-            self._resets.has_come(place, target)
+            self._resets.record_reached(queue_ref, target)
 
-    def _free(self, places: set[tuple[str, int, int]]) -> None:
-        self._busy -= places
-        for place in sorted(places & self._wanted):
-            self._wanted.discard(place)
-            self._wake_soon(place[1], place[2])
+    def _free(self, queue_refs: set[tuple[str, int, int]]) -> None:
+        self._busy -= queue_refs
+        for queue_ref in sorted(queue_refs & self._contended):
+            self._contended.discard(queue_ref)
+            self._wake_soon(queue_ref[1], queue_ref[2])
 
     # --- responses ------------------------------------------------------------------------------
 
-    def _answer(self, request: PopRequest, look: Look, pop_ms: int) -> None:
-        found = [(queue_id, choice) for queue_id, choice in look.found if choice.messages]
-        ext = answer_ext(request.topic.name, found, order=request.wish.order)
+    def _respond(self, request: PopRequest, scan: QueueScan, pop_ms: int) -> None:
+        found = [(queue_id, choice) for queue_id, choice in scan.found if choice.messages]
+        ext = response_fields(request.topic.name, found, order=request.criteria.order)
         ext["popTime"] = str(pop_ms)
         ext["invisibleTime"] = str(request.invisible_ms)
-        ext["restNum"] = str(look.rest)
+        ext["restNum"] = str(scan.rest)
         if not found:
             self._context.statistics.found_nothing()
             code = ResponseCode.POLLING_TIMEOUT
@@ -472,27 +480,27 @@ class PopProcessor:
         body = body_of(found, self._context.log.read)
         count = sum(len(choice.messages) for _, choice in found)
         size_bytes = sum(len(part) for part in body)
-        group, topic = request.wish.group, request.topic.name
+        group, topic = request.criteria.group, request.topic.name
         count_fetched(self._context, group, topic, count, size_bytes)
-        note_taker(self._context, request, found, pop_ms)
+        record_receiver(self._context, request, found, pop_ms)
         request.connection.reply(request.command, 0, ext, "FOUND", body)
 
-    def _answer_question(
+    def _respond_to_notification(
         self, request: PopRequest, *, has_message: bool, is_full: bool = False
     ) -> None:
-        answer = NotificationResponse(has_message=has_message, is_full=is_full)
-        request.connection.reply(request.command, 0, to_ext(answer))
+        response = NotificationResponse(has_message=has_message, is_full=is_full)
+        request.connection.reply(request.command, 0, to_ext(response))
 
     def _fail(self, request: PopRequest, error: DLedgerError) -> None:
-        settle(request.connection, request.command, error, self._redirect)
+        respond(request.connection, request.command, error, self._redirect)
 
     # --- waiting --------------------------------------------------------------------------------
 
-    def _wait(self, request: PopRequest, look: Look) -> None:
+    def _wait(self, request: PopRequest, scan: QueueScan) -> None:
         if request.connection.is_closing:
             return
         if self._now_ms() >= request.deadline_ms:
-            self._give_up(request)
+            self._respond_empty(request)
             return
         parked = ParkedPull(
             owner=request.connection.id,
@@ -505,25 +513,25 @@ class PopProcessor:
         try:
             self._polls.park(parked)
         except FlowControlError as error:
-            if request.is_question:
-                self._answer_question(request, has_message=False, is_full=True)
+            if request.is_notification:
+                self._respond_to_notification(request, has_message=False, is_full=True)
             else:
-                ext = answer_ext(request.topic.name, [], order=request.wish.order)
+                ext = response_fields(request.topic.name, [], order=request.criteria.order)
                 code = int(ResponseCode.POLLING_FULL)
                 request.connection.reply(request.command, code, ext, str(error))
             return
-        request.connection.set_aside(request.command)
-        if look.visible_ms is not None:
-            self._note_visible(request, look.visible_ms)
+        request.connection.park(request.command)
+        if scan.visible_ms is not None:
+            self._wake_at(request, scan.visible_ms)
         self._arm()
 
-    def _give_up(self, request: PopRequest) -> None:
-        if request.is_question:
-            self._answer_question(request, has_message=False)
+    def _respond_empty(self, request: PopRequest) -> None:
+        if request.is_notification:
+            self._respond_to_notification(request, has_message=False)
         else:
-            self._answer(request, Look(), self._context.clock.wall_ms())
+            self._respond(request, QueueScan(), self._context.clock.wall_ms())
 
-    def _note_visible(self, request: PopRequest, visible_ms: int) -> None:
+    def _wake_at(self, request: PopRequest, visible_ms: int) -> None:
         """Schedule a new scan for the topic's parked pops at `visible_ms`."""
         topic_id = request.topic.topic_id
         self._visible[topic_id] = min(self._visible.get(topic_id, visible_ms), visible_ms)
@@ -552,7 +560,7 @@ class PopProcessor:
             del self._visible[topic_id]
             self._wake(self._polls.drop_topic(topic_id))
         for parked in self._polls.expire(self._now_ms()):
-            self._guarded(self._give_up, parked.request)
+            self._guarded(self._respond_empty, parked.request)
         self._arm()
 
     def _now_ms(self) -> int:
@@ -625,19 +633,19 @@ class PopProcessor:
     def release(self) -> None:
         """Respond to all parked pops with an empty result."""
         for parked in self._polls.drop_all():
-            self._guarded(self._give_up, parked.request)
+            self._guarded(self._respond_empty, parked.request)
 
     def _wake_soon(self, topic_id: int, queue_id: int) -> None:
         if not len(self._polls):
             return
         if not self._to_wake:
-            asyncio.get_running_loop().call_soon(self._wake_noted)
+            asyncio.get_running_loop().call_soon(self._wake_scheduled)
         self._to_wake[topic_id, queue_id] = None
 
-    def _wake_noted(self) -> None:
-        places, self._to_wake = self._to_wake, {}
+    def _wake_scheduled(self) -> None:
+        queue_refs, self._to_wake = self._to_wake, {}
         woken: list[ParkedPull] = []
-        for topic_id, queue_id in places:
+        for topic_id, queue_id in queue_refs:
             woken.extend(self._polls.arrived(topic_id, queue_id, _ALL_OFFSETS))
             woken.extend(self._polls.arrived(topic_id, ANY_QUEUE, _ALL_OFFSETS))
         self._wake(woken)
@@ -656,7 +664,7 @@ class PopProcessor:
                 dry.add(request.signature)
 
     def _wait_on(self, request: PopRequest) -> None:
-        self._wait(request, Look())
+        self._wait(request, QueueScan())
 
     def _guarded(self, action: Callable[[PopRequest], None], request: PopRequest) -> None:
         """Run an action on a pop, so that its failure does not affect other pops."""

@@ -16,20 +16,20 @@ import msgspec
 
 from broker.access.permissions import SERVERS
 from broker.context import FATAL_ERRORS, BrokerContext
-from broker.handler_registry import Place, answers, settle
+from broker.handler_registry import HandledBy, handles, respond
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_leases import (
     HOLDERS_PER_COMMAND_MAX,
     RUNS_PER_COMMAND_MAX,
-    EndedHold,
-    EndHolds,
-    HeldRun,
-    Hold,
-    HoldRuns,
-    all_holds,
-    hold_row,
+    EndedLease,
+    EndLeases,
+    Lease,
+    LeasedRun,
+    RenewLeases,
+    all_leases,
     holder_of,
+    lease_row,
 )
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, InvalidParameterError
@@ -48,21 +48,21 @@ _RETRY_MS: Final = 1000
 _ClientId = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]
 
 
-class Living(msgspec.Struct, frozen=True, array_like=True):
+class LiveConsumer(msgspec.Struct, frozen=True, array_like=True):
     """A live consumer and the `runs` of messages it has received since the last report."""
 
     client_id: _ClientId
-    runs: list[HeldRun] = []
+    runs: list[LeasedRun] = []
 
 
-class Gone(msgspec.Struct, frozen=True, array_like=True):
+class DisconnectedConsumer(msgspec.Struct, frozen=True, array_like=True):
     """A disconnected consumer. Unless `is_certain`, it may have moved to another replica."""
 
     client_id: _ClientId
     is_certain: bool
 
 
-class HolderReport(msgspec.Struct, frozen=True, array_like=True):
+class ConsumerReport(msgspec.Struct, frozen=True, array_like=True):
     """One replica's report on its consumers.
 
     Attributes:
@@ -73,16 +73,18 @@ class HolderReport(msgspec.Struct, frozen=True, array_like=True):
     """
 
     replica: str
-    living: Annotated[list[Living], msgspec.Meta(max_length=HOLDERS_PER_COMMAND_MAX)] = []
-    gone: Annotated[list[Gone], msgspec.Meta(max_length=HOLDERS_PER_COMMAND_MAX)] = []
-    returned: Annotated[list[HeldRun], msgspec.Meta(max_length=RUNS_PER_COMMAND_MAX)] = []
+    living: Annotated[list[LiveConsumer], msgspec.Meta(max_length=HOLDERS_PER_COMMAND_MAX)] = []
+    gone: Annotated[
+        list[DisconnectedConsumer], msgspec.Meta(max_length=HOLDERS_PER_COMMAND_MAX)
+    ] = []
+    returned: Annotated[list[LeasedRun], msgspec.Meta(max_length=RUNS_PER_COMMAND_MAX)] = []
 
 
 encode_report = msgspec.msgpack.Encoder().encode
-_decode_report = msgspec.msgpack.Decoder(HolderReport).decode
+_decode_report = msgspec.msgpack.Decoder(ConsumerReport).decode
 
 
-class PopHolds:
+class PopLeases:
     """Renewal and expiry of pop leases. Implements `RaftListener`. Call on the event loop."""
 
     def __init__(
@@ -102,7 +104,7 @@ class PopHolds:
         self._redirect = redirect
         self._timer: asyncio.TimerHandle | None = None
 
-    @answers(Code.KEEP_POPPED, at=Place.LEADER, needs=[SERVERS])
+    @handles(Code.KEEP_POPPED, at=HandledBy.LEADER, needs=[SERVERS])
     def report(self, connection: Connection, command: Command) -> None:
         """Process a replica's report and respond when it is committed. Idempotent.
 
@@ -115,11 +117,11 @@ class PopHolds:
             raise InvalidParameterError(f"malformed report of consumers: {error}") from error
 
         def taken(error: DLedgerError | None) -> None:
-            settle(connection, command, error, self._redirect)
+            respond(connection, command, error, self._redirect)
 
         self.take(report, taken)
 
-    def take(self, report: HolderReport, callback: Callable[[DLedgerError | None], None]) -> None:
+    def take(self, report: ConsumerReport, callback: Callable[[DLedgerError | None], None]) -> None:
         """Propose the changes in a report. Call `callback` once, with None or the error.
 
         Raises:
@@ -142,38 +144,38 @@ class PopHolds:
         if not commands:
             callback(None)
 
-    def _commands(self, report: HolderReport) -> list[HoldRuns | EndHolds]:
+    def _commands(self, report: ConsumerReport) -> list[RenewLeases | EndLeases]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()
         if store.level < Level.SECOND_RELEASE:
             return []  # no renewal: messages are redelivered when their invisibility ends
-        commands: list[HoldRuns | EndHolds] = []
+        commands: list[RenewLeases | EndLeases] = []
         if report.living:
             until_ms = now_ms + SILENCE_MAX_MS
             holds = [
-                Hold(holder_of(living.client_id), report.replica, until_ms, living.runs)
+                Lease(holder_of(living.client_id), report.replica, until_ms, living.runs)
                 for living in report.living
             ]
             commands.append(self._hold(holds))
         ended = []
         for gone in report.gone:
             holder = holder_of(gone.client_id)
-            row = hold_row(store.rows, holder)
+            row = lease_row(store.rows, holder)
             if row is not None and (gone.is_certain or row.seen_by == report.replica):
-                ended.append(EndedHold(holder, row.until_ms))
+                ended.append(EndedLease(holder, row.until_ms))
         # Propose even if no lease is known here, because this leader may have been deposed.
         if report.gone or report.returned:
-            commands.append(EndHolds(now_ms, ended, report.returned))
+            commands.append(EndLeases(now_ms, ended, report.returned))
         return commands
 
-    def _hold(self, holds: list[Hold]) -> HoldRuns:
+    def _hold(self, holds: list[Lease]) -> RenewLeases:
         longest_ms = int(self._context.config.timing.hold_max_s * 1000)
-        return HoldRuns(longest_ms, holds, self._context.group_clock.stamp_ms())
+        return RenewLeases(longest_ms, holds, self._context.group_clock.stamp_ms())
 
     def _propose(
-        self, command: HoldRuns | EndHolds, callback: Callable[[DLedgerError | None], None]
+        self, command: RenewLeases | EndLeases, callback: Callable[[DLedgerError | None], None]
     ) -> None:
         def done(result: object, error: DLedgerError | None) -> None:
-            if error is None and isinstance(command, EndHolds) and isinstance(result, tuple):
+            if error is None and isinstance(command, EndLeases) and isinstance(result, tuple):
                 for topic_id in result:
                     topic = self._context.store.topic_by_id(topic_id)
                     if topic is not None:
@@ -198,9 +200,9 @@ class PopHolds:
         grace period. The extension is a log entry, so repeated leader changes do not restart it.
         """
         now_ms = self._context.group_clock.now_ms()
-        holds = all_holds(self._context.store.rows)
+        holds = all_leases(self._context.store.rows)
         late = [
-            Hold(holder, row.seen_by, now_ms + GRACE_MS)
+            Lease(holder, row.seen_by, now_ms + GRACE_MS)
             for holder, row in holds
             if row.until_ms <= now_ms
         ]
@@ -226,17 +228,17 @@ class PopHolds:
     def _arm(self, wait_ms: int) -> None:
         if self._timer is None and self._context.raft.is_serving:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(wait_ms / 1000, self._look)
+            self._timer = loop.call_later(wait_ms / 1000, self._expire_leases)
 
-    def _look(self) -> None:
+    def _expire_leases(self) -> None:
         """End the leases of consumers that have been silent for too long."""
         self._timer = None
         now_ms = self._context.group_clock.now_ms()
-        holds = all_holds(self._context.store.rows)
-        over = [EndedHold(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]
+        holds = all_leases(self._context.store.rows)
+        over = [EndedLease(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]
         if over:
             logger.info("consumers are silent, redelivering their messages: count=%d", len(over))
-            command = EndHolds(now_ms, over[:HOLDERS_PER_COMMAND_MAX])
+            command = EndLeases(now_ms, over[:HOLDERS_PER_COMMAND_MAX])
             self._propose(command, lambda error: self._arm(0 if error is None else _RETRY_MS))
         elif holds:
             self._arm(min(row.until_ms for _, row in holds) - now_ms)

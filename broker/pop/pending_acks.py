@@ -26,7 +26,7 @@ from dledger.errors import DLedgerError, FlowControlError, InvariantError
 PoppedMessageKey = tuple[str, str, int, int]  # consumer group, topic, queue ID, queue offset
 
 
-class UnderWay:
+class PendingChanges:
     """The popped messages with a proposal in flight. Call on the event loop.
 
     After an indeterminate error the entry may still be in the log. The message stays in this set
@@ -37,49 +37,51 @@ class UnderWay:
     def __init__(self, raft: RaftView, log: LogView) -> None:
         self._raft = raft
         self._log = log
-        self._places: Counter[PoppedMessageKey] = Counter()
-        self._undecided: dict[
+        self._message_keys: Counter[PoppedMessageKey] = Counter()
+        self._indeterminate: dict[
             PoppedMessageKey, tuple[int, int]
         ] = {}  # term, and the index that resolves it
 
     def __len__(self) -> int:
-        return len(self._places) + len(self._undecided)
+        return len(self._message_keys) + len(self._indeterminate)
 
-    def __contains__(self, place: PoppedMessageKey) -> bool:
-        return place in self._places or self._is_undecided(place)
+    def __contains__(self, message_key: PoppedMessageKey) -> bool:
+        return message_key in self._message_keys or self._is_indeterminate(message_key)
 
-    def begin(self, places: Sequence[PoppedMessageKey]) -> None:
+    def begin(self, message_keys: Sequence[PoppedMessageKey]) -> None:
         """Record that a proposal for these messages is in flight."""
-        self._places.update(places)
+        self._message_keys.update(message_keys)
 
-    def end(self, places: Sequence[PoppedMessageKey], error: DLedgerError | None = None) -> None:
+    def end(
+        self, message_keys: Sequence[PoppedMessageKey], error: DLedgerError | None = None
+    ) -> None:
         """Record the outcome of a proposal for these messages."""
         # Avoid `Counter.__isub__`, which scans every key.
-        for place in places:
-            if self._places[place] > 1:
-                self._places[place] -= 1
+        for message_key in message_keys:
+            if self._message_keys[message_key] > 1:
+                self._message_keys[message_key] -= 1
             else:
-                del self._places[place]
+                del self._message_keys[message_key]
             if error is not None and not error.definite:
-                self._undecided[place] = (self._raft.term, self._log.last_index)
+                self._indeterminate[message_key] = (self._raft.term, self._log.last_index)
 
-    def forget_decided(self) -> None:
+    def drop_resolved(self) -> None:
         """Remove all resolved indeterminate proposals. Lookups otherwise remove them lazily."""
-        for place in list(self._undecided):
-            self._is_undecided(place)
+        for message_key in list(self._indeterminate):
+            self._is_indeterminate(message_key)
 
-    def _is_undecided(self, place: PoppedMessageKey) -> bool:
-        if place not in self._undecided:
+    def _is_indeterminate(self, message_key: PoppedMessageKey) -> bool:
+        if message_key not in self._indeterminate:
             return False
-        term, index = self._undecided[place]
+        term, index = self._indeterminate[message_key]
         if term == self._raft.term and index > self._raft.applied_index:
             return True
-        del self._undecided[place]
+        del self._indeterminate[message_key]
         return False
 
 
 WAITING_MAX: Final = 65_536
-PLACES_MAX: Final = 4 * WAITING_MAX  # one acknowledgement can cover many messages
+PENDING_MESSAGES_MAX: Final = 4 * WAITING_MAX  # one acknowledgement can cover many messages
 IN_FLIGHT_MAX: Final = 2
 
 Done = Callable[[Acked | None, DLedgerError | None], None]
@@ -88,17 +90,17 @@ Done = Callable[[Acked | None, DLedgerError | None], None]
 class PopAcks:
     """Batcher of pop acknowledgements. Call on the event loop."""
 
-    def __init__(self, raft: RaftView, gate: WriteGate, under_way: UnderWay) -> None:
+    def __init__(self, raft: RaftView, gate: WriteGate, in_flight: PendingChanges) -> None:
         self._raft = raft
         self._gate = gate
-        self._under_way = under_way
+        self._pending_changes = in_flight
         self._waiting: deque[tuple[Ack, Done]] = deque()
         self._in_flight = 0
         self._due_s = math.inf  # deadline for proposing the pending batch, in loop time
         self._flushing: asyncio.Handle | None = None
         self._flushing_s = math.inf  # time of the scheduled flush
 
-    def add(self, ack: Ack, callback: Done, patience_s: float = 0.0) -> None:
+    def add(self, ack: Ack, callback: Done, linger_s: float = 0.0) -> None:
         """Add a validated acknowledgement to the pending batch.
 
         Args:
@@ -110,13 +112,13 @@ class PopAcks:
             NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
         """
         self._gate.check()
-        if len(self._waiting) >= WAITING_MAX or len(self._under_way) >= PLACES_MAX:
+        if len(self._waiting) >= WAITING_MAX or len(self._pending_changes) >= PENDING_MESSAGES_MAX:
             raise FlowControlError(
-                f"{len(self._under_way)} acknowledgements are in flight; retry later"
+                f"{len(self._pending_changes)} acknowledgements are in flight; retry later"
             )
-        self._under_way.begin(_places(ack))
+        self._pending_changes.begin(_message_keys(ack))
         self._waiting.append((ack, callback))
-        self._due_s = min(self._due_s, asyncio.get_running_loop().time() + patience_s)
+        self._due_s = min(self._due_s, asyncio.get_running_loop().time() + linger_s)
         self._schedule()
 
     def _schedule(self) -> None:
@@ -146,7 +148,7 @@ class PopAcks:
         def done(result: object, error: DLedgerError | None) -> None:
             self._in_flight -= 1
             for number, (ack, callback) in enumerate(taken):
-                self._under_way.end(_places(ack), error)
+                self._pending_changes.end(_message_keys(ack), error)
                 if error is not None:
                     callback(None, error)
                 elif isinstance(result, tuple) and len(result) == len(taken):
@@ -161,6 +163,6 @@ class PopAcks:
             done(None, error)
 
 
-def _places(ack: Ack) -> list[PoppedMessageKey]:
+def _message_keys(ack: Ack) -> list[PoppedMessageKey]:
     offsets = offsets_of(ack.key.start, unpack_bits(ack.bits))
     return [(ack.group, ack.topic, ack.queue_id, offset) for offset in offsets]

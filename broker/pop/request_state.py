@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from typing import Final
 
 from broker.context import BrokerContext
-from broker.pop.selection import Choice, Wish
+from broker.pop.selection import Choice, PopCriteria
 from broker.replicated.pop_table import RunKey
-from broker.runtime.consumer_activity import QueueOf
+from broker.runtime.consumer_activity import GroupQueue
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 ANY_QUEUE: Final = -1
 # A selection without messages gets its own log entry if it skips at least this many.
-SKIPPED_WORTH: Final = 512
+SKIPPED_PER_ENTRY_MIN: Final = 512
 
 
 class PopRequest:
@@ -25,15 +25,15 @@ class PopRequest:
         "command",
         "connection",
         "count_max",
+        "criteria",
         "deadline_ms",
         "from_newest",
         "invisible_ms",
-        "is_question",
+        "is_notification",
         "queue_id",
         "signature",
         "since_ms",
         "topic",
-        "wish",
     )
 
     def __init__(self, connection: Connection, command: Command, topic: TopicConfig) -> None:
@@ -41,18 +41,18 @@ class PopRequest:
         self.command = command
         self.topic = topic
         self.queue_id = ANY_QUEUE
-        self.wish = Wish("")
+        self.criteria = PopCriteria("")
         self.count_max = 1
         self.invisible_ms = 0
         self.deadline_ms = 0
         self.from_newest = False
         self.since_ms: int | None = None  # with `from_newest`: when the group subscribed
-        self.is_question = False
+        self.is_notification = False
         # Requests with equal signatures get the same scan result.
         self.signature: tuple[object, ...] = ()
 
 
-class Look:
+class QueueScan:
     """The result of scanning a request's queues."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Look:
         self.is_unfinished = False  # the scan stopped early without finding a message
 
 
-def is_worth(choice: Choice) -> bool:
+def is_worth_proposing(choice: Choice) -> bool:
     """Return whether a selection without messages should be proposed anyway.
 
     The next scan starts at the replicated cursor. Without an entry that advances it, an unfinished
@@ -75,18 +75,18 @@ def is_worth(choice: Choice) -> bool:
         part.seen_cursor < 0
         or bool(part.dropped)
         or choice.is_unfinished
-        or choice.skipped >= SKIPPED_WORTH
+        or choice.skipped >= SKIPPED_PER_ENTRY_MIN
     )
 
 
-def note_taker(
+def record_receiver(
     context: BrokerContext, request: PopRequest, found: Iterable[tuple[int, Choice]], pop_ms: int
 ) -> None:
     """Record which consumer received the messages, for diagnostics."""
-    group, connection = request.wish.group, request.connection
+    group, connection = request.criteria.group, request.connection
     taker = context.clients.client_id_of(group, connection.id)
     taker = taker or f"{connection.peer_host}:{connection.peer_port}"
     for queue_id, choice in found:
         if choice.part is not None:
-            queue = QueueOf(group, request.topic.name, queue_id)
+            queue = GroupQueue(group, request.topic.name, queue_id)
             context.activity.popped(queue, RunKey(choice.part.start, pop_ms), taker)

@@ -69,7 +69,7 @@ class State(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class PopCriteria:
     """The selection criteria of a pop.
 
     Attributes:
@@ -90,7 +90,7 @@ class Wish:
     deliveries_max: Callable[[int, int], int | None] = lambda _at, _size: None
 
 
-class Chosen(NamedTuple):
+class SelectedMessage(NamedTuple):
     """A selected message. `earlier` is the number of its previous deliveries."""
 
     offset: int
@@ -104,10 +104,10 @@ class _Candidate(NamedTuple):
 
     key: RunKey
     offset: int
-    chosen: Chosen | None
+    chosen: SelectedMessage | None
 
 
-class Dead(NamedTuple):
+class DeadLetterCandidate(NamedTuple):
     """A message to dead-letter: at its delivery limit, or rejected by its consumer (`reason`)."""
 
     key: RunKey
@@ -134,8 +134,8 @@ class Choice:
     """
 
     part: Part | None = None
-    messages: list[Chosen] = field(default_factory=list)
-    dead: list[Dead] = field(default_factory=list)
+    messages: list[SelectedMessage] = field(default_factory=list)
+    dead: list[DeadLetterCandidate] = field(default_factory=list)
     rest: int = 0
     visible_ms: int | None = None
     skipped: int = 0
@@ -143,11 +143,11 @@ class Choice:
     is_unfinished: bool = False
 
 
-class _Basket:
+class _RunBuilder:
     """Builder of a run, bounded in message count, bytes and offset span."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
-        self.messages: list[Chosen] = []
+        self.messages: list[SelectedMessage] = []
         self.taken: dict[RunKey, int] = {}
         self.dropped: dict[RunKey, int] = {}
         self.count_left = count_max
@@ -158,7 +158,7 @@ class _Basket:
         """Return whether a message at `offset` could still fit."""
         return not self.messages or (self.count_left > 0 and offset - self._low < SPAN_MAX)
 
-    def put(self, message: Chosen) -> bool:
+    def put(self, message: SelectedMessage) -> bool:
         """Add a message and return True if it fits. The first message always fits."""
         offset = message.offset
         if not self.messages:
@@ -182,7 +182,7 @@ class QueueView:
     def __init__(
         self,
         state: State,
-        wish: Wish,
+        criteria: PopCriteria,
         topic: TopicConfig,
         queue_id: int,
         first_offset: Callable[[], int],
@@ -190,12 +190,12 @@ class QueueView:
         """Read the group's cursor. `first_offset` supplies it if the group has no offset."""
         self._state = state
         self._is_new = state.level >= Level.SECOND_RELEASE
-        self._wish = wish
+        self._criteria = criteria
         self._topic = topic
         self._queue_id = queue_id
-        self._key = queue_key(wish.group, topic.topic_id, queue_id)
+        self._key = queue_key(criteria.group, topic.topic_id, queue_id)
         self._row: QueueRow | None = queue_row(state.rows, self._key)
-        stored = state.consumer_offset(wish.group, topic.name, queue_id)
+        stored = state.consumer_offset(criteria.group, topic.name, queue_id)
         self._stored = -1 if stored is None else stored
         self._seen = valid_cursor(self._row, self._stored)
         self._run_count = 0 if self._row is None or self._seen < 0 else self._row.run_count
@@ -206,31 +206,31 @@ class QueueView:
 
     def choose(self, now_ms: int, *, count_max: int, bytes_max: int) -> Choice:
         """Select up to `count_max` messages. Only the first may exceed `bytes_max`."""
-        choice, basket = Choice(), _Basket(count_max, bytes_max)
+        choice, builder = Choice(), _RunBuilder(count_max, bytes_max)
         stop = self.cursor
-        if self._seen < 0 or self._come_again(choice, basket, now_ms):
+        if self._seen < 0 or self._take_redeliveries(choice, builder, now_ms):
             choice.is_full = self._run_count >= RUNS_MAX
-            if not choice.is_full and basket.reaches(self.cursor):
-                stop = self._take_new(choice, basket)
-        choice.messages = sorted(basket.messages)
+            if not choice.is_full and builder.reaches(self.cursor):
+                stop = self._take_new(choice, builder)
+        choice.messages = sorted(builder.messages)
         choice.rest = max(0, self.offset_max - stop)
-        if choice.messages or basket.dropped or stop > self.cursor or self._seen < 0:
-            choice.part = self._part(choice.messages, stop, basket)
+        if choice.messages or builder.dropped or stop > self.cursor or self._seen < 0:
+            choice.part = self._part(choice.messages, stop, builder)
         choice.is_unfinished = not choice.messages and (
-            bool(basket.dropped) or (stop > self.cursor and choice.rest > 0)
+            bool(builder.dropped) or (stop > self.cursor and choice.rest > 0)
         )
         return choice
 
     # --- redeliveries ---------------------------------------------------------------------------
 
-    def _come_again(self, choice: Choice, basket: _Basket, now_ms: int) -> bool:
+    def _take_redeliveries(self, choice: Choice, builder: _RunBuilder, now_ms: int) -> bool:
         """Select the messages due for redelivery. Return whether new messages may follow."""
-        order = self._wish.order
+        order = self._criteria.order
         limit = self._run_count if order else RUNS_SEEN_MAX
         runs = runs_by_time(self._state.rows, self._key, limit)
         later = [until_ms for until_ms, _ in runs if until_ms > now_ms]
         choice.visible_ms = min(later, default=None)
-        repeats = order and self._repeats()
+        repeats = order and self._is_retry()
         if later and order and not repeats:
             return False
         visible = [key for until_ms, key in runs if until_ms <= now_ms or repeats]
@@ -241,53 +241,53 @@ class QueueView:
         else:
             candidates = itertools.islice(candidates, CANDIDATES_MAX)
         for key, offset, chosen in candidates:
-            if not basket.count_left:
+            if not builder.count_left:
                 return False
             bit = 1 << offset - key.start
             if chosen is None:
-                basket.dropped[key] = basket.dropped.get(key, 0) | bit
+                builder.dropped[key] = builder.dropped.get(key, 0) | bit
             elif self._is_dead(chosen):
-                choice.dead.append(Dead(key, *chosen))
+                choice.dead.append(DeadLetterCandidate(key, *chosen))
                 if order:
                     return False  # later messages must wait until it is dead-lettered
-            elif self._goes_with(basket.messages, chosen):
-                if not basket.put(chosen):
+            elif self._can_join(builder.messages, chosen):
+                if not builder.put(chosen):
                     return False
-                basket.taken[key] = basket.taken.get(key, 0) | bit
+                builder.taken[key] = builder.taken.get(key, 0) | bit
             elif order:
                 return False
-        return self._is_new or not basket.messages
+        return self._is_new or not builder.messages
 
-    def _repeats(self) -> bool:
-        attempt_id = self._wish.attempt_id
+    def _is_retry(self) -> bool:
+        attempt_id = self._criteria.attempt_id
         return bool(attempt_id) and self._row is not None and self._row.attempt_id == attempt_id
 
-    def _goes_with(self, messages: list[Chosen], chosen: Chosen) -> bool:
+    def _can_join(self, messages: list[SelectedMessage], chosen: SelectedMessage) -> bool:
         """Return whether a message may join the run.
 
         Below `Level.SECOND_RELEASE`, all messages of a run must have the same delivery count.
         """
         return self._is_new or not messages or messages[0].earlier == chosen.earlier
 
-    def _is_dead(self, chosen: Chosen) -> bool:
-        limit = self._wish.deliveries_max(chosen.physical_offset, chosen.size_bytes)
+    def _is_dead(self, chosen: SelectedMessage) -> bool:
+        limit = self._criteria.deliveries_max(chosen.physical_offset, chosen.size_bytes)
         return limit is not None and chosen.earlier >= limit
 
     def _candidates(self, keys: list[RunKey], is_repeated: bool) -> Iterator[_Candidate]:
         """Yield the messages of the given runs, reading them lazily."""
         for key in keys:
             run = run_row(self._state.rows, self._key, key)
-            for deliveries, bits in () if run is None else run.tallies():
+            for deliveries, bits in () if run is None else run.delivery_counts():
                 for offset, chosen in self._read(key.start, bits):
                     if chosen is not None:
                         chosen = chosen._replace(earlier=deliveries - is_repeated)
                     yield _Candidate(key, offset, chosen)
 
-    def _read(self, start: int, bits: int) -> list[tuple[int, Chosen | None]]:
+    def _read(self, start: int, bits: int) -> list[tuple[int, SelectedMessage | None]]:
         """Return the messages of a bitmap, with None for deleted or filtered messages."""
         offsets = offsets_of(start, bits)
         held = [offset for offset in offsets if self._min <= offset < self.offset_max]
-        found: list[tuple[int, Chosen | None]] = [
+        found: list[tuple[int, SelectedMessage | None]] = [
             (offset, None) for offset in offsets if offset not in held
         ]
         if not held:
@@ -297,35 +297,37 @@ class QueueView:
         for offset in held:
             at, size, code = _UNIT.unpack_from(units, (offset - held[0]) * _UNIT.size)
             wanted = self._passes(at, size, code)
-            found.append((offset, Chosen(offset, at, size) if wanted else None))
+            found.append((offset, SelectedMessage(offset, at, size) if wanted else None))
         return found
 
     # --- first deliveries -----------------------------------------------------------------------
 
-    def _take_new(self, choice: Choice, basket: _Basket) -> int:
+    def _take_new(self, choice: Choice, builder: _RunBuilder) -> int:
         """Select messages that were never delivered. Return the offset where the scan ended."""
-        filtered = self._wish.codes is not None or self._wish.test is not None
-        scan_max = UNITS_SCANNED_MAX if self._wish.test is None else MESSAGES_TESTED_MAX
+        filtered = self._criteria.codes is not None or self._criteria.test is not None
+        scan_max = UNITS_SCANNED_MAX if self._criteria.test is None else MESSAGES_TESTED_MAX
         start = offset = max(self.cursor, self._min)
-        stop = min(self.offset_max, offset + (scan_max if filtered else basket.count_left))
-        found = len(basket.messages)
-        while offset < stop and basket.count_left:
-            count = min(stop - offset, 256 if filtered else basket.count_left)
+        stop = min(self.offset_max, offset + (scan_max if filtered else builder.count_left))
+        found = len(builder.messages)
+        while offset < stop and builder.count_left:
+            count = min(stop - offset, 256 if filtered else builder.count_left)
             units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, offset, count)
             for at, size, code in _UNIT.iter_unpack(units):
-                if self._passes(at, size, code) and not basket.put(Chosen(offset, at, size)):
+                if self._passes(at, size, code) and not builder.put(
+                    SelectedMessage(offset, at, size)
+                ):
                     break
                 offset += 1
-        choice.skipped = offset - start - (len(basket.messages) - found)
+        choice.skipped = offset - start - (len(builder.messages) - found)
         return max(offset, self.cursor)
 
     def _passes(self, at: int, size: int, code: int) -> bool:
-        wish = self._wish
-        if wish.codes is not None and code not in wish.codes:
+        criteria = self._criteria
+        if criteria.codes is not None and code not in criteria.codes:
             return False
-        return wish.test is None or wish.test(at, size)
+        return criteria.test is None or criteria.test(at, size)
 
-    def _part(self, messages: list[Chosen], stop: int, basket: _Basket) -> Part:
+    def _part(self, messages: list[SelectedMessage], stop: int, builder: _RunBuilder) -> Part:
         start = messages[0].offset if messages else stop
         bits = 0
         for message in messages:
@@ -339,8 +341,8 @@ class QueueView:
             stop=stop,
             start=start,
             bits=pack_bits(bits),
-            taken=_picks(basket.taken),
-            dropped=_picks(basket.dropped),
+            taken=_picks(builder.taken),
+            dropped=_picks(builder.dropped),
         )
 
 

@@ -24,7 +24,7 @@ from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.pull.admission import check_group, count_fetched, readable_topic
 from broker.replicated.offset_resets import PendingResets
 from broker.runtime.long_polls import ParkedPull
@@ -215,10 +215,10 @@ class PullProcessor:
         behind = context.store.applied_index < context.log.last_index
         self._replay_to = context.log.last_index if behind else 0
 
-    @answers(
+    @handles(
         Code.PULL_MESSAGE,
         Code.LITE_PULL_MESSAGE,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[on_group(SUB), on_topic(SUB)],
     )
     def pull(self, connection: Connection, command: Command) -> None:
@@ -233,7 +233,7 @@ class PullProcessor:
         if (self._replay_to and self._is_replaying()) or self._lacks_log():
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         pull = self._admit(connection, command, header)
-        self._note_reset(pull)
+        self._complete_reset(pull)
         outcome = self._evaluate(pull, pull.offset)
         if outcome.must_confirm:
             name = f"confirm-{connection.id}-{command.opaque}"
@@ -241,9 +241,9 @@ class PullProcessor:
         elif outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms is not None:
             self._park(pull, pull.offset)
         else:
-            self._answer(pull, outcome)
+            self._respond(pull, outcome)
 
-    def _note_reset(self, pull: Pull) -> None:
+    def _complete_reset(self, pull: Pull) -> None:
         """Complete a pending offset reset if this pull is at the reset's target.
 
         Raises:
@@ -254,7 +254,7 @@ class PullProcessor:
             return
         if not self._context.raft.is_serving:
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
-        self._resets.has_come(key, pull.offset)
+        self._resets.record_reached(key, pull.offset)
 
     def queues_reset(self, queues: Sequence[tuple[int, int]]) -> None:
         """Re-evaluate the pulls parked on queues, (topic ID, queue ID), after an offset reset."""
@@ -355,7 +355,7 @@ class PullProcessor:
         pull: Pull = parked.request
         outcome = self._evaluate(pull, parked.offset)
         if outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED):
-            self._answer(pull, outcome)
+            self._respond(pull, outcome)
         else:
             self._park(pull, max(parked.offset, outcome.next_offset))
 
@@ -375,7 +375,7 @@ class PullProcessor:
                 code = ResponseCode.PULL_RETRY_IMMEDIATELY
             offset_max = max(outcome.offset_max, parked.offset)
             outcome = outcome._replace(code=code, next_offset=parked.offset, offset_max=offset_max)
-        self._answer(pull, outcome)
+        self._respond(pull, outcome)
 
     # --- parking ----------------------------------------------------------------------------
 
@@ -396,7 +396,7 @@ class PullProcessor:
         except FlowControlError as error:
             pull.connection.reply_error(pull.command, error)
             return
-        pull.connection.set_aside(pull.command)
+        pull.connection.park(pull.command)
         self._arm()
 
     def _arm(self) -> None:
@@ -508,9 +508,9 @@ class PullProcessor:
         if outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms is not None:
             self._park(pull, pull.offset)
         else:
-            self._answer(pull, outcome)
+            self._respond(pull, outcome)
 
-    def _answer(self, pull: Pull, outcome: Outcome) -> None:
+    def _respond(self, pull: Pull, outcome: Outcome) -> None:
         body: list[memoryview] = []
         if outcome.code == ResponseCode.SUCCESS:
             read = self._context.log.read
@@ -518,7 +518,7 @@ class PullProcessor:
             size_bytes = sum(size for _, size in outcome.slices)
             count = outcome.message_count
             count_fetched(self._context, pull.group, pull.topic, count, size_bytes)
-            self._context.statistics.read_to(
+            self._context.statistics.record_pull_offset(
                 pull.group, pull.topic_id, pull.queue_id, outcome.next_offset
             )
         else:

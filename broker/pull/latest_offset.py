@@ -24,7 +24,7 @@ def came_ms(context: BrokerContext, group: str, topic: str) -> int | None:
     return clock.wall_ms() - (int(clock.monotonic() * 1000) - since_ms) - 1
 
 
-def end_at(
+def end_offset_at(
     context: BrokerContext, reader: MessageReader, topic: TopicConfig, queue_id: int, at_ms: int
 ) -> int:
     """Return the end offset that a queue had at `at_ms`, by this replica's clock."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from broker.access.permissions import SUB, checks, of_topic, on_topic
 from broker.context import BrokerContext
 from broker.forwarding import language_of
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
@@ -31,12 +31,12 @@ from dledger.remoting.headers import QueryMessageHeader, ViewMessageHeader
 from dledger.remoting.server import Connection
 
 QUERY_COUNT_MAX = 256
-FOREIGN_COUNT_MAX = 64  # RocketMQ's cap, regardless of the requested count
+ROCKETMQ_COUNT_MAX = 64  # RocketMQ's cap, regardless of the requested count
 QUERY_BYTES_MAX = 4 * 1024 * 1024
 KEY_LENGTH_MAX = 4096
 FOUND_MAX = 32
 FOUND_BYTES_MAX = 1024 * 1024
-TOPICS_PER_TURN = 50
+TOPICS_PER_ITERATION = 50
 
 
 class MessageNotFoundError(RequestError):
@@ -50,7 +50,7 @@ class QueryProcessor:
         self._context = context
         self._reader = reader
 
-    @answers(Code.QUERY_MESSAGE, at=Place.HERE_THEN_LEADER, needs=[on_topic(SUB)])
+    @handles(Code.QUERY_MESSAGE, at=HandledBy.HERE_THEN_LEADER, needs=[on_topic(SUB)])
     def query(self, connection: Connection, command: Command) -> None:
         """Respond with the newest messages of a topic that have a key.
 
@@ -63,8 +63,8 @@ class QueryProcessor:
             raise TopicNotFoundError(f"topic[{header.topic}] not exist")
         if not 0 < len(header.key) <= KEY_LENGTH_MAX:
             raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
-        is_foreign = language_of(command) != LANGUAGE
-        limit = FOREIGN_COUNT_MAX if is_foreign else QUERY_COUNT_MAX
+        is_rocketmq_client = language_of(command) != LANGUAGE
+        limit = ROCKETMQ_COUNT_MAX if is_rocketmq_client else QUERY_COUNT_MAX
         count_max = min(max(1, header.count_max), limit)
         found = self._context.store.find_by_key(
             topic.topic_id,
@@ -82,7 +82,7 @@ class QueryProcessor:
                 continue
             if body and size + len(data) > QUERY_BYTES_MAX:
                 break
-            body.append(self._shown(data) if is_foreign else data)
+            body.append(self._with_shared_host(data) if is_rocketmq_client else data)
             size += len(data)
         if not body:
             raise NotFoundError("can not find message, maybe time range not correct")
@@ -92,9 +92,9 @@ class QueryProcessor:
         }
         connection.reply(command, 0, ext, body=body)
 
-    @answers(
+    @handles(
         Code.VIEW_MESSAGE_BY_ID,
-        at=Place.HERE_THEN_LEADER,
+        at=HandledBy.HERE_THEN_LEADER,
         needs=[checks("Sub on the message's own topic")],
     )
     def view(self, connection: Connection, command: Command) -> None:
@@ -112,12 +112,14 @@ class QueryProcessor:
                 f"can not find message by the offset, {header.physical_offset}"
             )
         self._context.require(command, of_topic(real_topic(data), SUB))
-        is_foreign = language_of(command) != LANGUAGE
-        connection.reply(command, body=[self._shown(data) if is_foreign else data])
+        is_rocketmq_client = language_of(command) != LANGUAGE
+        connection.reply(
+            command, body=[self._with_shared_host(data) if is_rocketmq_client else data]
+        )
 
-    @answers(
+    @handles(
         Code.FIND_MESSAGES,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[
             checks("any user; lists the messages that the user may see, by Sub on their topics")
         ],
@@ -141,7 +143,7 @@ class QueryProcessor:
                     size += len(data)
             if len(found) >= FOUND_MAX:
                 break
-            if number % TOPICS_PER_TURN == TOPICS_PER_TURN - 1:
+            if number % TOPICS_PER_ITERATION == TOPICS_PER_ITERATION - 1:
                 await asyncio.sleep(0)
         connection.reply(command, body=[found[offset] for offset in sorted(found)])
 
@@ -155,7 +157,7 @@ class QueryProcessor:
                 if data is not None and _has_key(data, key, unique=unique):
                     yield offset, data
 
-    def _shown(self, data: memoryview) -> memoryview | bytes:
+    def _with_shared_host(self, data: memoryview) -> memoryview | bytes:
         """Return a message with its store host set to the broker group's shared address, if any.
 
         RocketMQ's tools match the store host against leader addresses to determine which groups

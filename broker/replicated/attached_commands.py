@@ -29,14 +29,14 @@ from dledger.errors import InvariantError, invariant
 
 VERSION: Final = 1
 HEAD: Final = Struct(">BBHI")
-RIDER: Final = Struct(">BHQQIIQ")
+ATTACHED_HEAD: Final = Struct(">BHQQIIQ")
 PAYLOAD_BYTES_MAX: Final = 1024
-RIDERS_MAX: Final = 4096
+ATTACHED_MAX: Final = 4096
 
 Buffer = bytes | bytearray | memoryview
 
 
-class Rider(NamedTuple):
+class AttachedCommand(NamedTuple):
     """A state change to apply atomically with the messages of a request.
 
     Attributes:
@@ -50,10 +50,10 @@ class Rider(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The encoded size."""
-        return RIDER.size + len(self.payload)
+        return ATTACHED_HEAD.size + len(self.payload)
 
 
-class Boarded(NamedTuple):
+class DecodedAttachedCommand(NamedTuple):
     """A decoded attached command, with the location of its request's first message."""
 
     kind: int
@@ -65,30 +65,30 @@ class Boarded(NamedTuple):
     payload: bytes
 
 
-def prefix_bytes(riders: Sequence[tuple[Rider, Part, int]]) -> int:
+def prefix_bytes(attachments: Sequence[tuple[AttachedCommand, Part, int]]) -> int:
     """Return the size of the prefix that precedes the MESSAGES command."""
-    return HEAD.size + sum(rider.size_bytes for rider, _, _ in riders)
+    return HEAD.size + sum(attached.size_bytes for attached, _, _ in attachments)
 
 
-def encode_prefix(riders: Sequence[tuple[Rider, Part, int]], time_ms: int) -> bytes:
+def encode_prefix(attachments: Sequence[tuple[AttachedCommand, Part, int]], time_ms: int) -> bytes:
     """Encode the prefix that precedes the MESSAGES command, whose offsets must be assigned.
 
     Args:
         attachments: Each attached command with its `Part` and that part's topic ID.
         time_ms: The group clock.
     """
-    type_, size = CommandType.MESSAGES_WITH_RIDERS, prefix_bytes(riders) - 8
-    pieces = [HEAD.pack(type_, VERSION, len(riders), size)]
-    for rider, part, topic_id in riders:
+    type_, size = CommandType.MESSAGES_WITH_RIDERS, prefix_bytes(attachments) - 8
+    pieces = [HEAD.pack(type_, VERSION, len(attachments), size)]
+    for attached, part, topic_id in attachments:
         invariant(
-            len(rider.payload) <= PAYLOAD_BYTES_MAX,
+            len(attached.payload) <= PAYLOAD_BYTES_MAX,
             "attached command is too large",
-            kind=rider.kind,
+            kind=attached.kind,
         )
         pieces.append(
-            RIDER.pack(
-                rider.kind,
-                len(rider.payload),
+            ATTACHED_HEAD.pack(
+                attached.kind,
+                len(attached.payload),
                 part.first_queue_offset,
                 part.physical_offsets[0],
                 part.first_bytes,
@@ -96,11 +96,11 @@ def encode_prefix(riders: Sequence[tuple[Rider, Part, int]], time_ms: int) -> by
                 time_ms,
             )
         )
-        pieces.append(rider.payload)
+        pieces.append(attached.payload)
     return b"".join(pieces)
 
 
-def decode_riders(body: Buffer) -> tuple[list[Boarded], memoryview]:
+def decode_attached(body: Buffer) -> tuple[list[DecodedAttachedCommand], memoryview]:
     """Split an entry into its attached commands and its MESSAGES command.
 
     Raises:
@@ -113,20 +113,24 @@ def decode_riders(body: Buffer) -> tuple[list[Boarded], memoryview]:
     stop = HEAD.size + size
     if type_ != CommandType.MESSAGES_WITH_RIDERS or version != VERSION or stop >= len(view):
         raise InvariantError(f"malformed MESSAGES_WITH_RIDERS command: {bytes(view[:8]).hex()}")
-    riders: list[Boarded] = []
+    attachments: list[DecodedAttachedCommand] = []
     at = HEAD.size
     for _ in range(count):
-        if at + RIDER.size > stop:
+        if at + ATTACHED_HEAD.size > stop:
             raise InvariantError(
                 "malformed MESSAGES_WITH_RIDERS command: truncated attached command"
             )
-        kind, length, queue_offset, physical, size_bytes, topic_id, time_ms = RIDER.unpack_from(
-            view, at
+        kind, length, queue_offset, physical, size_bytes, topic_id, time_ms = (
+            ATTACHED_HEAD.unpack_from(view, at)
         )
-        at += RIDER.size
+        at += ATTACHED_HEAD.size
         payload = bytes(view[at : at + length])
         at += length
-        riders.append(Boarded(kind, queue_offset, physical, size_bytes, topic_id, time_ms, payload))
+        attachments.append(
+            DecodedAttachedCommand(
+                kind, queue_offset, physical, size_bytes, topic_id, time_ms, payload
+            )
+        )
     if at != stop:
         raise InvariantError("malformed MESSAGES_WITH_RIDERS command: size of attached commands")
-    return riders, view[stop:]
+    return attachments, view[stop:]

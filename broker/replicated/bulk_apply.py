@@ -25,7 +25,7 @@ from broker.replicated.messages_command import (
 )
 from store.log.record import StoredEntries
 from store.state import keys
-from store.state.producer_state import LoneSend
+from store.state.producer_state import SingleSend
 from store.state.write_batch import WriteBatch
 
 Buffer = bytes | bytearray | memoryview
@@ -63,10 +63,10 @@ class _Run:
         self.units: list[bytes] = []
 
 
-def apply_lone_messages(
+def apply_single_messages(
     batch: WriteBatch,
     entries: Sequence[_HasBody],
-    places: range,
+    positions: range,
     index: int,
     effects: AppliedEffects,
 ) -> int:
@@ -87,13 +87,13 @@ def apply_lone_messages(
     Cost: about a microsecond per entry.
     """
     runs: dict[bytes, _Run] = {}
-    lanes: dict[bytes, list[LoneSend]] = {}
+    producers: dict[bytes, list[SingleSend]] = {}
     pairs: list[tuple[bytes, bytes]] = []
     stored: list[bytes] = []
     head, key_bytes, limits = b"", 0, b""
     unpack, size = _LEAST.unpack_from, _LEAST.size
     clock_ms = effects.clock_ms  # producer state expires by the group clock, once it runs
-    for body, at in _bodies(entries, places):
+    for body, at in _bodies(entries, positions):
         if at + size > len(body):
             break
         row = unpack(body, at)
@@ -107,20 +107,20 @@ def apply_lone_messages(
         _, now_ms, queue, offset, count, unit, _, key_count, key, stored_at, *send = row
         run = runs.get(queue)
         if run is None:
-            if not _goes_on(batch, queue, offset):
+            if not _is_next_offset(batch, queue, offset):
                 break
             run = runs[queue] = _Run(offset)
         if run.stop != offset or count != 1 or key_count != 1:
             break
         if send:
             if send[0] != limits:
-                if lanes:
+                if producers:
                     break  # the following entries have different limits
                 limits = send[0]
-            lane = lanes.get(send[1] + queue)
-            if lane is None:
-                lane = lanes[send[1] + queue] = []
-            lane.append((index + len(pairs), clock_ms or now_ms, send[2], offset, send[3]))
+            sends = producers.get(send[1] + queue)
+            if sends is None:
+                sends = producers[send[1] + queue] = []
+            sends.append((index + len(pairs), clock_ms or now_ms, send[2], offset, send[3]))
         run.stop = offset + 1
         run.units.append(unit)
         pairs.append((key, stored_at))
@@ -133,8 +133,8 @@ def apply_lone_messages(
             batch.append_units(topic_id, queue_id, run.stop - len(run.units), b"".join(run.units))
             effects.queues[topic_id, queue_id] = run.stop
     batch.put_index(pairs)
-    if lanes:
-        batch.record_lone_sends(lanes, decode_limits(limits))
+    if producers:
+        batch.record_single_sends(producers, decode_limits(limits))
     batch.set_digest(after_messages(batch.digest, stored))
     return len(pairs)
 
@@ -149,14 +149,14 @@ def _layout(head: bytes, key_bytes: int) -> Struct | None:
     return Struct(_LAYOUT.format(key_bytes) + _SEND_LAYOUT) if head == _NUMBERED else None
 
 
-def _bodies(entries: Sequence[_HasBody], places: range) -> Iterable[tuple[Buffer, int]]:
+def _bodies(entries: Sequence[_HasBody], positions: range) -> Iterable[tuple[Buffer, int]]:
     """Return, for each entry, the buffer that contains it and the position of its body."""
     if isinstance(entries, StoredEntries):
-        return entries.bodies(places.start, places.stop)
-    return [(entries[place].body, 0) for place in places]
+        return entries.bodies(positions.start, positions.stop)
+    return [(entries[position].body, 0) for position in positions]
 
 
-def _goes_on(batch: WriteBatch, queue: bytes, offset: int) -> bool:
+def _is_next_offset(batch: WriteBatch, queue: bytes, offset: int) -> bool:
     """Return whether `offset` is the next offset of a queue in an existing, non-parking topic."""
     topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
     return (

@@ -42,7 +42,7 @@ _FIRST_MARK: Final = b"f"
 _NUMBER: Final = Struct(">Q")
 _DROPPED_MAX: Final = 16
 # An idle leader replicates the time once a minute. A longer gap is an outage, not an election.
-UNSAID_MAX_MS: Final = 120_000
+EXTRAPOLATION_MAX_MS: Final = 120_000
 
 _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
@@ -63,7 +63,7 @@ class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
 
 def apply_time(rows: RowChanges, command: TimeSeen) -> None:
     """Advance the clock, mark the complete part of the log, and drop obsolete marks."""
-    now_ms = move_on(rows, command.now_ms)
+    now_ms = advance_clock(rows, command.now_ms)
     newest = _number(rows, _NEWEST_MARK)
     if newest is None:
         rows.put(GROUP_TIME, _FIRST_MARK, _NUMBER.pack(command.complete))
@@ -77,11 +77,11 @@ def apply_time(rows: RowChanges, command: TimeSeen) -> None:
         rows.delete(GROUP_TIME, key)
 
 
-def move_on(rows: RowChanges, now_ms: int) -> int:
+def advance_clock(rows: RowChanges, now_ms: int) -> int:
     """Advance the stored clock to `now_ms`, never backwards, and return its value."""
-    held = clock_ms(rows)
-    if held is not None and held >= now_ms:
-        return held
+    stored = clock_ms(rows)
+    if stored is not None and stored >= now_ms:
+        return stored
     rows.put(GROUP_TIME, _CLOCK, _NUMBER.pack(now_ms))
     return now_ms
 
@@ -149,9 +149,9 @@ class GroupClock:
         if not self.runs:
             return self._clock.wall_ms()
         if self._read is None:
-            held = clock_ms(self._store.rows)
-            held = self._newest_stamp() if held is None else held
-            self._take(self._clock.wall_ms() if held is None else held)
+            stored = clock_ms(self._store.rows)
+            stored = self._newest_stamp() if stored is None else stored
+            self._set_reading(self._clock.wall_ms() if stored is None else stored)
         return self._extrapolated()
 
     def stamp_ms(self) -> int:
@@ -161,15 +161,15 @@ class GroupClock:
     def applied(self, now_ms: int) -> None:
         """Adopt the value set by an applied entry, unless this replica is the leader."""
         if not self._serves:
-            self._take(now_ms)
+            self._set_reading(now_ms)
 
     def on_serving(self, term: int) -> None:
         """Resume from the extrapolated value, but never from less than the stored value."""
         self._serves = True
-        held = clock_ms(self._store.rows)
-        if held is not None:
-            seen = held if self._read is None else self._extrapolated()
-            self._take(max(held, min(seen, held + UNSAID_MAX_MS)))
+        stored = clock_ms(self._store.rows)
+        if stored is not None:
+            seen = stored if self._read is None else self._extrapolated()
+            self._set_reading(max(stored, min(seen, stored + EXTRAPOLATION_MAX_MS)))
 
     def on_stopped_serving(self) -> None:
         """Follow the next leader's readings from now on."""
@@ -179,11 +179,11 @@ class GroupClock:
         """Do nothing."""
 
     def _state_replaced(self) -> None:
-        held = clock_ms(self._store.rows)
-        if held is not None:
-            self._take(held)
+        stored = clock_ms(self._store.rows)
+        if stored is not None:
+            self._set_reading(stored)
 
-    def _take(self, now_ms: int) -> None:
+    def _set_reading(self, now_ms: int) -> None:
         self._read = now_ms, self._clock.monotonic()
 
     def _extrapolated(self) -> int:

@@ -68,9 +68,9 @@ def apply_settings(rows: RowChanges, command: PutSettings) -> int:
     changed = 0
     for name, value in command.values:
         key = name.encode()
-        held = rows.get(SETTINGS, key)
+        stored = rows.get(SETTINGS, key)
         new = None if value == DEFAULT else value.encode()
-        if held == new:
+        if stored == new:
             continue
         changed += 1
         if new is None:
@@ -128,7 +128,7 @@ class LiveSettings:
             raise InvalidParameterError(str(error)) from error
         return scopes.pop()
 
-    def set_here(self, changes: Mapping[str, str]) -> None:
+    def set_local(self, changes: Mapping[str, str]) -> None:
         """Apply validated changes to replica-scoped settings."""
         for name, value in changes.items():
             if value == DEFAULT:

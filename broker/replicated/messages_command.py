@@ -38,11 +38,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.replicated.command_types import CommandType
-from broker.replicated.uniform_messages import MessageRun
+from broker.replicated.uniform_messages import UniformMessages
 from dledger.codes import MessageFlag
 from dledger.errors import ConfigError, InvariantError, invariant
 from store.state import keys
-from store.state.producer_state import LaneLimits, SendRecord
+from store.state.producer_state import DeduplicationLimits, SendRecord
 
 VERSION: Final = 1
 VERSION_WITH_SENDS: Final = 2
@@ -84,7 +84,7 @@ class EncodedMessage(msgspec.Struct, frozen=True):
     keys: Sequence[bytes] = ()
 
 
-Messages = Sequence[EncodedMessage] | MessageRun
+Messages = Sequence[EncodedMessage] | UniformMessages
 
 
 class SendIdentity(NamedTuple):
@@ -134,7 +134,7 @@ class Part:
         self.physical_offsets: list[int] = []
         # (index key without the physical offset, position of the message)
         self.stems: list[tuple[bytes, int]] = []
-        if isinstance(messages, MessageRun):
+        if isinstance(messages, UniformMessages):
             self.key_lengths = frozenset((messages.stem_bytes,))
             self.stored_bytes = messages.stored_bytes
             size = len(messages) * (messages.stem_bytes + keys.KEY_TAIL.size)
@@ -150,7 +150,11 @@ class Part:
     def first_bytes(self) -> int:
         """Size of the first message."""
         messages = self.messages
-        return messages.first_bytes if isinstance(messages, MessageRun) else len(messages[0].stored)
+        return (
+            messages.first_bytes
+            if isinstance(messages, UniformMessages)
+            else len(messages[0].stored)
+        )
 
     @property
     def command_bytes(self) -> int:
@@ -160,7 +164,7 @@ class Part:
         return HEAD.size + RUN.size + groups + sends_head + self.size_bytes
 
 
-class Singles:
+class SingleMessages:
     """Single messages from many requests for many queues and, after encoding, their offsets.
 
     Attributes:
@@ -182,12 +186,12 @@ class Singles:
     )
 
     def __init__(
-        self, places: Sequence[tuple[int, int]], messages: Sequence[EncodedMessage]
+        self, queues: Sequence[tuple[int, int]], messages: Sequence[EncodedMessage]
     ) -> None:
         """`queues` holds the (topic ID, queue ID) of each message."""
         self.messages = messages
         self.stems: list[tuple[bytes, int]] = []
-        topic_ids = [topic_id for topic_id, _ in places]
+        topic_ids = [topic_id for topic_id, _ in queues]
         self.stored_bytes = _index(topic_ids, messages, self.stems)
         lengths = [len(stem) for stem, _ in self.stems]
         self.key_lengths = frozenset(lengths)
@@ -197,11 +201,11 @@ class Singles:
         self.physical_offsets = [0] * len(messages)
         self.runs: dict[tuple[int, int], list[int]] = {}
         runs = self.runs
-        for number, place in enumerate(places):
-            if place in runs:
-                runs[place].append(number)
+        for number, queue in enumerate(queues):
+            if queue in runs:
+                runs[queue].append(number)
             else:
-                runs[place] = [number]
+                runs[queue] = [number]
 
 
 def _index(
@@ -228,7 +232,7 @@ def _index(
 
 
 # A set of messages and the positions of those for one queue. For a `Part`, that is all of them.
-_Share = tuple[Part | Singles, Sequence[int]]
+_Share = tuple[Part | SingleMessages, Sequence[int]]
 
 
 class MessagesBuilder:
@@ -247,13 +251,13 @@ class MessagesBuilder:
         "size_bytes",
     )
 
-    def __init__(self, limits: LaneLimits | None = None) -> None:
+    def __init__(self, limits: DeduplicationLimits | None = None) -> None:
         """`limits` is written into the command if any part has an identity."""
         self.size_bytes = HEAD.size
-        self._limits = limits or LaneLimits()
+        self._limits = limits or DeduplicationLimits()
         self._has_sends = False
         self._stored_bytes = 0
-        self._singles: list[Singles] = []
+        self._singles: list[SingleMessages] = []
         self._runs: dict[tuple[int, int], list[_Share]] = {}
         self._key_lengths: frozenset[int] = frozenset()
 
@@ -268,14 +272,14 @@ class MessagesBuilder:
             self.size_bytes += SENDS_HEAD.size
         self._add_share((topic_id, queue_id), (part, range(len(part.messages))))
 
-    def add_singles(self, singles: Singles) -> None:
+    def add_singles(self, singles: SingleMessages) -> None:
         """Add single messages, each after those already added for its queue."""
         self._add_sizes(singles)
         self._singles.append(singles)
-        for place, numbers in singles.runs.items():
-            self._add_share(place, (singles, numbers))
+        for queue, numbers in singles.runs.items():
+            self._add_share(queue, (singles, numbers))
 
-    def _add_sizes(self, messages: Part | Singles) -> None:
+    def _add_sizes(self, messages: Part | SingleMessages) -> None:
         self._stored_bytes += messages.stored_bytes
         self.size_bytes += messages.size_bytes
         if not messages.key_lengths <= self._key_lengths:
@@ -283,10 +287,10 @@ class MessagesBuilder:
             self.size_bytes += KEY_GROUP.size * (len(lengths) - len(self._key_lengths))
             self._key_lengths = lengths
 
-    def _add_share(self, place: tuple[int, int], share: _Share) -> None:
-        shares = self._runs.get(place)
+    def _add_share(self, queue: tuple[int, int], share: _Share) -> None:
+        shares = self._runs.get(queue)
         if shares is None:
-            self._runs[place] = [share]
+            self._runs[queue] = [share]
             self.size_bytes += RUN.size
         else:
             shares.append(share)
@@ -318,7 +322,7 @@ class MessagesBuilder:
             queue_offset = take_offsets(topic_id, queue_id, count)
             runs.append(RUN.pack(topic_id, queue_id, queue_offset, count))
             for messages, numbers in shares:
-                if isinstance(messages, Singles):
+                if isinstance(messages, SingleMessages):
                     position = encoded.add_singles(messages, numbers, queue_offset, position)
                 else:
                     messages.first_queue_offset = queue_offset
@@ -391,7 +395,7 @@ class _Encoded:
     def add(self, topic_id: int, part: Part, position: int) -> None:
         """Add a part whose first message is at the physical offset `position`."""
         messages, time_ms = part.messages, self._time_ms
-        if isinstance(messages, MessageRun):
+        if isinstance(messages, UniformMessages):
             positions = part.physical_offsets = messages.positions(position)
             self.units.extend(messages.units(positions))
             self.pieces.extend(messages.pieces(part.first_queue_offset, positions, time_ms))
@@ -412,7 +416,7 @@ class _Encoded:
         self.index(part)
 
     def add_singles(
-        self, singles: Singles, numbers: Sequence[int], queue_offset: int, position: int
+        self, singles: SingleMessages, numbers: Sequence[int], queue_offset: int, position: int
     ) -> int:
         """Add one queue's single messages at these offsets; return the next physical offset."""
         for number in numbers:
@@ -428,7 +432,7 @@ class _Encoded:
             queue_offset += 1
         return position
 
-    def index(self, messages: Part | Singles) -> None:
+    def index(self, messages: Part | SingleMessages) -> None:
         """Add the index records of messages that were already added."""
         positions, records, time_ms = messages.physical_offsets, self.records, self._time_ms
         pack_tail = keys.KEY_TAIL.pack
@@ -482,7 +486,7 @@ class MessagesCommand(NamedTuple):
     key_groups: list[KeyGroup]
     messages: memoryview
     sends: list[SendRecord]
-    limits: LaneLimits | None  # None without sends
+    limits: DeduplicationLimits | None  # None without sends
 
 
 def stored_at_ms(body: Buffer) -> int:
@@ -522,7 +526,7 @@ def decode_messages(body: Buffer) -> MessagesCommand:
     if version == VERSION_WITH_SENDS:
         sends, limits, at = _decode_sends(view, at)
     messages = view[at:]
-    _check_places(view, runs, messages)
+    _check_offsets(view, runs, messages)
     return MessagesCommand(timestamp, runs, groups, messages, sends, limits)
 
 
@@ -539,7 +543,7 @@ def _decode_groups(view: memoryview, at: int, group_count: int) -> tuple[list[Ke
     return groups, at
 
 
-def _decode_sends(view: memoryview, at: int) -> tuple[list[SendRecord], LaneLimits, int]:
+def _decode_sends(view: memoryview, at: int) -> tuple[list[SendRecord], DeduplicationLimits, int]:
     _check(at + SENDS_HEAD.size <= len(view), "sends", view)
     count = SENDS_HEAD.unpack_from(view, at)[0]
     head, at = view[at : at + SENDS_HEAD.size], at + SENDS_HEAD.size
@@ -553,17 +557,17 @@ def _decode_sends(view: memoryview, at: int) -> tuple[list[SendRecord], LaneLimi
     return list(map(SendRecord._make, SEND.iter_unpack(view[at:stop]))), limits, stop
 
 
-def decode_limits(head: Buffer) -> LaneLimits:
+def decode_limits(head: Buffer) -> DeduplicationLimits:
     """Decode the producer state limits from the head of the sends section.
 
     Raises:
         ConfigError: A limit is out of range.
     """
     _, lanes_max, idle_s, batches_max, _ = SENDS_HEAD.unpack(head)
-    return LaneLimits(lanes_max=lanes_max, idle_s=idle_s, batches_max=batches_max)
+    return DeduplicationLimits(lanes_max=lanes_max, idle_s=idle_s, batches_max=batches_max)
 
 
-def _check_places(view: memoryview, runs: list[Run], messages: memoryview) -> None:
+def _check_offsets(view: memoryview, runs: list[Run], messages: memoryview) -> None:
     """Check the units against the messages at both ends of the command, which is cheap."""
     first, _, _ = keys.UNIT.unpack_from(runs[0].units)
     last, size, _ = keys.UNIT.unpack_from(runs[-1].units, len(runs[-1].units) - keys.UNIT_BYTES)

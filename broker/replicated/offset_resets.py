@@ -26,7 +26,7 @@ from typing import Annotated, Final
 import msgspec
 
 from broker.replicated.feature_levels import Level
-from broker.replicated.pop_table import begin_anew, queue_key
+from broker.replicated.pop_table import queue_key, restart_popping
 from store.state.feature_tables import OFFSET_RESETS, RowChanges, RowReader
 from store.state.keys import (
     CONSUMER_OFFSET,
@@ -73,7 +73,7 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         batch.rows.put(OFFSET_RESETS, key, CONSUMER_OFFSET.pack(offset))
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.SECOND_RELEASE:
-            begin_anew(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
+            restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
     return batch.put_consumer_offsets(
         ConsumerOffset(command.group, command.topic, queue_id, offset)
         for queue_id, offset in command.offsets
@@ -95,7 +95,7 @@ def apply_followed(
     return count
 
 
-def without_overtaken(
+def without_stale_commits(
     batch: WriteBatch, offsets: Sequence[ConsumerOffset]
 ) -> Sequence[ConsumerOffset]:
     """Filter out commits that conflict with a pending reset.
@@ -105,10 +105,10 @@ def without_overtaken(
     """
     if batch.level < Level.THIRD_RELEASE or not batch.rows.scan(OFFSET_RESETS, b"", limit=1):
         return offsets
-    return [offset for offset in offsets if not _is_overtaken(batch, offset)]
+    return [offset for offset in offsets if not _is_stale(batch, offset)]
 
 
-def _is_overtaken(batch: WriteBatch, committed: ConsumerOffset) -> bool:
+def _is_stale(batch: WriteBatch, committed: ConsumerOffset) -> bool:
     topic = batch.topic(committed.topic)
     if topic is None:
         return True
@@ -158,7 +158,7 @@ class PendingResets:
         offset = pending.get(key)
         return None if offset is None or self._followed.get(key) == offset else offset
 
-    def has_come(self, key: Key, offset: int) -> None:
+    def record_reached(self, key: Key, offset: int) -> None:
         """Record that a member has reached the target offset. Leader only."""
         self._followed[key] = offset
         self._follow(key, offset)

@@ -15,7 +15,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from broker.replicated.attached_commands import Boarded, Rider
+from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import (
     SPAN_MAX,
@@ -26,7 +26,7 @@ from broker.replicated.pop_table import (
     are_done,
     clear,
     drop_runs,
-    lowest_out,
+    lowest_in_flight,
     pack_bits,
     put_queue,
     put_run,
@@ -39,7 +39,7 @@ from broker.replicated.pop_table import (
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
 ACKS_PER_COMMAND_MAX: Final = 4096
-ENDED_RIDER: Final = 0x50
+ATTACHED_ACK: Final = 0x50
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _QueueId = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF)]
@@ -197,15 +197,15 @@ class _Checked:
 
     def _fits(self) -> bool:
         part, row = self.part, self.row
-        begins_anew = part.seen_cursor < 0
+        restarts = part.seen_cursor < 0
         # Acks advance the consumer offset without invalidating a concurrent selection.
-        if self.offset != part.seen_offset and (begins_anew or not self.is_new):
+        if self.offset != part.seen_offset and (restarts or not self.is_new):
             return False
         if part.seen_cursor != valid_cursor(row, self.offset):
             return False
-        if row is not None and (begins_anew or self.is_new):
+        if row is not None and (restarts or self.is_new):
             # New receipt handles must differ from all handles issued before the restart.
-            self.pop_ms_min = row.newest_pop_ms + begins_anew
+            self.pop_ms_min = row.newest_pop_ms + restarts
         for pick in (*part.taken, *part.dropped):
             run = run_row(self.batch.rows, self.queue, pick.key)
             if run is None or unpack_bits(pick.bits) & ~unpack_bits(run.bits):
@@ -240,7 +240,7 @@ class _Checked:
             max(row.newest_pop_ms, pop_ms),
             attempt_id,
         )
-        _settle(self.batch, self.group, part.topic, part.queue_id, self.queue, row)
+        _store_queue(self.batch, self.group, part.topic, part.queue_id, self.queue, row)
 
     def _run(self, until_ms: int, step: int) -> RunRow:
         """Return the new run. Redelivered messages add `step` to their delivery count."""
@@ -253,7 +253,7 @@ class _Checked:
         rest = unpack_bits(part.bits)
         for pick, run in zip(part.taken, runs, strict=True):
             wanted = unpack_bits(pick.bits)
-            for deliveries, out in run.tallies():
+            for deliveries, out in run.delivery_counts():
                 bits = _shifted(out & wanted, pick.key.start - part.start) & rest
                 rest ^= bits
                 times[deliveries + step] = times.get(deliveries + step, 0) | bits
@@ -263,8 +263,8 @@ class _Checked:
         return RunRow(until_ms, least, part.bits, packed)
 
 
-def _shifted(bits: int, places: int) -> int:
-    return bits << places if places >= 0 else bits >> -places
+def _shifted(bits: int, count: int) -> int:
+    return bits << count if count >= 0 else bits >> -count
 
 
 def apply_acks(batch: WriteBatch, command: AckMessages) -> tuple[int, ...]:
@@ -281,7 +281,7 @@ def apply_acks(batch: WriteBatch, command: AckMessages) -> tuple[int, ...]:
             queues[key] = _AckedQueue(batch, key, ack, topic.topic_id)
         results.append(int(queues[key].acknowledge(ack)))
     for queue in queues.values():
-        queue.settle()
+        queue.store()
     return tuple(results)
 
 
@@ -291,7 +291,7 @@ class _AckedQueue:
     def __init__(self, batch: WriteBatch, key: bytes, ack: Ack, topic_id: int) -> None:
         self._batch = batch
         self._key = key
-        self._place = (ack.group, ack.topic, ack.queue_id)
+        self._queue = (ack.group, ack.topic, ack.queue_id)
         self._row = queue_row(batch.rows, key)
         stored = batch.consumer_offset(ack.group, topic_id, ack.queue_id)
         self._offset = -1 if stored is None else stored
@@ -316,11 +316,11 @@ class _AckedQueue:
             return Acked.STALE
         return Acked.DONE if held else Acked.BEFORE
 
-    def settle(self) -> None:
+    def store(self) -> None:
         if self._is_touched and self._row is not None:
             count = self._row.run_count - self._ended
             row = msgspec.structs.replace(self._row, run_count=count)
-            _settle(self._batch, *self._place, self._key, row)
+            _store_queue(self._batch, *self._queue, self._key, row)
 
 
 def apply_changes(batch: WriteBatch, command: ChangeVisibility) -> tuple[int, ...]:
@@ -339,18 +339,18 @@ def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> in
     rows = batch.rows
     queue = queue_key(change.group, topic.topic_id, change.queue_id)
     run, row = run_row(rows, queue, change.key), queue_row(rows, queue)
-    place = change.offset - change.key.start
+    bit = change.offset - change.key.start
     stored = batch.consumer_offset(change.group, topic.topic_id, change.queue_id)
     if valid_cursor(row, -1 if stored is None else stored) < 0:
         return 0
-    if run is None or row is None or not 0 <= place <= SPAN_MAX:
+    if run is None or row is None or not 0 <= bit <= SPAN_MAX:
         return 0
-    if not unpack_bits(run.bits) >> place & 1:
+    if not unpack_bits(run.bits) >> bit & 1:
         return 0
     pop_ms = max(now_ms, change.key.pop_ms + 1)
-    left = clear(rows, queue, change.key, 1 << place)
+    left = clear(rows, queue, change.key, 1 << bit)
     key = RunKey(change.offset, pop_ms)
-    deliveries = next(times for times, bits in run.tallies() if bits >> place & 1)
+    deliveries = next(times for times, bits in run.delivery_counts() if bits >> bit & 1)
     put_run(rows, queue, key, RunRow(until_ms, deliveries, b"\1"))
     row = msgspec.structs.replace(
         row,
@@ -362,21 +362,21 @@ def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> in
     return pop_ms
 
 
-def ended_rider(ack: Ack) -> Rider:
+def attached_ack(ack: Ack) -> AttachedCommand:
     """Return an attached command that acks messages atomically with storing their copies."""
-    return Rider(ENDED_RIDER, _encode_ack(ack))
+    return AttachedCommand(ATTACHED_ACK, _encode_ack(ack))
 
 
-def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
+def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
     """Apply an attached acknowledgement."""
-    apply_acks(batch, AckMessages([_decode_ack(rider.payload)]))
+    apply_acks(batch, AckMessages([_decode_ack(attached.payload)]))
 
 
-def _settle(
+def _store_queue(
     batch: WriteBatch, group: str, topic: str, queue_id: int, queue: bytes, row: QueueRow
 ) -> None:
     """Store a queue's row, and also the consumer offset if the floor has advanced."""
-    floor = max(lowest_out(batch.rows, queue, row.cursor), row.floor)
+    floor = max(lowest_in_flight(batch.rows, queue, row.cursor), row.floor)
     if floor != row.floor:
         batch.put_consumer_offsets([ConsumerOffset(group, topic, queue_id, floor)])
         row = msgspec.structs.replace(row, floor=floor)

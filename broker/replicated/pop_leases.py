@@ -34,7 +34,7 @@ _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Holder = Annotated[bytes, msgspec.Meta(min_length=HOLDER_BYTES, max_length=HOLDER_BYTES)]
 
 
-class HeldRun(msgspec.Struct, frozen=True, array_like=True):
+class LeasedRun(msgspec.Struct, frozen=True, array_like=True):
     """The full key of a run."""
 
     group: _Name
@@ -43,7 +43,7 @@ class HeldRun(msgspec.Struct, frozen=True, array_like=True):
     key: RunKey
 
 
-class Hold(msgspec.Struct, frozen=True, array_like=True):
+class Lease(msgspec.Struct, frozen=True, array_like=True):
     """The creation or renewal of one consumer's lease.
 
     Attributes:
@@ -56,10 +56,10 @@ class Hold(msgspec.Struct, frozen=True, array_like=True):
     holder: _Holder
     seen_by: str
     until_ms: U62
-    runs: list[HeldRun] = []
+    runs: list[LeasedRun] = []
 
 
-class HoldRuns(msgspec.Struct, frozen=True, array_like=True):
+class RenewLeases(msgspec.Struct, frozen=True, array_like=True):
     """Command that creates or renews leases. Result: a tuple of the runs added to each.
 
     Attributes:
@@ -69,18 +69,18 @@ class HoldRuns(msgspec.Struct, frozen=True, array_like=True):
     """
 
     longest_ms: U62
-    holds: list[Hold]
+    holds: list[Lease]
     group_ms: U62 = 0
 
 
-class EndedHold(msgspec.Struct, frozen=True, array_like=True):
+class EndedLease(msgspec.Struct, frozen=True, array_like=True):
     """A lease to end, with the expiry time that it had when the leader decided to end it."""
 
     holder: _Holder
     until_ms: U62
 
 
-class EndHolds(msgspec.Struct, frozen=True, array_like=True):
+class EndLeases(msgspec.Struct, frozen=True, array_like=True):
     """Command that ends leases and makes their messages visible.
 
     A lease that was renewed in the meantime is kept. A lease with more runs than one entry may move
@@ -94,11 +94,11 @@ class EndHolds(msgspec.Struct, frozen=True, array_like=True):
     """
 
     now_ms: U62
-    holds: list[EndedHold]
-    returned: list[HeldRun] = []
+    holds: list[EndedLease]
+    returned: list[LeasedRun] = []
 
 
-class HoldRow(msgspec.Struct, frozen=True, array_like=True):
+class LeaseRow(msgspec.Struct, frozen=True, array_like=True):
     """The expiry time of a lease, and the replica that renewed it last."""
 
     until_ms: int
@@ -106,7 +106,7 @@ class HoldRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(HoldRow).decode
+_decode = msgspec.msgpack.Decoder(LeaseRow).decode
 
 
 def holder_of(client_id: str) -> bytes:
@@ -117,13 +117,13 @@ def holder_of(client_id: str) -> bytes:
 # --- reading --------------------------------------------------------------------------------------
 
 
-def hold_row(rows: RowReader, holder: bytes) -> HoldRow | None:
+def lease_row(rows: RowReader, holder: bytes) -> LeaseRow | None:
     """Return a consumer's lease, or None."""
     raw = rows.get(POP, b"l" + holder)
     return None if raw is None else _decode(raw)
 
 
-def all_holds(rows: RowReader) -> list[tuple[bytes, HoldRow]]:
+def all_leases(rows: RowReader) -> list[tuple[bytes, LeaseRow]]:
     """Return all leases as (holder, row) pairs."""
     return [(key[1:], _decode(raw)) for key, raw in rows.scan(POP, b"l")]
 
@@ -131,31 +131,31 @@ def all_holds(rows: RowReader) -> list[tuple[bytes, HoldRow]]:
 # --- applying -------------------------------------------------------------------------------------
 
 
-def apply_hold(batch: WriteBatch, command: HoldRuns) -> tuple[int, ...]:
+def apply_renew(batch: WriteBatch, command: RenewLeases) -> tuple[int, ...]:
     """Add runs to leases and extend their expiry times."""
-    return tuple(_hold(batch, hold, command) for hold in command.holds)
+    return tuple(_renew(batch, lease, command) for lease in command.holds)
 
 
-def _hold(batch: WriteBatch, hold: Hold, command: HoldRuns) -> int:
+def _renew(batch: WriteBatch, lease: Lease, command: RenewLeases) -> int:
     rows = batch.rows
     taken = 0
-    for run in hold.runs:
+    for run in lease.runs:
         queue = _queue_of(batch, run)
         held = None if queue is None else run_row(rows, queue, run.key)
         if queue is not None and held is not None:
             begin_ms = command.group_ms or run.key.pop_ms
             until_ms = max(held.until_ms, begin_ms + command.longest_ms)
-            set_time(rows, queue, run.key, until_ms, hold.holder)
+            set_time(rows, queue, run.key, until_ms, lease.holder)
             taken += 1
-    raw = rows.get(POP, b"l" + hold.holder)
+    raw = rows.get(POP, b"l" + lease.holder)
     if raw is None and not taken:
         return 0  # all its messages are already acknowledged
-    until_ms = hold.until_ms if raw is None else max(hold.until_ms, _decode(raw).until_ms)
-    rows.put(POP, b"l" + hold.holder, _encode(HoldRow(until_ms, hold.seen_by)))
+    until_ms = lease.until_ms if raw is None else max(lease.until_ms, _decode(raw).until_ms)
+    rows.put(POP, b"l" + lease.holder, _encode(LeaseRow(until_ms, lease.seen_by)))
     return taken
 
 
-def apply_end(batch: WriteBatch, command: EndHolds) -> tuple[int, ...]:
+def apply_end(batch: WriteBatch, command: EndLeases) -> tuple[int, ...]:
     """End leases, up to the limit of runs per command."""
     rows = batch.rows
     topics: set[int] = set()
@@ -180,6 +180,6 @@ def apply_end(batch: WriteBatch, command: EndHolds) -> tuple[int, ...]:
     return tuple(sorted(topics))
 
 
-def _queue_of(batch: WriteBatch, run: HeldRun) -> bytes | None:
+def _queue_of(batch: WriteBatch, run: LeasedRun) -> bytes | None:
     topic = batch.topic(run.topic)
     return None if topic is None else queue_key(run.group, topic.topic_id, run.queue_id)

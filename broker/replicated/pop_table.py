@@ -79,7 +79,7 @@ class RunRow(msgspec.Struct, frozen=True, array_like=True):
     others: tuple[tuple[int, bytes], ...] = ()
     holder: bytes = b""
 
-    def tallies(self) -> list[tuple[int, int]]:
+    def delivery_counts(self) -> list[tuple[int, int]]:
         """Return (delivery count, bitmap) pairs for the in-flight messages."""
         out = unpack_bits(self.bits)
         if not self.others:
@@ -176,7 +176,7 @@ def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, R
     return found
 
 
-def lowest_out(rows: RowChanges, queue: bytes, cursor: int) -> int:
+def lowest_in_flight(rows: RowChanges, queue: bytes, cursor: int) -> int:
     """Return a lower bound of the in-flight offsets, at most `cursor`.
 
     Runs are ordered by start, so the third run's start bounds all later runs. The first two runs
@@ -225,7 +225,7 @@ def put_run(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow) -> None:
     rows.put(POP, _run_key(queue, key), _encode(run))
     rows.put(POP, _visible_key(queue, key, run.until_ms), b"")
     if run.holder:
-        rows.put(POP, _held_key(run.holder, queue, key), b"")
+        rows.put(POP, _lease_key(run.holder, queue, key), b"")
 
 
 def clear(rows: RowChanges, queue: bytes, key: RunKey, bits: int) -> int:
@@ -267,7 +267,7 @@ def drop_runs(rows: RowChanges, queues: bytes) -> None:
         _delete_run(rows, row[1:at], RunKey(*_RUN.unpack_from(row, at)), _decode_run(raw))
 
 
-def begin_anew(rows: RowChanges, queue: bytes) -> None:
+def restart_popping(rows: RowChanges, queue: bytes) -> None:
     """Make popping restart from the consumer offset, even if that equals the floor."""
     row = queue_row(rows, queue)
     if row is not None:
@@ -298,7 +298,7 @@ def _delete_run(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow) -> Non
     rows.delete(POP, _run_key(queue, key))
     rows.delete(POP, _visible_key(queue, key, run.until_ms))
     if run.holder:
-        rows.delete(POP, _held_key(run.holder, queue, key))
+        rows.delete(POP, _lease_key(run.holder, queue, key))
 
 
 def _run_key(queue: bytes, key: RunKey) -> bytes:
@@ -309,5 +309,5 @@ def _visible_key(queue: bytes, key: RunKey, until_ms: int) -> bytes:
     return b"v" + queue + _VISIBLE.pack(until_ms, key.start, key.pop_ms)
 
 
-def _held_key(holder: bytes, queue: bytes, key: RunKey) -> bytes:
+def _lease_key(holder: bytes, queue: bytes, key: RunKey) -> bytes:
     return b"h" + holder + queue + _RUN.pack(key.start, key.pop_ms)

@@ -159,7 +159,7 @@ def holder(rows: RowReader, group: str, topic: str, queue_id: int, now_ms: int) 
     return row.client_id if now_ms - row.renewed_ms < EXPIRY_MS else None
 
 
-def acceptable(
+def lockable_queues(
     queues: Sequence[tuple[str, str, int]],
     *,
     broker_name: str,

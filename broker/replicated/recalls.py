@@ -30,7 +30,7 @@ _TIME: Final = Struct(">cQ")
 _WHEN: Final = Struct(">Q")
 
 
-def note_recalled(rows: RowChanges, topic: bytes, unique_key: bytes) -> None:
+def record_recall(rows: RowChanges, topic: bytes, unique_key: bytes) -> None:
     """Record a recall and prune expired records."""
     now_ms = clock_ms(rows) or 0
     name = _name(topic, unique_key)

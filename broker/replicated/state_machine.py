@@ -30,14 +30,14 @@ from broker.replicated import (
     transaction_table,
     users,
 )
-from broker.replicated.attached_commands import Boarded, decode_riders
-from broker.replicated.bulk_apply import apply_lone_messages
+from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
+from broker.replicated.bulk_apply import apply_single_messages
 from broker.replicated.change_events import AppliedEffects, MessagesApplied
 from broker.replicated.command_types import RAFT_TYPES_END, CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.digest import after_entry, after_messages
 from broker.replicated.feature_levels import Level, check_level
-from broker.replicated.group_clock import clock_ms, move_on
+from broker.replicated.group_clock import advance_clock, clock_ms
 from broker.replicated.messages_command import KeyGroup, decode_messages
 from broker.replicated.metadata_commands import (
     CheckDigest,
@@ -52,8 +52,8 @@ from broker.replicated.metadata_commands import (
     TrimQueues,
     offsets_of,
 )
-from broker.replicated.offset_resets import without_overtaken
-from broker.replicated.topic_generations import begin_life, end_life
+from broker.replicated.offset_resets import without_stale_commits
+from broker.replicated.topic_generations import begin_generation, end_generation
 from dledger.errors import StoreError, invariant
 from store.state import keys
 from store.state.feature_tables import RowChanges
@@ -65,18 +65,18 @@ _Queues = list[tuple[int, int]]
 # The field in which each command carries the leader's reading of the group clock.
 _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     group_clock.TimeSeen: "now_ms",
-    transaction_table.EndHalves: "now_ms",
-    pop_leases.EndHolds: "now_ms",
-    pop_leases.HoldRuns: "group_ms",
+    transaction_table.EndTransactions: "now_ms",
+    pop_leases.EndLeases: "now_ms",
+    pop_leases.RenewLeases: "group_ms",
     pop_commands.PopMessages: "group_ms",
     pop_commands.ChangeVisibility: "group_ms",
 }
 ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] = {
     queue_locks.LockQueues: queue_locks.apply_lock,
     queue_locks.UnlockQueues: queue_locks.apply_unlock,
-    transaction_table.EndHalves: transaction_table.apply_end,
+    transaction_table.EndTransactions: transaction_table.apply_end,
     transaction_table.ChecksSent: transaction_table.apply_checks,
-    transaction_table.KeepHalves: transaction_table.apply_keep,
+    transaction_table.KeepHalfMessages: transaction_table.apply_keep,
     group_clock.TimeSeen: group_clock.apply_time,
     live_settings.PutSettings: live_settings.apply_settings,
     users.ChangeAccess: users.apply_access,
@@ -90,8 +90,8 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
     pop_commands.AckMessages: pop_commands.apply_acks,
     pop_commands.ChangeVisibility: pop_commands.apply_changes,
     request_modes.SetRequestMode: request_modes.apply,
-    pop_leases.HoldRuns: pop_leases.apply_hold,
-    pop_leases.EndHolds: pop_leases.apply_end,
+    pop_leases.RenewLeases: pop_leases.apply_renew,
+    pop_leases.EndLeases: pop_leases.apply_end,
 }
 
 
@@ -103,7 +103,7 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
     type_ = type(command)
     group_ms = getattr(command, _GROUP_TIME.get(type_, ""), 0)
     if group_ms and batch.level >= Level.THIRD_RELEASE:
-        effects.clock_moved(group_clock.move_on(batch.rows, group_ms))
+        effects.clock_moved(group_clock.advance_clock(batch.rows, group_ms))
     if type_ in ON_ROWS:
         return ON_ROWS[type_](batch.rows, command)
     if type_ in _MOVES:
@@ -111,12 +111,12 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
     return _ON_BATCH[type_](batch, command)
 
 
-def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
+def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
     """Apply an attached command whose messages were stored."""
-    if rider.kind == pop_commands.ENDED_RIDER:
-        pop_commands.apply_rider(batch, rider)
+    if attached.kind == pop_commands.ATTACHED_ACK:
+        pop_commands.apply_attached(batch, attached)
     else:
-        transaction_table.apply_rider(batch.rows, rider)
+        transaction_table.apply_attached(batch.rows, attached)
 
 
 def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
@@ -274,7 +274,7 @@ class BrokerStateMachine:
         results: list[object] = []
         if batch.level >= Level.SECOND_RELEASE:
             positions = range(at, min(at + until_checkpoint, len(entries)))
-            count = apply_lone_messages(batch, entries, positions, index, effects)
+            count = apply_single_messages(batch, entries, positions, index, effects)
             results = [_ALL_STORED] * count
         if not results:
             results = [_apply_entry(batch, entries[at], effects)]
@@ -302,7 +302,7 @@ def messages_of(body: Buffer) -> Buffer | None:
     if type_ == CommandType.MESSAGES:
         return body
     if type_ == CommandType.MESSAGES_WITH_RIDERS:
-        return decode_riders(body)[1]
+        return decode_attached(body)[1]
     return timer_commands.messages_of(body) if timer_commands.is_timer_command(type_) else None
 
 
@@ -331,15 +331,15 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
     if timer_commands.is_timer_command(type_):
         return timer_commands.apply(batch, index, body, effects, _apply_messages)
     if type_ == CommandType.MESSAGES_WITH_RIDERS:
-        riders, messages = decode_riders(body)
+        attachments, messages = decode_attached(body)
         applied = _apply_messages(batch, index, messages, effects)
         if batch.level >= Level.THIRD_RELEASE:
-            effects.clock_moved(move_on(batch.rows, riders[0].time_ms))
-        for rider in riders:
+            effects.clock_moved(advance_clock(batch.rows, attachments[0].time_ms))
+        for attached in attachments:
             # An attached command takes effect if and only if its messages were stored. Otherwise a
             # transaction could end, or a popped message be acked, without its copy.
-            if rider.topic_id not in applied.missing_topic_ids:
-                apply_rider(batch, rider)
+            if attached.topic_id not in applied.missing_topic_ids:
+                apply_attached(batch, attached)
         return applied
     effects.settings |= type_ in (CommandType.PUT_SETTINGS, CommandType.CHANGE_ACCESS)
     command = decode_entry(body)
@@ -401,7 +401,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
                 effects.topics.append(config.name)
                 topic = batch.put_topic(config)
                 if batch.level >= Level.SECOND_RELEASE:
-                    begin_life(batch, topic)
+                    begin_generation(batch, topic)
             return topic
         case DeleteTopic(name):
             topic = batch.topic(name)
@@ -413,7 +413,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
                 del effects.queues[queue]
             if batch.level >= Level.SECOND_RELEASE:
                 # Before the deletion, while the queues' end offsets can still be read.
-                end_life(batch, topic)
+                end_generation(batch, topic)
             topic_deleted(batch, topic.topic_id)
             return batch.delete_topic(name)
         case PutGroup(config, only_create):
@@ -431,7 +431,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             return existed
         case CommitOffsets():
             # A commit that raced with an offset reset must not undo the reset.
-            stored = batch.put_consumer_offsets(without_overtaken(batch, offsets_of(command)))
+            stored = batch.put_consumer_offsets(without_stale_commits(batch, offsets_of(command)))
             effects.offsets_stored += stored
             return stored
         case TrimQueues(minimums):

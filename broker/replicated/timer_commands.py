@@ -24,7 +24,7 @@ from broker.replicated.change_events import AppliedEffects, MessagesApplied
 from broker.replicated.command_types import CommandType
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import MessagesCommand, Run
-from broker.replicated.recalls import note_recalled
+from broker.replicated.recalls import record_recall
 from dledger.errors import InvariantError, invariant
 from dledger.message import get_property, stored_properties
 from store.state import keys
@@ -140,7 +140,7 @@ def _recall(batch: WriteBatch, key: bytes) -> bool:
     stored = _remove(batch, key)
     if stored is not None and batch.level >= Level.THIRD_RELEASE:
         topic = get_property(stored_properties(stored), _REAL_TOPIC) or b""
-        note_recalled(batch.rows, topic, unique_key_of(stored))
+        record_recall(batch.rows, topic, unique_key_of(stored))
     return stored is not None
 
 

@@ -16,17 +16,17 @@ from typing import Final
 import msgspec
 
 from dledger.model import TopicConfig
-from store.state.feature_tables import TOPIC_LIVES, RowChanges, RowReader
+from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
 from store.state.keys import CHUNK_UNITS
 from store.state.write_batch import WriteBatch
 
-LIVES_MAX: Final = 1000
+GENERATIONS_MAX: Final = 1000
 GROUPS_MAX: Final = 1000
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Lives(msgspec.Struct, frozen=True, array_like=True):
+class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
     """The latest generation of a topic that was deleted at least once.
 
     Attributes:
@@ -41,13 +41,13 @@ class Lives(msgspec.Struct, frozen=True, array_like=True):
     groups: list[str] = []
 
 
-_decode = msgspec.msgpack.Decoder(Lives).decode
+_decode = msgspec.msgpack.Decoder(TopicGeneration).decode
 
 
-def end_life(batch: WriteBatch, topic: TopicConfig) -> None:
+def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     """Record the end offsets and consumer groups of a topic that is about to be deleted."""
     rows, name = batch.rows, topic.name.encode()
-    known = lives_of(rows, topic.name)
+    known = generation_of(rows, topic.name)
     starts = dict(enumerate(known.starts))
     for queue_id in batch.queue_ids(topic.topic_id):
         _, stop = batch.queue_bounds(topic.topic_id, queue_id)
@@ -56,42 +56,46 @@ def end_life(batch: WriteBatch, topic: TopicConfig) -> None:
     if not starts and not groups:
         return
     listed = [starts.get(queue_id, 0) for queue_id in range(max(starts, default=-1) + 1)]
-    rows.put(TOPIC_LIVES, name, _encode(Lives(topic.topic_id, listed, groups)))
-    held = rows.scan(TOPIC_LIVES, b"", limit=LIVES_MAX + 1)
-    if len(held) > LIVES_MAX:
-        rows.delete(TOPIC_LIVES, min(held, key=lambda row: _decode(row[1]).topic_id)[0])
+    rows.put(TOPIC_GENERATIONS, name, _encode(TopicGeneration(topic.topic_id, listed, groups)))
+    stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX + 1)
+    if len(stored) > GENERATIONS_MAX:
+        rows.delete(TOPIC_GENERATIONS, min(stored, key=lambda row: _decode(row[1]).topic_id)[0])
 
 
-def begin_life(batch: WriteBatch, topic: TopicConfig) -> None:
+def begin_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     """Set the start offsets of the new queues of a created or updated topic."""
-    lives = lives_of(batch.rows, topic.name)
-    if not lives.topic_id:
+    generation = generation_of(batch.rows, topic.name)
+    if not generation.topic_id:
         return
     count = max(topic.read_queue_count, topic.write_queue_count)
-    for queue_id, start in enumerate(lives.starts[:count]):
+    for queue_id, start in enumerate(generation.starts[:count]):
         if start and batch.queue_bounds(topic.topic_id, queue_id) == (0, 0):
             batch.begin_queue(topic.topic_id, queue_id, start)
-    if lives.topic_id != topic.topic_id:
-        row = _encode(Lives(topic.topic_id, lives.starts, lives.groups))
-        batch.rows.put(TOPIC_LIVES, topic.name.encode(), row)
+    if generation.topic_id != topic.topic_id:
+        row = _encode(TopicGeneration(topic.topic_id, generation.starts, generation.groups))
+        batch.rows.put(TOPIC_GENERATIONS, topic.name.encode(), row)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
     """Remove a consumer group that is deleted with its offsets from all generations."""
-    for key, value in rows.scan(TOPIC_LIVES, b"", limit=LIVES_MAX):
-        lives = _decode(value)
-        if group in lives.groups:
-            left = [name for name in lives.groups if name != group]
-            rows.put(TOPIC_LIVES, key, _encode(Lives(lives.topic_id, lives.starts, left)))
+    for key, value in rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX):
+        generation = _decode(value)
+        if group in generation.groups:
+            left = [name for name in generation.groups if name != group]
+            rows.put(
+                TOPIC_GENERATIONS,
+                key,
+                _encode(TopicGeneration(generation.topic_id, generation.starts, left)),
+            )
 
 
 def first_offset(rows: RowReader, topic: str, queue_id: int) -> int:
     """Return a queue's first offset in the topic's current generation."""
-    starts = lives_of(rows, topic).starts
+    starts = generation_of(rows, topic).starts
     return starts[queue_id] if 0 <= queue_id < len(starts) else 0
 
 
-def lives_of(rows: RowReader | RowChanges, topic: str) -> Lives:
+def generation_of(rows: RowReader | RowChanges, topic: str) -> TopicGeneration:
     """Return a topic's generation record, or an empty record if none is stored."""
-    value = rows.get(TOPIC_LIVES, topic.encode())
-    return Lives(0, []) if value is None else _decode(value)
+    value = rows.get(TOPIC_GENERATIONS, topic.encode())
+    return TopicGeneration(0, []) if value is None else _decode(value)

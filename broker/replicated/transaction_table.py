@@ -28,7 +28,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker.replicated.attached_commands import Boarded, Rider
+from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
 from store.state.feature_tables import TRANSACTIONS, RowChanges, RowReader
 
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
@@ -44,7 +44,7 @@ _END: Final = Struct(">BQ")
 _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
-class RiderKind(IntEnum):
+class AttachedKind(IntEnum):
     """The kinds of attached command that transactions use."""
 
     OPEN_HALF = 1
@@ -86,7 +86,7 @@ class EndRow(msgspec.Struct, frozen=True, array_like=True):
     physical_offset: int
 
 
-class EndHalves(msgspec.Struct, frozen=True, array_like=True):
+class EndTransactions(msgspec.Struct, frozen=True, array_like=True):
     """Command that ends transactions without a message. Result: whether each was open."""
 
     now_ms: _U62
@@ -100,7 +100,7 @@ class ChecksSent(msgspec.Struct, frozen=True, array_like=True):
     halves: list[tuple[_U62, bool]]
 
 
-class KeepHalves(msgspec.Struct, frozen=True, array_like=True):
+class KeepHalfMessages(msgspec.Struct, frozen=True, array_like=True):
     """Command that copies open half messages into the table before retention deletes them.
 
     Requires `Level.SECOND_RELEASE`. Result: None.
@@ -114,39 +114,41 @@ _decode_half = msgspec.msgpack.Decoder(HalfRow).decode
 _decode_end = msgspec.msgpack.Decoder(EndRow).decode
 
 
-def open_rider(group: str, immunity_ms: int) -> Rider:
+def attached_open(group: str, immunity_ms: int) -> AttachedCommand:
     """Return the attached command that opens a transaction for its half message.
 
     Args:
         group: The producer group.
         immunity_ms: The time from storing the half message to the first check.
     """
-    return Rider(RiderKind.OPEN_HALF, _OPEN.pack(min(immunity_ms, 0xFFFF_FFFF)) + group.encode())
+    return AttachedCommand(
+        AttachedKind.OPEN_HALF, _OPEN.pack(min(immunity_ms, 0xFFFF_FFFF)) + group.encode()
+    )
 
 
-def end_rider(half_offset: int, outcome: Outcome) -> Rider:
+def attached_end(half_offset: int, outcome: Outcome) -> AttachedCommand:
     """Return the attached command that ends a transaction when its message is stored."""
-    return Rider(RiderKind.END_HALF, _END.pack(outcome, half_offset))
+    return AttachedCommand(AttachedKind.END_HALF, _END.pack(outcome, half_offset))
 
 
-def apply_rider(rows: RowChanges, rider: Boarded) -> None:
+def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
     """Apply an attached command that opens or ends a transaction."""
-    if rider.kind == RiderKind.OPEN_HALF:
-        (immunity_ms,) = _OPEN.unpack_from(rider.payload)
+    if attached.kind == AttachedKind.OPEN_HALF:
+        (immunity_ms,) = _OPEN.unpack_from(attached.payload)
         half = HalfRow(
-            physical_offset=rider.physical_offset,
-            size_bytes=rider.size_bytes,
-            group=rider.payload[_OPEN.size :].decode(),
-            stored_ms=rider.time_ms,
-            due_ms=rider.time_ms + immunity_ms,
+            physical_offset=attached.physical_offset,
+            size_bytes=attached.size_bytes,
+            group=attached.payload[_OPEN.size :].decode(),
+            stored_ms=attached.time_ms,
+            due_ms=attached.time_ms + immunity_ms,
         )
-        _put_half(rows, rider.queue_offset, half)
-    elif rider.kind == RiderKind.END_HALF:
-        outcome, half_offset = _END.unpack(rider.payload)
-        _end(rows, half_offset, outcome, rider.time_ms)
+        _put_half(rows, attached.queue_offset, half)
+    elif attached.kind == AttachedKind.END_HALF:
+        outcome, half_offset = _END.unpack(attached.payload)
+        _end(rows, half_offset, outcome, attached.time_ms)
 
 
-def apply_end(rows: RowChanges, command: EndHalves) -> list[bool]:
+def apply_end(rows: RowChanges, command: EndTransactions) -> list[bool]:
     """End the given transactions, and return whether each was open."""
     return [
         _end(rows, half_offset, outcome, command.now_ms) for half_offset, outcome in command.ends
@@ -166,7 +168,7 @@ def apply_checks(rows: RowChanges, command: ChecksSent) -> None:
         _put_half(rows, half_offset, later)
 
 
-def apply_keep(rows: RowChanges, command: KeepHalves) -> None:
+def apply_keep(rows: RowChanges, command: KeepHalfMessages) -> None:
     """Store copies of half messages, skipping transactions that have ended."""
     for half_offset, stored in command.messages:
         if open_half(rows, half_offset) is not None:
@@ -178,7 +180,7 @@ def kept_message(rows: RowReader, half_offset: int) -> bytes | None:
     return rows.get(TRANSACTIONS, _OFFSET.pack(b"m", half_offset))
 
 
-def halves_before(
+def transactions_before(
     rows: RowReader, physical_offset: int, *, start: int = 0, limit: int
 ) -> list[tuple[int, HalfRow]]:
     """Return open transactions whose half messages precede a physical offset, in order.
@@ -210,7 +212,7 @@ def ended_half(rows: RowReader, half_offset: int) -> EndRow | None:
     return None if raw is None else _decode_end(raw)
 
 
-def due_halves(rows: RowReader, now_ms: int, limit: int) -> list[tuple[int, HalfRow]]:
+def due_transactions(rows: RowReader, now_ms: int, limit: int) -> list[tuple[int, HalfRow]]:
     """Return the open transactions that are due for a check, most overdue first.
 
     Cost: proportional to `limit`, not to the number of open transactions.

@@ -7,13 +7,13 @@ from itertools import repeat
 from struct import Struct
 from typing import Final
 
-from dledger.message import StoredRun
+from dledger.message import StoredBatch
 from store.state import keys
 
 UNIQUE_KEY_BYTES_MAX: Final = keys.KEY_BYTES_MAX
 
 
-class MessageRun:
+class UniformMessages:
     """A batch of messages that differ only in body and unique key.
 
     It is equivalent to a list with one `EncodedMessage` per message.
@@ -27,7 +27,7 @@ class MessageRun:
 
     __slots__ = ("_stored", "stem_bytes", "stored_bytes", "tag_hash", "unique_keys")
 
-    def __init__(self, stored: StoredRun, tag_hash: int, unique_keys: Sequence[bytes]) -> None:
+    def __init__(self, stored: StoredBatch, tag_hash: int, unique_keys: Sequence[bytes]) -> None:
         """All `unique_keys` must have the same length, at most `UNIQUE_KEY_BYTES_MAX`."""
         self._stored = stored
         self.tag_hash = tag_hash

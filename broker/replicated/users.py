@@ -25,8 +25,8 @@ def apply_access(rows: RowChanges, command: ChangeAccess) -> int:
     """Apply `ChangeAccess` and return the number of rows changed."""
     changed = 0
     for key, value in command.rows:
-        held = rows.get(ACCESS, key)
-        if held == (value or None):
+        stored = rows.get(ACCESS, key)
+        if stored == (value or None):
             continue
         changed += 1
         if value:

@@ -19,7 +19,7 @@ class PartlyDoneError(RequestError):
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
 
-async def change_in_turn(names: Iterable[str], change: Callable[[str], Awaitable[None]]) -> None:
+async def change_each(names: Iterable[str], change: Callable[[str], Awaitable[None]]) -> None:
     """Apply `change` to each name in order, stopping at the first failure.
 
     Raises:

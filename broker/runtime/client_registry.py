@@ -25,7 +25,7 @@ Key = TypeVar("Key")
 Value = TypeVar("Value")
 
 # A member's normalized subscriptions: sorted (topic, filter type, expression) triples.
-Wanted = tuple[tuple[str, str, str], ...]
+SubscriptionSet = tuple[tuple[str, str, str], ...]
 
 GROUPS_PER_HEARTBEAT_MAX = 1024
 TOPICS_PER_GROUP_MAX = 4096
@@ -83,9 +83,9 @@ class Member:
 
     identity: ClientIdentity
     last_seen_ms: int
-    wanted: Wanted | None = None  # None: not reported yet
+    wanted: SubscriptionSet | None = None  # None: not reported yet
 
-    def may_want(self, topic: str) -> bool:
+    def may_subscribe_to(self, topic: str) -> bool:
         """Return whether the member subscribes to a topic or has not reported its topics."""
         return self.wanted is None or any(name == topic for name, _, _ in self.wanted)
 
@@ -163,13 +163,13 @@ class ClientRegistry:
         members = self._producers.get(group)
         member = members.get(identity.connection_id) if members else None
         if member is not None:
-            self._note_producer(identity)
+            self._index_producer(identity)
             member.identity, member.last_seen_ms = identity, now_ms
             return
         self._admit(new_group=members is None)
         self._producers.setdefault(group, {})[identity.connection_id] = Member(identity, now_ms)
         self._producer_groups_of.setdefault(identity.connection_id, set()).add(group)
-        self._note_producer(identity)
+        self._index_producer(identity)
         self._member_count += 1
 
     def register_consumer(
@@ -180,7 +180,7 @@ class ClientRegistry:
         kind: tuple[str, str, str],
         subscriptions: Sequence[Subscription] | None,
         now_ms: int,
-        refuse_different: bool = False,
+        reject_different: bool = False,
     ) -> bool:
         """Add or refresh a member of a consumer group. On error, nothing is changed.
 
@@ -205,9 +205,9 @@ class ClientRegistry:
             raise InvalidParameterError(text)
         entry = self._consumers.get(group)
         member = entry.members.get(identity.connection_id) if entry else None
-        wanted = None if subscriptions is None else wanted_of(subscriptions)
-        if refuse_different and entry is not None and member is None and wanted is not None:
-            self._refuse_different(entry, identity, wanted)
+        wanted = None if subscriptions is None else normalize_subscriptions(subscriptions)
+        if reject_different and entry is not None and member is None and wanted is not None:
+            self._reject_different(entry, identity, wanted)
         if entry is None or member is None:
             self._admit(new_group=entry is None)
         if entry is None:
@@ -288,9 +288,11 @@ class ClientRegistry:
         """
         entry = self._consumers.get(group)
         members = entry.members.values() if entry else ()
-        return sorted({m.identity.client_id for m in members if not topic or m.may_want(topic)})
+        return sorted(
+            {m.identity.client_id for m in members if not topic or m.may_subscribe_to(topic)}
+        )
 
-    def check_agrees(self, group: str, client_id: str, subscription: Subscription) -> None:
+    def check_same_filter(self, group: str, client_id: str, subscription: Subscription) -> None:
         """Check that no earlier member of a consumer group filters the topic differently.
 
         Members share queues and offsets, so a message that one member filters out is skipped for
@@ -300,7 +302,7 @@ class ClientRegistry:
             SubscriptionDiffersError: An earlier member uses a different filter.
         """
         entry = self._consumers.get(group)
-        [wanted] = wanted_of([subscription])
+        [wanted] = normalize_subscriptions([subscription])
         for member in entry.members.values() if entry else ():
             if member.identity.client_id == client_id:
                 return
@@ -309,7 +311,8 @@ class ClientRegistry:
                     self.guard_counts.refused += 1
                     raise SubscriptionDiffersError(
                         f"{member.identity.client_id} of group {group} subscribes to "
-                        f"{_shown((other,))}, not {_shown((wanted,))}: members share offsets; "
+                        f"{_describe((other,))}, not {_describe((wanted,))}: "
+                        "members share offsets; "
                         f"another filter needs another group ({GUARD}={WARN} allows it)"
                     )
 
@@ -415,8 +418,8 @@ class ClientRegistry:
             )
         entry.differs = differs
 
-    def _refuse_different(
-        self, entry: ConsumerGroup, identity: ClientIdentity, wanted: Wanted
+    def _reject_different(
+        self, entry: ConsumerGroup, identity: ClientIdentity, wanted: SubscriptionSet
     ) -> None:
         others = [
             member.wanted
@@ -427,10 +430,10 @@ class ClientRegistry:
             self.guard_counts.refused += 1
             raise SubscriptionDiffersError(
                 f"group {entry.name} refuses a member that subscribes to other things than the "
-                f"others ({GUARD}={REFUSE}): {_shown(wanted)} instead of {_shown(others[0])}"
+                f"others ({GUARD}={REFUSE}): {_describe(wanted)} instead of {_describe(others[0])}"
             )
 
-    def _note_producer(self, identity: ClientIdentity) -> None:
+    def _index_producer(self, identity: ClientIdentity) -> None:
         number = identity.connection_id
         if self._producer_of.get(number) != identity.client_id:
             self._forget_producer(number)
@@ -478,7 +481,7 @@ def latest(members: Iterable[ClientIdentity]) -> list[ClientIdentity]:
     return list(newest.values())
 
 
-def wanted_of(subscriptions: Iterable[Subscription]) -> Wanted:
+def normalize_subscriptions(subscriptions: Iterable[Subscription]) -> SubscriptionSet:
     """Return subscriptions in a normal form, so that equivalent ones compare equal.
 
     The order of tags and the whitespace around them are ignored.
@@ -495,7 +498,7 @@ def _filter_of(subscription: Subscription) -> tuple[str, str]:
     return language, "*" if not tags or "*" in tags else " || ".join(tags)
 
 
-def _shown(wanted: Wanted) -> str:
+def _describe(wanted: SubscriptionSet) -> str:
     return ", ".join(f"{topic}: {text}" for topic, _, text in wanted)[:200]
 
 

@@ -12,14 +12,14 @@ from typing import Final, NamedTuple, TypeVar
 
 from broker.replicated.pop_table import RunKey
 
-TAKEN_MAX: Final = 20_000
+POPS_MAX: Final = 20_000
 MOVES_MAX: Final = 100_000
 
 Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")
 
 
-class QueueOf(NamedTuple):
+class GroupQueue(NamedTuple):
     """A queue of a topic, as consumed by one consumer group."""
 
     group: str
@@ -33,27 +33,27 @@ class Activity:
     Cost: one dict update per non-empty pop.
     """
 
-    def __init__(self, *, taken_max: int = TAKEN_MAX, moves_max: int = MOVES_MAX) -> None:
-        self._taken_max, self._moves_max = taken_max, moves_max
-        self._taken: dict[tuple[QueueOf, RunKey], str] = {}
-        self._moves: dict[QueueOf, tuple[int, int]] = {}
+    def __init__(self, *, pops_max: int = POPS_MAX, moves_max: int = MOVES_MAX) -> None:
+        self._pops_max, self._moves_max = pops_max, moves_max
+        self._pops: dict[tuple[GroupQueue, RunKey], str] = {}
+        self._moves: dict[GroupQueue, tuple[int, int]] = {}
 
-    def popped(self, queue: QueueOf, run: RunKey, client_id: str) -> None:
+    def popped(self, queue: GroupQueue, run: RunKey, client_id: str) -> None:
         """Record the consumer that received a run of messages."""
-        _put(self._taken, (queue, run), client_id, self._taken_max)
+        _put(self._pops, (queue, run), client_id, self._pops_max)
 
-    def holder(self, queue: QueueOf, run: RunKey) -> str:
+    def holder(self, queue: GroupQueue, run: RunKey) -> str:
         """Return the consumer that received a run of messages, or "" if it is unknown."""
-        return self._taken.get((queue, run), "")
+        return self._pops.get((queue, run), "")
 
-    def committed(self, queue: QueueOf, offset: int, now_ms: int) -> None:
+    def committed(self, queue: GroupQueue, offset: int, now_ms: int) -> None:
         """Record a committed offset, and the time if the offset changed."""
         known = self._moves.get(queue)
         if known is None or known[0] != offset:
             # The first offset seen is not a change, because the previous one is unknown.
             _put(self._moves, queue, (offset, 0 if known is None else now_ms), self._moves_max)
 
-    def moved_ms(self, queue: QueueOf) -> int:
+    def moved_ms(self, queue: GroupQueue) -> int:
         """Return when a group's offset in a queue last changed, or 0 if no change was seen."""
         return self._moves.get(queue, (0, 0))[1]
 

@@ -145,9 +145,9 @@ class LongPolls:
         """Remove and return the pulls of a connection."""
         return self._take(list(self._owners.get(owner, ())))
 
-    def drop_request(self, owner: int, is_it: Callable[[Any], bool]) -> None:
+    def drop_request(self, owner: int, predicate: Callable[[Any], bool]) -> None:
         """Remove a connection's pulls whose `request` satisfies the predicate."""
-        self._take([pull for pull in self._owners.get(owner, ()) if is_it(pull.request)])
+        self._take([pull for pull in self._owners.get(owner, ()) if predicate(pull.request)])
 
     def drop_topic(self, topic_id: int) -> list[ParkedPull]:
         """Remove and return the pulls of a topic."""

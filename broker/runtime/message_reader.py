@@ -6,7 +6,7 @@ import struct
 from collections.abc import Callable
 
 from broker.interfaces import LogView
-from broker.names import HIDING_TOPICS
+from broker.names import CARRIER_TOPICS
 from dledger.errors import OffsetOutOfRangeError, RemoteProtocolError
 from dledger.message import (
     STORED_SIZE_MIN,
@@ -27,7 +27,7 @@ _SIZE_MAX = 8 * 1024 * 1024
 def real_topic(stored: memoryview | bytes) -> str:
     """Return a stored message's topic: the destination topic for a delayed or half message."""
     topic = stored_topic(stored)
-    if topic in HIDING_TOPICS:
+    if topic in CARRIER_TOPICS:
         return decode_properties(stored_properties(stored)).get(Property.REAL_TOPIC, topic)
     return topic
 
@@ -68,7 +68,7 @@ class MessageReader:
         after = first_at_or_after(offset_min, offset_max, timestamp_ms + 1, read)
         return after if after == offset_max else max(offset_min, after - 1)
 
-    def begins_young(
+    def is_young_queue(
         self, topic_id: int, queue_id: int, young_bytes: int, *, first: int = 0
     ) -> bool:
         """Return whether a queue still has its first message, near the end of the log.

@@ -21,9 +21,9 @@ from typing import Final, NamedTuple, TypeVar
 
 SAMPLE_S: Final = 10.0
 KEYS_MAX: Final = 10_000
-PLACES_MAX: Final = 200_000  # tracked (consumer group, queue) pairs
+PULL_OFFSETS_MAX: Final = 200_000  # tracked (consumer group, queue) pairs
 # Upper bounds of the latency buckets, in seconds. A final bucket holds all higher values.
-TIME_CLASSES_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+LATENCY_BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _DAY_MS: Final = 86_400_000
 _MINUTE_SAMPLES: Final = 7  # 60 s plus the starting sample
 _TOTAL_SAMPLES: Final = 61  # 600 s
@@ -56,19 +56,19 @@ class Rate:
     per_time: float
 
 
-class Times:
+class LatencyHistogram:
     """A histogram of durations."""
 
     __slots__ = ("count", "counts", "sum_s")
 
     def __init__(self) -> None:
-        self.counts = [0] * (len(TIME_CLASSES_S) + 1)
+        self.counts = [0] * (len(LATENCY_BUCKETS_S) + 1)
         self.count = 0
         self.sum_s = 0.0
 
     def add(self, seconds: float, times: int = 1) -> None:
         """Record a duration, `times` times."""
-        self.counts[bisect_left(TIME_CLASSES_S, seconds)] += times
+        self.counts[bisect_left(LATENCY_BUCKETS_S, seconds)] += times
         self.count += times
         self.sum_s += seconds * times
 
@@ -223,14 +223,14 @@ class Statistics:
         self.put = Flow(now_s, _TOTAL_SAMPLES)
         self.got = Flow(now_s, _TOTAL_SAMPLES)
         self.missed = Flow(now_s, _TOTAL_SAMPLES)
-        self.put_times = Times()
+        self.put_times = LatencyHistogram()
         self.put_days = DayTotals()
         self.got_days = DayTotals()
         self.untracked = 0  # requests for topics and groups that exceeded `keys_max`
         self._topics: dict[str, Flow] = {}
         self._groups: dict[tuple[str, str], Flow] = {}
         self._returns: dict[tuple[str, str], Flow] = {}
-        self._places: dict[tuple[str, int, int], int] = {}
+        self._pull_offsets: dict[tuple[str, int, int], int] = {}
 
     # --- the hot path -----------------------------------------------------------------------
 
@@ -256,10 +256,10 @@ class Statistics:
         if flow is not None:
             flow.add(count, size_bytes)
 
-    def read_to(self, group: str, topic_id: int, queue_id: int, offset: int) -> None:
+    def record_pull_offset(self, group: str, topic_id: int, queue_id: int, offset: int) -> None:
         """Record the offset up to which a group has pulled a queue, committed or not."""
-        offsets, key = self._places, (group, topic_id, queue_id)
-        if key in offsets or len(offsets) < PLACES_MAX:
+        offsets, key = self._pull_offsets, (group, topic_id, queue_id)
+        if key in offsets or len(offsets) < PULL_OFFSETS_MAX:
             offsets[key] = offset
 
     def found_nothing(self) -> None:
@@ -287,9 +287,9 @@ class Statistics:
         """Return the flow of a topic's messages that a consumer group sent back, or None."""
         return self._returns.get((name, topic))
 
-    def place(self, group: str, topic_id: int, queue_id: int) -> int | None:
+    def pull_offset(self, group: str, topic_id: int, queue_id: int) -> int | None:
         """Return the offset up to which a group has pulled a queue from here, or None."""
-        return self._places.get((group, topic_id, queue_id))
+        return self._pull_offsets.get((group, topic_id, queue_id))
 
     def topics(self) -> Iterator[tuple[str, Flow]]:
         """Yield each topic with its flow of sends, sorted."""

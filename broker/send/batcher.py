@@ -8,7 +8,7 @@ from functools import partial
 from typing import Generic, TypeVar
 
 from broker.context import BrokerContext
-from broker.replicated.messages_command import EncodedMessage, Singles
+from broker.replicated.messages_command import EncodedMessage, SingleMessages
 from dledger.errors import DLedgerError, InvariantError
 
 BATCH_BYTES_MAX = 128 * 1024  # of stored messages; about one log entry
@@ -17,11 +17,11 @@ BATCH_BYTES_MAX = 128 * 1024  # of stored messages; about one log entry
 class SendBatch:
     """The messages received in one iteration of the event loop, in order of arrival."""
 
-    __slots__ = ("began_s", "is_answered", "messages", "places", "stored_bytes")
+    __slots__ = ("began_s", "has_responded", "messages", "places", "stored_bytes")
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
-        self.is_answered = False  # the responses were sent at commit, before the apply
+        self.has_responded = False  # the responses were sent at commit, before the apply
         self.stored_bytes = 0
         self.places: list[tuple[int, int]] = []  # topic ID and queue ID of each message
         self.messages: list[EncodedMessage] = []
@@ -47,7 +47,7 @@ class SendBatcher(ABC, Generic[BatchT]):
         batch, self._batch = self._batch, None
         if batch is None or not batch.messages:
             return
-        singles = Singles(batch.places, batch.messages)
+        singles = SingleMessages(batch.places, batch.messages)
         on_outcome = partial(self._on_outcome, batch, singles)
         on_committed = partial(self._on_committed, batch, singles)
         try:
@@ -63,12 +63,16 @@ class SendBatcher(ABC, Generic[BatchT]):
         return batch
 
     @abstractmethod
-    def _on_committed(self, batch: BatchT, singles: Singles) -> None:
-        """Respond to a batch that is committed but not yet applied, and set `is_answered`."""
+    def _on_committed(self, batch: BatchT, singles: SingleMessages) -> None:
+        """Respond to a batch that is committed but not yet applied, and set `has_responded`."""
 
     @abstractmethod
     def _on_outcome(
-        self, batch: BatchT, singles: Singles, missing: Collection[int], error: DLedgerError | None
+        self,
+        batch: BatchT,
+        singles: SingleMessages,
+        missing: Collection[int],
+        error: DLedgerError | None,
     ) -> None:
         """Finish a batch that was applied or has failed.
 

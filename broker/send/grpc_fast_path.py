@@ -9,10 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from broker.append.deduplication import AppendCallback, Attempt, MessageId, MessageIds, call_back
-from broker.append.validation import MessageIntake
+from broker.append.deduplication import (
+    AppendCallback,
+    Attempt,
+    MessageId,
+    MessageIdDeduplicator,
+    call_back,
+)
+from broker.append.validation import MessageEncoder
 from broker.context import BrokerContext
-from broker.replicated.messages_command import Singles
+from broker.replicated.messages_command import SingleMessages
 from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
 from broker.send.handler import QueueChoice
 from dledger.errors import (
@@ -22,7 +28,7 @@ from dledger.errors import (
 from dledger.model import TopicConfig
 
 
-class LoneMessage(NamedTuple):
+class SingleMessage(NamedTuple):
     """The validated fields of one message.
 
     Attributes:
@@ -44,13 +50,13 @@ class LoneMessage(NamedTuple):
     body: bytes
 
 
-class _Taken(NamedTuple):
+class _PendingSend(NamedTuple):
     """A send that is waiting for its outcome."""
 
     topic: TopicConfig
     attempt: Attempt
     callback: AppendCallback
-    leave: Callable[[], None]
+    flush_response: Callable[[], None]
     body_bytes: int
 
 
@@ -61,14 +67,14 @@ class _Batch(SendBatch):
 
     def __init__(self, began_s: float) -> None:
         super().__init__(began_s)
-        self.sends: list[_Taken] = []
+        self.sends: list[_PendingSend] = []
 
 
-class LoneSends(SendBatcher[_Batch]):
+class GrpcFastPath(SendBatcher[_Batch]):
     """Batcher of single gRPC sends. Runs on the serving leader only."""
 
     def __init__(
-        self, context: BrokerContext, intake: MessageIntake, message_ids: MessageIds
+        self, context: BrokerContext, intake: MessageEncoder, message_ids: MessageIdDeduplicator
     ) -> None:
         """`message_ids` must be the table that the appender uses."""
         super().__init__(context, _Batch)
@@ -79,10 +85,10 @@ class LoneSends(SendBatcher[_Batch]):
     def take(
         self,
         topic: TopicConfig,
-        message: LoneMessage,
+        message: SingleMessage,
         born_host: bytes,
         callback: AppendCallback,
-        leave: Callable[[], None],
+        flush_response: Callable[[], None],
     ) -> None:
         """Add a message that is neither delayed nor transactional to the open batch.
 
@@ -91,7 +97,7 @@ class LoneSends(SendBatcher[_Batch]):
             message: The message. Retries are deduplicated by its unique key.
             born_host: The packed address of the sender (8 bytes).
             callback: Called with the outcome, as by `Appender.append`.
-            leave: Flushes the response that `callback` wrote.
+            flush_response: Flushes the response that `callback` wrote.
 
         Raises:
             DLedgerError: The send was rejected and nothing was added.
@@ -106,28 +112,32 @@ class LoneSends(SendBatcher[_Batch]):
         if topic.attributes:
             context.quotas.send(topic, 1, len(body), batch.began_s)
         message_id = MessageId(topic.name, message.unique_key, topic.topic_id)
-        if self._ids.repeats(message_id, callback):
+        if self._ids.deduplicate(message_id, callback):
             context.counters.deduplicated += 1
             return
         attempt = self._ids.begin(message_id)
-        batch.sends.append(_Taken(topic, attempt, callback, leave, len(body)))
+        batch.sends.append(_PendingSend(topic, attempt, callback, flush_response, len(body)))
         batch.places.append((topic.topic_id, queue_id))
         batch.messages.append(encoded)
         batch.stored_bytes += len(encoded.stored)
         if batch.stored_bytes >= BATCH_BYTES_MAX:
             self.flush()
 
-    def _on_committed(self, batch: _Batch, singles: Singles) -> None:
-        batch.is_answered = True
-        for send, first, place in zip(
+    def _on_committed(self, batch: _Batch, singles: SingleMessages) -> None:
+        batch.has_responded = True
+        for send, first, physical_offset in zip(
             batch.sends, singles.queue_offsets, singles.physical_offsets, strict=True
         ):
-            call_back(send.callback, first, [place], None)
+            call_back(send.callback, first, [physical_offset], None)
         for send in batch.sends:
-            send.leave()
+            send.flush_response()
 
     def _on_outcome(
-        self, batch: _Batch, singles: Singles, missing: Collection[int], error: DLedgerError | None
+        self,
+        batch: _Batch,
+        singles: SingleMessages,
+        missing: Collection[int],
+        error: DLedgerError | None,
     ) -> None:
         if error is None:
             self._count(batch, missing)
@@ -139,7 +149,7 @@ class LoneSends(SendBatcher[_Batch]):
             if failure is None:
                 first, offsets = singles.queue_offsets[number], [singles.physical_offsets[number]]
             self._ids.end(attempt, first, offsets, failure)
-            if not batch.is_answered:
+            if not batch.has_responded:
                 call_back(callback, first, offsets, failure)
 
     def _count(self, batch: _Batch, missing: Collection[int]) -> None:

@@ -13,14 +13,14 @@ from functools import partial
 from msgspec import field
 
 from broker import names
-from broker.access.authorizer import asker_of
+from broker.access.authorizer import principal_of
 from broker.access.permissions import published
 from broker.append.deduplication import MessageId
-from broker.append.validation import MessageIntake
+from broker.append.validation import MessageEncoder
 from broker.context import BrokerContext
 from broker.delays.admission import Delays, parked
 from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
-from broker.handler_registry import Place, answers, settle
+from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.copies import queue_for
 from broker.messages.half_messages import is_half
@@ -28,7 +28,7 @@ from broker.messages.priorities import has_priorities, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
 from broker.send.admission import topic_rejection
-from broker.send.remoting_fast_path import ANSWER_FIELDS, ShortSends, packed_host, peer_host
+from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
 from broker.transactions.service import TransactionService
 from dledger.codes import (
@@ -122,7 +122,7 @@ class SendProcessor:
         self,
         context: BrokerContext,
         catalog: Catalog,
-        intake: MessageIntake,
+        intake: MessageEncoder,
         delays: Delays,
         transactions: TransactionService,
         lock_clock: LockClock,
@@ -144,13 +144,13 @@ class SendProcessor:
         self._store_host = store_host
         self._redirect = redirect
         self._queues = QueueChoice()
-        self.short = ShortSends(context, intake, store_host=store_host, fail=self._fail)
+        self.fast_path = RemotingFastPath(context, intake, store_host=store_host, fail=self._fail)
 
-    @answers(
+    @handles(
         Code.SEND_MESSAGE,
         Code.SEND_MESSAGE_V2,
         Code.SEND_BATCH_MESSAGE,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[published()],
     )
     def send(self, connection: Connection, command: Command) -> None:
@@ -159,7 +159,7 @@ class SendProcessor:
         Raises:
             DLedgerError: The send was rejected and nothing was proposed.
         """
-        self.short.flush()  # keep this send behind earlier fast-path sends
+        self.fast_path.flush()  # keep this send behind earlier fast-path sends
         header: _Header
         if command.code == RequestCode.SEND_MESSAGE:
             header = command.header(LongSendHeader)
@@ -185,8 +185,8 @@ class SendProcessor:
                 self._append(connection, command, header, made)
             except InvariantError:
                 raise
-            except DLedgerError as refused:
-                self._fail(connection, command, refused)
+            except DLedgerError as rejected:
+                self._fail(connection, command, rejected)
 
         self._catalog.ensure_topic(self._new_topic(header), created)
 
@@ -211,18 +211,18 @@ class SendProcessor:
         parking = None
         if not is_batch:
             parking = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
-        place, place_queue = topic, queue_id
+        target, target_queue = topic, queue_id
         if parking is not None:
-            place, place_queue = self._delays.topic_of(parking), parking.queue_id
+            target, target_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:
-                is_known = partial(self._context.appender.knows, place.topic_id, place_queue)
+                is_known = partial(self._context.appender.has_seen, target.topic_id, target_queue)
                 identity = self._delays.identity_of(identity, topic, queue_id, is_known)
         intake = self._intake.encode(
             header,
             command.body,
-            topic=place.name,
-            queue_id=place_queue,
+            topic=target.name,
+            queue_id=target_queue,
             born_host=self._born_host(connection, command),
             is_batch=is_batch,
         )
@@ -238,7 +238,7 @@ class SendProcessor:
         context.quotas.send(topic, count, len(command.body), began_s)
         store_host = self._store_host
         # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
-        has_handle = place.name != names.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
+        has_handle = target.name != names.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
 
         def appended(
             queue_offset: int, physical_offsets: list[int], error: DLedgerError | None
@@ -266,10 +266,12 @@ class SendProcessor:
         appender, messages = context.appender, intake.messages
         # `appended` reads this result. It is never called before the append returns.
         if message_id is None:
-            leave = connection.flush if parking is None else None
-            repeats = appender.append(place, place_queue, messages, appended, identity, leave=leave)
+            flush_response = connection.flush if parking is None else None
+            repeats = appender.append(
+                target, target_queue, messages, appended, identity, flush_response=flush_response
+            )
         else:
-            repeats = appender.append_once(place, place_queue, messages, appended, message_id)
+            repeats = appender.append_once(target, target_queue, messages, appended, message_id)
 
     def _divert_dead(self, header: _Header) -> None:
         """Redirect a send to a retry topic to the dead-letter topic if retries are exhausted.
@@ -311,7 +313,7 @@ class SendProcessor:
                 "queueId": str(queue_id),
                 "queueOffset": str(half_offset),
                 "transactionId": key,
-                **ANSWER_FIELDS,
+                **RESPONSE_FIELDS,
             }
             connection.reply(command, 0, ext)
 
@@ -323,7 +325,7 @@ class SendProcessor:
             producer_group=header.producer_group,
             born_host=self._born_host(connection, command),
             callback=opened,
-            opener=asker_of(command)[0],
+            opener=principal_of(command)[0],
             once=header.once,
         )
 
@@ -332,16 +334,16 @@ class SendProcessor:
 
         For a forwarded request, this is the original address that the follower reports.
         """
-        raw, guard = command.raw_ext, self._context.guard
+        raw, authorizer = command.raw_ext, self._context.authorizer
         # Search the raw bytes first: decoding all fields again would double the cost of a send.
         if raw is None or _FORWARDED_MARK in bytes(raw):
             forwarded = command.ext.get(EXT_BORN_HOST)
-            if forwarded and (guard is None or guard.is_server(connection)):
+            if forwarded and (authorizer is None or authorizer.is_server(connection)):
                 return packed_host(*forwarded.rpartition(":")[::2])
         return peer_host(connection)
 
     def _fail(self, connection: Connection, command: Command, error: DLedgerError) -> None:
-        settle(connection, command, error, self._redirect)
+        respond(connection, command, error, self._redirect)
 
     def _choose_queue(self, topic: TopicConfig, wanted: int, properties: str) -> int:
         limit = max(topic.write_queue_count, topic.read_queue_count)
@@ -419,5 +421,5 @@ def _receipt(ids: str, queue_id: int, queue_offset: int) -> dict[str, str]:
         "msgId": ids,
         "queueId": str(queue_id),
         "queueOffset": str(queue_offset),
-        **ANSWER_FIELDS,
+        **RESPONSE_FIELDS,
     }

@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
 
-from broker.append.validation import REGION, MessageIntake
+from broker.append.validation import REGION, MessageEncoder
 from broker.context import BrokerContext
 from broker.messages.half_messages import TRANSACTION_BITS
-from broker.replicated.messages_command import Singles
+from broker.replicated.messages_command import SingleMessages
 from broker.send.admission import allows_fast_path
 from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
 from dledger.errors import (
@@ -29,10 +29,10 @@ from dledger.errors import (
 from dledger.message import StoredTemplate, pack_host
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command, Frame, decode_command
-from dledger.remoting.send_codec import SendAnswers, decode_send, may_be_send
+from dledger.remoting.send_codec import SendResponseEncoder, decode_send, may_be_send
 from dledger.remoting.server import Connection
 
-ANSWER_FIELDS: Mapping[str, str] = MappingProxyType(
+RESPONSE_FIELDS: Mapping[str, str] = MappingProxyType(
     {"MSG_REGION": REGION, "TRACE_ON": "true"}  # included in every send response
 )
 _DESTINATIONS_MAX = 1024
@@ -69,11 +69,11 @@ class _Batch(SendBatch):
         self.shares: list[tuple[Connection, int, int]] = []
 
 
-class ShortSends(SendBatcher[_Batch]):
+class RemotingFastPath(SendBatcher[_Batch]):
     """Batcher of single remoting sends. Runs on the serving leader only."""
 
     def __init__(
-        self, context: BrokerContext, intake: MessageIntake, *, store_host: bytes, fail: Fail
+        self, context: BrokerContext, intake: MessageEncoder, *, store_host: bytes, fail: Fail
     ) -> None:
         """Create the fast path.
 
@@ -83,7 +83,7 @@ class ShortSends(SendBatcher[_Batch]):
         super().__init__(context, _Batch)
         self._intake = intake
         self._fail = fail
-        self._answers = SendAnswers(store_host.hex().upper(), ANSWER_FIELDS)
+        self._responses = SendResponseEncoder(store_host.hex().upper(), RESPONSE_FIELDS)
         self._destinations: dict[tuple[str, int], _Destination] = {}
         self._batch_bytes_max = min(BATCH_BYTES_MAX, context.appender.request_bytes_max // 2)
 
@@ -103,20 +103,20 @@ class ShortSends(SendBatcher[_Batch]):
         except DLedgerError:
             return False
         batch = self._batch or self._open_batch()
-        room, bytes_room = connection.room()
+        capacity, bytes_left = connection.capacity()
         host = peer_host(connection)
-        taken, destinations, guard = batch.frames, self._destinations, self._context.guard
+        taken, destinations, authorizer = batch.frames, self._destinations, self._context.authorizer
         opaques, places, messages = batch.opaques, batch.places, batch.messages
         plain, topic_of = self._intake.plain, self._context.store.topic
         first = number = len(taken)
         last = None
         size, stored_bytes = 0, batch.stored_bytes
         body_max, stored_max = self._batch_bytes_max // 4, self._batch_bytes_max
-        while frames and number - first < room and stored_bytes < stored_max:
+        while frames and number - first < capacity and stored_bytes < stored_max:
             frame = frames[0]
             body = frame.body
             request = decode_send(frame)
-            if request is None or len(body) > body_max or size + len(body) > bytes_room:
+            if request is None or len(body) > body_max or size + len(body) > bytes_left:
                 break
             opaque, header = request
             name, queue_id = header.topic, header.queue_id
@@ -128,7 +128,7 @@ class ShortSends(SendBatcher[_Batch]):
                 or not 0 <= queue_id < to.queue_count
                 or header.reconsume_times
                 or header.producer_id
-                or (guard is not None and not guard.may_send(connection, frame, name))
+                or (authorizer is not None and not authorizer.may_send(connection, frame, name))
             ):
                 break
             message = plain(to.template, host, header, body)
@@ -148,26 +148,30 @@ class ShortSends(SendBatcher[_Batch]):
             return False
         batch.shares.append((connection, number - first, size))
         batch.stored_bytes = stored_bytes
-        connection.took(number - first, size)
+        connection.add_inflight(number - first, size)
         if stored_bytes >= stored_max:
             self.flush()
         return True
 
-    def _on_committed(self, batch: _Batch, singles: Singles) -> None:
-        batch.is_answered = True
-        self._answer(batch, singles, ())
+    def _on_committed(self, batch: _Batch, singles: SingleMessages) -> None:
+        batch.has_responded = True
+        self._respond(batch, singles, ())
         for connection, _, _ in batch.shares:
             connection.flush()
 
     def _on_outcome(
-        self, batch: _Batch, singles: Singles, missing: Collection[int], error: DLedgerError | None
+        self,
+        batch: _Batch,
+        singles: SingleMessages,
+        missing: Collection[int],
+        error: DLedgerError | None,
     ) -> None:
-        if batch.is_answered:
+        if batch.has_responded:
             return
         if error is not None:
             self._reply(batch, [], dict.fromkeys(range(len(batch.frames)), error))
         else:
-            self._answer(batch, singles, missing)
+            self._respond(batch, singles, missing)
 
     def _destination(self, name: str, sys_flag: int) -> _Destination | None:
         """Return and cache the destination, or None if the general handler is needed."""
@@ -188,7 +192,7 @@ class ShortSends(SendBatcher[_Batch]):
         destination = self._destinations[name, sys_flag] = _Destination(topic, template)
         return destination
 
-    def _answer(self, batch: _Batch, singles: Singles, missing: Collection[int]) -> None:
+    def _respond(self, batch: _Batch, singles: SingleMessages, missing: Collection[int]) -> None:
         """Respond with each message's offsets, or with an error if its topic is in `missing`."""
         took_s = self._context.clock.monotonic() - batch.began_s
         topics = batch.topics
@@ -196,42 +200,44 @@ class ShortSends(SendBatcher[_Batch]):
         for (topic_id, _), frame in zip(batch.places, batch.frames, strict=True):
             counts[topic_id] += 1
             sizes[topic_id] += len(frame.body)
-        refused: dict[int, DLedgerError] = {}
+        rejected: dict[int, DLedgerError] = {}
         for topic_id, name in topics.items():
             if topic_id in missing:
                 gone = TopicNotFoundError(f"topic {name} was deleted during the send")
                 for number, (at, _) in enumerate(batch.places):
                     if at == topic_id:
-                        refused[number] = gone
+                        rejected[number] = gone
             else:
                 count, size = counts[topic_id], sizes[topic_id]
                 self._context.statistics.stored(name, count, size, took_s, requests=count)
-        answers = self._answers.encode(
+        responses = self._responses.encode(
             batch.opaques,
             [queue_id for _, queue_id in batch.places],
             singles.queue_offsets,
             singles.physical_offsets,
             [message.unique_key for message in batch.messages],
         )
-        self._reply(batch, answers, refused)
+        self._reply(batch, responses, rejected)
 
-    def _reply(self, batch: _Batch, answers: list[bytes], refused: dict[int, DLedgerError]) -> None:
+    def _reply(
+        self, batch: _Batch, responses: list[bytes], rejected: dict[int, DLedgerError]
+    ) -> None:
         """Write each connection's successful responses together and fail the other sends."""
         stop = 0
         for connection, count, size in batch.shares:
             start, stop = stop, stop + count
-            share = answers[start:stop]
-            if refused:
+            share = responses[start:stop]
+            if rejected:
                 share = []
                 for number in range(start, stop):
-                    frame, error = batch.frames[number], refused.get(number)
+                    frame, error = batch.frames[number], rejected.get(number)
                     if error is None:
-                        share.append(answers[number])
+                        share.append(responses[number])
                     else:
                         size -= len(frame.body)
                         self._fail(connection, decode_command(frame), error)
             if share:
-                connection.reply_run(b"".join(share), len(share), size)
+                connection.reply_batch(b"".join(share), len(share), size)
 
 
 def peer_host(connection: Connection) -> bytes:

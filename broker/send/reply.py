@@ -12,11 +12,11 @@ from __future__ import annotations
 import asyncio
 
 from broker import names
-from broker.access.authorizer import asker_of
+from broker.access.authorizer import principal_of
 from broker.access.permissions import checks
-from broker.clients.remote_producers import ProducersElsewhere
+from broker.clients.remote_producers import RemoteProducers
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from dledger.codes import MESSAGE_BODY_BYTES_MAX, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -32,8 +32,8 @@ from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 from dledger.remoting.server import Connection
 
 # After a leader change, clients need a moment to register with the new leader.
-_APPEAR_S = 0.7
-_APPEAR_PAUSE_S = 0.05  # doubles after each attempt
+_REGISTER_TIMEOUT_S = 0.7
+_REGISTER_POLL_S = 0.05  # doubles after each attempt
 _PUSH_TIME = "PUSH_REPLY_TIME"
 
 
@@ -46,14 +46,14 @@ class ReplyNotDeliveredError(RequestError):
 class ReplyProcessor:
     """Handler that delivers replies to requesting clients. Runs on the serving leader only."""
 
-    def __init__(self, context: BrokerContext, producers: ProducersElsewhere) -> None:
+    def __init__(self, context: BrokerContext, producers: RemoteProducers) -> None:
         self._context = context
         self._producers = producers
 
-    @answers(
+    @handles(
         Code.SEND_REPLY_MESSAGE,
         Code.SEND_REPLY_MESSAGE_V2,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[
             checks(
                 "Sub on a topic to which the asking client may send, unless it has the same user"
@@ -101,17 +101,17 @@ class ReplyProcessor:
             "storeTimestamp": str(now_ms),
         }
         try:
-            answer = await self._push(client_id, ext, command)
+            response = await self._push(client_id, ext, command)
         except PermissionDeniedError:
             raise
         except DLedgerError as error:
             raise ReplyNotDeliveredError(f"push reply message to {client_id}: {error}") from error
-        if answer is None:
+        if response is None:
             raise ReplyNotDeliveredError(
                 f"push reply message fail, channel of <{client_id}> not found."
             )
-        if answer.code != ResponseCode.SUCCESS:
-            raise ReplyNotDeliveredError(f"push reply message to {client_id}: {answer.remark}")
+        if response.code != ResponseCode.SUCCESS:
+            raise ReplyNotDeliveredError(f"push reply message to {client_id}: {response.remark}")
         fields = {"msgId": "0", "queueId": "0", "queueOffset": "0"}
         connection.reply(command, 0, {**fields, "MSG_REGION": "DefaultRegion", "TRACE_ON": "true"})
 
@@ -121,11 +121,13 @@ class ReplyProcessor:
         """Push the reply, waiting briefly for the client to register. None if it does not."""
         if not client_id:
             return None
-        pause_s, left_s = _APPEAR_PAUSE_S, _APPEAR_S
+        pause_s, left_s = _REGISTER_POLL_S, _REGISTER_TIMEOUT_S
         while True:
-            answer = await self._producers.reply(client_id, ext, command.body, asker_of(command))
-            if answer is not None or left_s <= 0:
-                return answer
+            response = await self._producers.reply(
+                client_id, ext, command.body, principal_of(command)
+            )
+            if response is not None or left_s <= 0:
+                return response
             await asyncio.sleep(min(pause_s, left_s))
             left_s -= pause_s
             pause_s *= 2

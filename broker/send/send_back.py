@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from broker import names
 from broker.access.permissions import SUB, checks, of_topic, on_group
-from broker.append.validation import Intake
+from broker.append.validation import EncodedRequest
 from broker.context import BrokerContext
 from broker.delays.admission import Delays, parked
-from broker.handler_registry import Place, answers, settle
+from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.messages.delays import Parking
@@ -67,11 +67,11 @@ class SendBackProcessor:
         self._delays = delays
         self._store_host = store_host
         self._redirect = redirect
-        self._turn = itertools.count()
+        self._round_robin = itertools.count()
 
-    @answers(
+    @handles(
         Code.CONSUMER_SEND_MESSAGE_BACK,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[on_group(SUB, "group"), checks("Sub on the message's own topic")],
     )
     def send_back(self, connection: Connection, command: Command) -> None:
@@ -116,8 +116,8 @@ class SendBackProcessor:
                 self._append(connection, command, encoded, source)
             except InvariantError:
                 raise
-            except DLedgerError as refused:
-                self._fail(connection, command, refused)
+            except DLedgerError as rejected:
+                self._fail(connection, command, rejected)
 
         if topic is None:
             self._catalog.ensure_topic(_config_of(back, group), created)
@@ -133,33 +133,33 @@ class SendBackProcessor:
         topic: TopicConfig,
     ) -> tuple[TopicConfig, int, EncodedMessage]:
         """Return the destination topic, the queue ID and the encoded copy."""
-        queue_id = next(self._turn) % max(1, topic.write_queue_count)
+        queue_id = next(self._round_robin) % max(1, topic.write_queue_count)
         parking = self._parking(back, header, queue_id)
         properties = back.properties
-        place, place_queue = topic, queue_id
+        target, target_queue = topic, queue_id
         raw = encode_properties(properties)
         if parking is not None:
-            place, place_queue = self._delays.topic_of(parking), parking.queue_id
+            target, target_queue = self._delays.topic_of(parking), parking.queue_id
             raw = parking.properties.encode()
         encoded = copy_of(
             decode_stored(stored, decompress=False),
-            topic=place.name,
-            queue_id=place_queue,
+            topic=target.name,
+            queue_id=target_queue,
             reconsume_times=back.reconsume_times,
             properties=properties,
             raw=raw,
             store_host=self._store_host,
         )
         if parking is not None:
-            encoded = parked(Intake([encoded], ""), parking).single
-        return place, place_queue, encoded
+            encoded = parked(EncodedRequest([encoded], ""), parking).single
+        return target, target_queue, encoded
 
     def _parking(
         self, back: dead_letters.SendBack, header: ConsumerSendBackHeader, queue_id: int
     ) -> Parking | None:
         if back.is_dead:
             return None
-        self._delays.check_room()
+        self._delays.check_capacity()
         rules, now_ms = self._delays.rules, self._context.clock.wall_ms()
         if header.delay_ms is not None:
             if header.delay_ms < 0:
@@ -196,7 +196,7 @@ class SendBackProcessor:
         self._context.appender.append(topic, queue_id, [encoded], appended)
 
     def _fail(self, connection: Connection, command: Command, error: DLedgerError) -> None:
-        settle(connection, command, error, self._redirect)
+        respond(connection, command, error, self._redirect)
 
 
 def _config_of(back: dead_letters.SendBack, group: GroupConfig) -> TopicConfig:

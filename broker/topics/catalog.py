@@ -16,9 +16,9 @@ from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
 from broker.interfaces import RaftView
 from broker.replicated import commands
-from broker.replicated.topic_generations import lives_of
+from broker.replicated.topic_generations import generation_of
 from broker.runtime.client_registry import ClientRegistry
-from broker.topics.initial_offsets import encode_beginnings, new_queues
+from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, InvariantError, RequestError
 from dledger.message import validate_group
@@ -38,7 +38,7 @@ class NotCreatedYetError(RequestError):
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
 
-def check_room(name: str, limit: int, known: Mapping[str, object], wanted: Set[str]) -> None:
+def check_capacity(name: str, limit: int, known: Mapping[str, object], wanted: Set[str]) -> None:
     """Check that adding the `wanted` names to the `known` ones stays within `limit`.
 
     Raises:
@@ -139,11 +139,13 @@ class Catalog:
             callback(existing, None)
             return
         self._gate.check()
-        check_room("topics_max", self._config.limits.topics_max, self._store.topics, {config.name})
+        check_capacity(
+            "topics_max", self._config.limits.topics_max, self._store.topics, {config.name}
+        )
         if self._topics.join(config.name, callback):
             command = commands.encode_put_topic(config, only_create=True)
             self._propose(command, config.name, self._topics, TopicConfig)
-            self._let_groups_begin(config)
+            self._commit_initial_offsets(config)
 
     def may_create_group(self, name: str) -> bool:
         """Return whether a consumer group may be created automatically on first use."""
@@ -163,7 +165,7 @@ class Catalog:
             return
         validate_group(name)
         self._gate.check()
-        check_room("groups_max", self._config.limits.groups_max, self._store.groups, {name})
+        check_capacity("groups_max", self._config.limits.groups_max, self._store.groups, {name})
         if self._groups.join(name, callback):
             command = commands.encode_put_group(GroupConfig(name=name), only_create=True)
             self._propose(command, name, self._groups, GroupConfig)
@@ -189,14 +191,14 @@ class Catalog:
         except DLedgerError as error:
             logger.debug("topic not created: topic=%s reason=%s", config.name, error)
 
-    def _let_groups_begin(self, config: TopicConfig) -> None:
+    def _commit_initial_offsets(self, config: TopicConfig) -> None:
         """Commit initial offsets for a new topic's subscribers and former consumer groups."""
         if config.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             return
         groups = set(self._clients.groups_of_topic(config.name, sharing_only=True))
-        groups.update(lives_of(self._store.rows, config.name).groups)
+        groups.update(generation_of(self._store.rows, config.name).groups)
         queues = new_queues(self._store, config)
-        for command in encode_beginnings(self._store, config.name, queues, groups):
+        for command in encode_initial_offsets(self._store, config.name, queues, groups):
             with contextlib.suppress(DLedgerError):
                 self._raft.propose(command, lambda _result, _error: None)
 

@@ -20,10 +20,10 @@ import msgspec
 
 from broker.context import BrokerContext
 from broker.replicated import commands
-from broker.replicated.topic_generations import lives_of
+from broker.replicated.topic_generations import generation_of
 from broker.runtime.bulk_changes import PartlyDoneError
-from broker.topics.initial_offsets import encode_beginnings, groups_with_offsets, new_queues
-from broker.topics.remote_topics import consumers_elsewhere
+from broker.topics.initial_offsets import encode_initial_offsets, groups_with_offsets, new_queues
+from broker.topics.remote_topics import remote_consumer_groups
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.client import RemotingClient
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 CHECK_S: Final = 10.0
 # A producer may use a stale route for 30 s and then still have a send in flight.
 QUIET_S: Final = 60.0
-QUEUES_PER_TURN: Final = 10_000
+QUEUES_PER_ITERATION: Final = 10_000
 
 
 class _Consumed(NamedTuple):
@@ -81,11 +81,11 @@ class TopicChanges:
             await asyncio.sleep(CHECK_S)
             if self._context.raft.is_serving:
                 try:
-                    await self.look()
+                    await self.check_queues()
                 except DLedgerError as error:
                     logger.info("removing queues failed, trying again later: reason=%s", error)
 
-    async def look(self) -> None:
+    async def check_queues(self) -> None:
         """Remove drained queues and restore removed queues that have unconsumed messages."""
         store = self._context.store
         self._quiet = {of: at for of, at in self._quiet.items() if store.topic_by_id(of)}
@@ -98,12 +98,12 @@ class TopicChanges:
             topic = store.topic_by_id(topic_id)
             if topic is not None and self._is_stray(topic, queue_id):
                 strayed[topic.name] = max(queue_id + 1, strayed.get(topic.name, 0))
-            if number % QUEUES_PER_TURN == 0:
+            if number % QUEUES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         for name, count in strayed.items():
-            await self._bring_back(name, count)
+            await self._restore_queues(name, count)
 
-    async def _bring_back(self, name: str, count: int) -> None:
+    async def _restore_queues(self, name: str, count: int) -> None:
         topic = self._context.store.topic(name)
         if topic is None or topic.read_queue_count >= count:
             return
@@ -119,13 +119,15 @@ class TopicChanges:
         wanted = [commands.encode_put_topic(config)]
         queues = new_queues(store, config)
         if queues:
-            groups = self._consumers(config.name).union(lives_of(store.rows, config.name).groups)
+            groups = self._consumers(config.name).union(
+                generation_of(store.rows, config.name).groups
+            )
             if len(queues) == config.read_queue_count:
                 own = self._context.config
-                groups |= await consumers_elsewhere(
+                groups |= await remote_consumer_groups(
                     self._client, own.nameservers, config.name, here=own.broker_name
                 )
-            wanted += encode_beginnings(store, config.name, queues, groups)
+            wanted += encode_initial_offsets(store, config.name, queues, groups)
         # Propose all in one loop iteration, so that no other entry comes between them.
         submitted = map(self._context.raft.submit, wanted)
         put, *begun = await asyncio.gather(*submitted, return_exceptions=True)

@@ -19,15 +19,15 @@ from broker.access.permissions import (
 )
 from broker.context import BrokerContext
 from broker.forwarding import language_of
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.messages.priorities import check_factor
 from broker.replicated import commands
-from broker.runtime.bulk_changes import change_in_turn
+from broker.runtime.bulk_changes import change_each
 from broker.runtime.client_registry import GUARD, REFUSE, WARN
 from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import alter
-from broker.topics.catalog import check_room
-from dledger.access.policies import Kind, Need
+from broker.topics.catalog import check_capacity
+from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import GroupNotFoundError, InvalidParameterError
@@ -61,7 +61,7 @@ class GroupProcessor:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[GROUP_IN_BODY])
+    @handles(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, needs=[GROUP_IN_BODY])
     async def put(self, connection: Connection, command: Command) -> None:
         """Create or update a consumer group. Idempotent. Serving leader only.
 
@@ -74,7 +74,9 @@ class GroupProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=Place.LEADER, needs=[GROUPS_IN_BODY])
+    @handles(
+        Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=HandledBy.LEADER, needs=[GROUPS_IN_BODY]
+    )
     async def put_many(self, connection: Connection, command: Command) -> None:
         """Create or update several consumer groups. If any is invalid, change none."""
         groups = decode_group_configs(command.body)
@@ -82,7 +84,9 @@ class GroupProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.DELETE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[on_group(DELETE, "groupName")])
+    @handles(
+        Code.DELETE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, needs=[on_group(DELETE, "groupName")]
+    )
     async def delete(self, connection: Connection, command: Command) -> None:
         """Delete a consumer group, if it exists. With `cleanOffset`, also delete its offsets."""
         header = command.header(DeleteGroupHeader)
@@ -91,13 +95,15 @@ class GroupProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=Place.LEADER, needs=[DELETED_GROUPS_IN_BODY])
+    @handles(
+        Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=HandledBy.LEADER, needs=[DELETED_GROUPS_IN_BODY]
+    )
     async def delete_many(self, connection: Connection, command: Command) -> None:
         """Delete several consumer groups. If any name is invalid, delete none."""
         groups, with_offsets = decode_deleted_groups(command.body)
         for name in groups:
             _check_deletable(name)
-        await change_in_turn(
+        await change_each(
             dict.fromkeys(groups), lambda name: self._delete(name, with_offsets=with_offsets)
         )
         await self._context.raft.apply_barrier()
@@ -110,9 +116,9 @@ class GroupProcessor:
         )
         logger.info("group deleted: group=%s", name)
 
-    @answers(
+    @handles(
         Code.GET_SUBSCRIPTION_GROUP_CONFIG,
-        at=Place.HERE_THEN_LEADER,
+        at=HandledBy.HERE_THEN_LEADER,
         needs=[on_group(SEE, "group")],
     )
     def config(self, connection: Connection, command: Command) -> None:
@@ -123,9 +129,9 @@ class GroupProcessor:
             raise GroupNotFoundError(f"No group in this broker. group: {name}")
         connection.reply(command, body=encode_group_config(group))
 
-    @answers(
+    @handles(
         Code.GET_ALL_SUBSCRIPTION_GROUP_CONFIG,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[
             checks("Sub or Get on any group, or Get on the cluster; lists what the user may see")
         ],
@@ -137,7 +143,9 @@ class GroupProcessor:
             PermissionDeniedError: The user may not see any consumer group.
         """
         known = self._context.store.groups
-        shown = self._context.visible(command, known, lambda name: Need(Kind.GROUP, name, SEE))
+        shown = self._context.visible(
+            command, known, lambda name: RequiredPermission(Kind.GROUP, name, SEE)
+        )
         groups = {name: known[name] for name in shown}
         version = DataVersion(counter=self._context.store.applied_index)
         body = encode_group_table(GroupTable(groups=groups, data_version=version))
@@ -153,18 +161,18 @@ class GroupProcessor:
 
     async def _put(self, groups: list[GroupConfig]) -> None:
         wanted = {group.name: group for group in groups}
-        self._check_room(wanted.keys())
-        await change_in_turn(wanted, lambda name: self._put_one(wanted[name]))
+        self._check_capacity(wanted.keys())
+        await change_each(wanted, lambda name: self._put_one(wanted[name]))
 
     async def _put_one(self, group: GroupConfig) -> None:
         self._context.gate.check()
-        self._check_room({group.name})
+        self._check_capacity({group.name})
         await self._context.raft.submit(commands.encode_put_group(group))
         logger.info("group put: group=%s", group.name)
 
-    def _check_room(self, wanted: Set[str]) -> None:
+    def _check_capacity(self, wanted: Set[str]) -> None:
         limit = self._context.config.limits.groups_max
-        check_room("groups_max", limit, self._context.store.groups, wanted)
+        check_capacity("groups_max", limit, self._context.store.groups, wanted)
 
 
 def _check_deletable(name: str) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from broker.replicated.commands import OFFSETS_PER_COMMAND_MAX, encode_commit_offsets
-from broker.replicated.topic_generations import lives_of
+from broker.replicated.topic_generations import generation_of
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 from store.state.write_batch import ConsumerOffset
@@ -23,7 +23,7 @@ def new_queues(store: StateStore, wanted: TopicConfig) -> dict[int, int]:
     `store` is the state before the change, and `wanted` is the topic's new configuration.
     """
     topic = store.topic(wanted.name)
-    starts = dict(enumerate(lives_of(store.rows, wanted.name).starts))
+    starts = dict(enumerate(generation_of(store.rows, wanted.name).starts))
     found: dict[int, int] = {}
     for queue_id in range(wanted.read_queue_count):
         low, high = (0, 0) if topic is None else store.queue_bounds(topic.topic_id, queue_id)
@@ -41,7 +41,7 @@ def groups_with_offsets(store: StateStore, topic: str) -> set[str]:
     }
 
 
-def encode_beginnings(
+def encode_initial_offsets(
     store: StateStore, topic: str, queues: dict[int, int], groups: Iterable[str]
 ) -> list[bytes]:
     """Return the commands that commit initial offsets where a group has no offset yet.

@@ -21,7 +21,7 @@ from dledger.remoting.nameserver_headers import GetRouteHeader
 
 logger = logging.getLogger(__name__)
 
-ANSWER_S: Final = 1.0
+RESPONSE_TIMEOUT_S: Final = 1.0
 
 
 async def topic_route(
@@ -31,12 +31,12 @@ async def topic_route(
     ext = to_ext(GetRouteHeader(topic=topic, accept_standard_json_only=True))
     for address in nameservers:
         try:
-            answer = await client.request(
-                address, RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, timeout_s=ANSWER_S
+            response = await client.request(
+                address, RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, timeout_s=RESPONSE_TIMEOUT_S
             )
-            if answer.code == ResponseCode.SUCCESS:
-                return decode_topic_route(answer.body)
-            if answer.code == ResponseCode.TOPIC_NOT_EXIST:
+            if response.code == ResponseCode.SUCCESS:
+                return decode_topic_route(response.body)
+            if response.code == ResponseCode.TOPIC_NOT_EXIST:
                 return None
         except asyncio.CancelledError:
             raise
@@ -45,7 +45,7 @@ async def topic_route(
     return None
 
 
-async def consumers_elsewhere(
+async def remote_consumer_groups(
     client: RemotingClient, nameservers: Sequence[str], topic: str, *, here: str
 ) -> set[str]:
     """Return the consumer groups of a topic in all broker groups except `here`.
@@ -57,12 +57,12 @@ async def consumers_elsewhere(
     brokers = [] if route is None else route.broker_datas
     ext = to_ext(QueryTopicConsumersHeader(topic=topic, sharing_only=True))
 
-    async def ask(broker: BrokerData) -> list[str]:
+    async def query(broker: BrokerData) -> list[str]:
         address = broker.addresses[min(broker.addresses)]
         code = RequestCode.QUERY_TOPIC_CONSUME_BY_WHO
         try:
-            answer = await client.request(address, code, ext, timeout_s=ANSWER_S)
-            return decode_group_list(answer.body) if answer.code == ResponseCode.SUCCESS else []
+            response = await client.request(address, code, ext, timeout_s=RESPONSE_TIMEOUT_S)
+            return decode_group_list(response.body) if response.code == ResponseCode.SUCCESS else []
         except DLedgerError as error:
             logger.warning(
                 (
@@ -76,4 +76,4 @@ async def consumers_elsewhere(
             return []
 
     others = (broker for broker in brokers if broker.broker_name != here and broker.addresses)
-    return set().union(*await asyncio.gather(*map(ask, others)))
+    return set().union(*await asyncio.gather(*map(query, others)))

@@ -7,7 +7,7 @@ from collections.abc import Set
 
 from broker import names
 from broker.access.permissions import (
-    ANYBODY,
+    ANY_USER,
     DELETE,
     DELETED_TOPICS_IN_BODY,
     MAKE,
@@ -19,16 +19,16 @@ from broker.access.permissions import (
     on_topic,
 )
 from broker.context import BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.replicated import commands
-from broker.runtime.bulk_changes import change_in_turn
+from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes
-from broker.topics.catalog import check_room
+from broker.topics.catalog import check_capacity
 from broker.topics.changes import TopicChanges
 from broker.topics.initial_offsets import groups_with_offsets
-from dledger.access.policies import Kind, Need
+from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import EXT_NO_FORWARD
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -77,7 +77,7 @@ class TopicProcessor:
         self._reader = reader
         self._changes = changes
 
-    @answers(Code.UPDATE_AND_CREATE_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
+    @handles(Code.UPDATE_AND_CREATE_TOPIC, at=HandledBy.LEADER, needs=[on_topic(MAKE)])
     async def create(self, connection: Connection, command: Command) -> None:
         """Create or update a topic. Idempotent. Serving leader only.
 
@@ -87,7 +87,7 @@ class TopicProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
+    @handles(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=HandledBy.LEADER, needs=[on_topic(MAKE)])
     async def create_static(self, connection: Connection, command: Command) -> None:
         """Create or update a static topic as an ordinary topic.
 
@@ -101,14 +101,14 @@ class TopicProcessor:
         else:
             connection.reply(command)
 
-    @answers(Code.UPDATE_AND_CREATE_TOPICS, at=Place.LEADER, needs=[TOPICS_IN_BODY])
+    @handles(Code.UPDATE_AND_CREATE_TOPICS, at=HandledBy.LEADER, needs=[TOPICS_IN_BODY])
     async def create_many(self, connection: Connection, command: Command) -> None:
         """Create or update several topics. If any is invalid, change none."""
-        await self._put([self._checked(_asked(c)) for c in decode_topic_configs(command.body)])
+        await self._put([self._checked(_to_header(c)) for c in decode_topic_configs(command.body)])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.DELETE_TOPIC_IN_BROKER, at=Place.LEADER, needs=[on_topic(DELETE)])
+    @handles(Code.DELETE_TOPIC_IN_BROKER, at=HandledBy.LEADER, needs=[on_topic(DELETE)])
     async def delete(self, connection: Connection, command: Command) -> None:
         """Delete a topic with its messages and offsets. Succeed if it does not exist."""
         name = command.header(DeleteTopicHeader).topic
@@ -117,13 +117,13 @@ class TopicProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @answers(Code.DELETE_TOPIC_IN_BROKER_LIST, at=Place.LEADER, needs=[DELETED_TOPICS_IN_BODY])
+    @handles(Code.DELETE_TOPIC_IN_BROKER_LIST, at=HandledBy.LEADER, needs=[DELETED_TOPICS_IN_BODY])
     async def delete_many(self, connection: Connection, command: Command) -> None:
         """Delete several topics. If any name is invalid, delete none."""
         topics = decode_deleted_topics(command.body)
         for name in topics:
             self._check_deletable(name)
-        await change_in_turn(dict.fromkeys(topics), self._delete)
+        await change_each(dict.fromkeys(topics), self._delete)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -142,7 +142,7 @@ class TopicProcessor:
             await self._context.raft.submit(commands.encode_delete_topic(name))
             logger.info("topic deleted: topic=%s", name)
 
-    @answers(Code.GET_TOPIC_CONFIG, at=Place.HERE_THEN_LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_TOPIC_CONFIG, at=HandledBy.HERE_THEN_LEADER, needs=[on_topic(USE)])
     async def config(self, connection: Connection, command: Command) -> None:
         """Respond with one topic's configuration.
 
@@ -157,9 +157,9 @@ class TopicProcessor:
         topic = self._topic(command.header(GetTopicConfigHeader).topic)
         connection.reply(command, body=encode_topic_config(topic))
 
-    @answers(
+    @handles(
         Code.GET_ALL_TOPIC_CONFIG,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[
             checks(
                 "Pub or Sub or Get on any topic, or Get on the cluster; lists what the user may see"
@@ -179,7 +179,7 @@ class TopicProcessor:
         body = encode_topic_table(TopicTable(topics=topics, data_version=version))
         connection.reply(command, 0, {"totalTopicNum": str(len(topics))}, body=body)
 
-    @answers(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, at=Place.HERE, needs=[ANYBODY])
+    @handles(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, at=HandledBy.HERE, needs=[ANY_USER])
     def system_topics(self, connection: Connection, command: Command) -> None:
         """Respond with the names of the system topics."""
         config = self._context.config
@@ -188,7 +188,7 @@ class TopicProcessor:
         )
         connection.reply(command, body=encode_topic_list(listed))
 
-    @answers(Code.GET_TOPIC_STATS_INFO, at=Place.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_TOPIC_STATS_INFO, at=HandledBy.LEADER, needs=[on_topic(USE)])
     def stats(self, connection: Connection, command: Command) -> None:
         """Respond with the offset range and latest store time of each queue of a topic."""
         topic = self._topic(command.header(GetTopicStatsHeader).topic)
@@ -206,9 +206,9 @@ class TopicProcessor:
         body = encode_topic_stats(TopicStats(offsets=offsets, put_tps=put_tps))
         connection.reply(command, body=body)
 
-    @answers(
+    @handles(
         Code.QUERY_TOPIC_CONSUME_BY_WHO,
-        at=Place.HERE,
+        at=HandledBy.HERE,
         needs=[on_topic(USE), checks("lists the groups that the user may see")],
     )
     def consumers(self, connection: Connection, command: Command) -> None:
@@ -216,25 +216,29 @@ class TopicProcessor:
         header = command.header(QueryTopicConsumersHeader)
         groups = self._consumers(header.topic, sharing_only=header.sharing_only)
         may = self._context.may
-        shown = [name for name in sorted(groups) if may(command, Need(Kind.GROUP, name, SEE))]
+        shown = [
+            name
+            for name in sorted(groups)
+            if may(command, RequiredPermission(Kind.GROUP, name, SEE))
+        ]
         connection.reply(command, body=encode_group_list(shown))
 
     # --- helpers ----------------------------------------------------------------------------
 
     async def _put(self, configs: list[TopicConfig]) -> None:
         wanted = {config.name: config for config in configs}
-        self._check_room(wanted.keys())
-        await change_in_turn(wanted, lambda name: self._put_one(wanted[name]))
+        self._check_capacity(wanted.keys())
+        await change_each(wanted, lambda name: self._put_one(wanted[name]))
 
     async def _put_one(self, config: TopicConfig) -> None:
         self._context.gate.check()
-        self._check_room({config.name})
+        self._check_capacity({config.name})
         await self._changes.put(config)
         logger.info("topic put: topic=%s queues=%d", config.name, config.write_queue_count)
 
-    def _check_room(self, wanted: Set[str]) -> None:
+    def _check_capacity(self, wanted: Set[str]) -> None:
         limit = self._context.config.limits.topics_max
-        check_room("topics_max", limit, self._context.store.topics, wanted)
+        check_capacity("topics_max", limit, self._context.store.topics, wanted)
 
     def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
         online = self._context.clients.groups_of_topic(topic, sharing_only=sharing_only)
@@ -286,7 +290,7 @@ class TopicProcessor:
         )
 
 
-def _asked(config: TopicConfig) -> CreateTopicHeader:
+def _to_header(config: TopicConfig) -> CreateTopicHeader:
     """Convert one item of a bulk request to the header of an equivalent single request."""
     changes = (f"{name}={value}" if value else name for name, value in config.attributes.items())
     return topic_header(config, ",".join(changes))

@@ -9,14 +9,19 @@ from __future__ import annotations
 from broker.context import BrokerContext
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.replicated.transaction_table import HalfRow, KeepHalves, halves_before, kept_message
+from broker.replicated.transaction_table import (
+    HalfRow,
+    KeepHalfMessages,
+    kept_message,
+    transactions_before,
+)
 from dledger.errors import OffsetOutOfRangeError
 
-_LOOKED_AT_ONCE = 200
+_SCAN_BATCH_SIZE = 200
 _COMMAND_BYTES = 1 << 20
 
 
-async def keep_open_halves(context: BrokerContext, physical_offset: int) -> None:
+async def preserve_half_messages(context: BrokerContext, physical_offset: int) -> None:
     """Copy the open half messages below a physical offset into the state. Leader only.
 
     Raises:
@@ -26,7 +31,9 @@ async def keep_open_halves(context: BrokerContext, physical_offset: int) -> None
     if store.level < Level.SECOND_RELEASE:
         return
     start = 0
-    while halves := halves_before(store.rows, physical_offset, start=start, limit=_LOOKED_AT_ONCE):
+    while halves := transactions_before(
+        store.rows, physical_offset, start=start, limit=_SCAN_BATCH_SIZE
+    ):
         messages: list[tuple[int, bytes]] = []
         size_bytes = 0
         for half_offset, half in halves:
@@ -37,7 +44,7 @@ async def keep_open_halves(context: BrokerContext, physical_offset: int) -> None
             if size_bytes >= _COMMAND_BYTES:
                 break
         if messages:
-            await context.raft.submit(encode_entry(KeepHalves(messages)))
+            await context.raft.submit(encode_entry(KeepHalfMessages(messages)))
         start = half_offset + 1
 
 

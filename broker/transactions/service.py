@@ -13,15 +13,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from broker.access.authorizer import asker_of
+from broker.access.authorizer import principal_of
 from broker.access.permissions import checks, needs_to_end
 from broker.append.deduplication import HALF_MARK, AppendCallback, MessageId
-from broker.append.validation import MessageIntake, SendFields
+from broker.append.validation import MessageEncoder, SendFields
 from broker.context import FATAL_ERRORS, BrokerContext
-from broker.handler_registry import Place, answers
+from broker.handler_registry import HandledBy, handles
 from broker.messages import half_messages
 from broker.messages.copies import queue_for
-from broker.messages.half_messages import real_place
+from broker.messages.half_messages import target_queue
 from broker.replicated import transaction_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
@@ -70,7 +70,7 @@ class ImmunityOverError(RequestError):
 class Producers(Protocol):
     """The channel for sending check-backs to producers."""
 
-    async def ask_any(
+    async def check_back(
         self, group: str, code: RequestCode, ext: dict[str, object], body: bytes, opener: str
     ) -> bool:
         """Send a one-way request to a live producer of a group. Return False if there is none.
@@ -82,7 +82,7 @@ class Producers(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class EndRequest:
     """A producer's request to commit or roll back a transaction.
 
     Attributes:
@@ -96,7 +96,7 @@ class End:
     physical_offset: int
     group: str
     is_commit: bool
-    is_answer: bool
+    is_check_back: bool
 
 
 class TransactionService:
@@ -106,7 +106,7 @@ class TransactionService:
         self,
         context: BrokerContext,
         catalog: Catalog,
-        intake: MessageIntake,
+        intake: MessageEncoder,
         producers: Producers,
         *,
         store_host: bytes,
@@ -168,7 +168,7 @@ class TransactionService:
         # Hide the message from key queries. Index it only to deduplicate retries.
         message = self._intake.hidden(intake.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
-        rider = transaction_table.open_rider(group, immunity_ms)
+        attached = transaction_table.attached_open(group, immunity_ms)
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
             def appended(first: int, offsets: list[int], failure: DLedgerError | None) -> None:
@@ -181,19 +181,21 @@ class TransactionService:
             try:
                 if once:
                     known = MessageId(topic, unique_key, half_topic.topic_id, is_half=True)
-                    appender.append_once(half_topic, 0, [message], appended, known, rider=rider)
+                    appender.append_once(
+                        half_topic, 0, [message], appended, known, attached=attached
+                    )
                 else:
-                    appender.append(half_topic, 0, [message], appended, rider=rider)
+                    appender.append(half_topic, 0, [message], appended, attached=attached)
             except FATAL_ERRORS:
                 raise
-            except DLedgerError as refused:
-                appended(-1, [], refused)
+            except DLedgerError as rejected:
+                appended(-1, [], rejected)
 
         self._catalog.ensure_topic(half_topic_config(), made)
 
     # --- ending -------------------------------------------------------------------------------
 
-    async def end(self, end: End) -> None:
+    async def end(self, end: EndRequest) -> None:
         """Commit or roll back a transaction. Idempotent.
 
         Raises:
@@ -208,7 +210,7 @@ class TransactionService:
         """
         wanted = Outcome.COMMITTED if end.is_commit else Outcome.ROLLED_BACK
         while True:
-            under_way = self._ending.get(end.half_offset)
+            in_flight = self._ending.get(end.half_offset)
             half = transaction_table.open_half(self._context.store.rows, end.half_offset)
             if half is None:
                 self._check_ended(end, wanted)
@@ -218,22 +220,22 @@ class TransactionService:
                     f"half message {end.half_offset} is not at {end.physical_offset} or not of "
                     f"producer group {end.group}"
                 )
-            if under_way is None:
+            if in_flight is None:
                 break
-            await under_way.wait()
-            if self._ending.get(end.half_offset) is under_way:
+            await in_flight.wait()
+            if self._ending.get(end.half_offset) is in_flight:
                 raise LeadershipLostError(
                     "the transaction is already being ended; the outcome is unknown"
                 )
         message = self._read(end.half_offset, half)
         if message is None:
             raise TransactionStateError(f"half message {end.half_offset} is gone")
-        if not end.is_answer:
+        if not end.is_check_back:
             self._check_immunity(message)
         if end.is_commit:
             await self._commit(end.half_offset, message)
         else:
-            await self._end_without(end.half_offset, Outcome.ROLLED_BACK)
+            await self._end_without_message(end.half_offset, Outcome.ROLLED_BACK)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
         """Return the half message of the open transaction at these offsets, or None."""
@@ -242,7 +244,7 @@ class TransactionService:
             return None
         return self._read(half_offset, half)
 
-    def _check_ended(self, end: End, wanted: Outcome) -> None:
+    def _check_ended(self, end: EndRequest, wanted: Outcome) -> None:
         row = transaction_table.ended_half(self._context.store.rows, end.half_offset)
         if row is None or row.physical_offset != end.physical_offset:
             raise TransactionStateError(f"no open transaction of half message {end.half_offset}")
@@ -265,27 +267,27 @@ class TransactionService:
             )
 
     async def _commit(self, half_offset: int, half: ReceivedMessage) -> None:
-        name, queue_id = half_messages.real_place(half)
+        name, queue_id = half_messages.target_queue(half)
         topic = self._context.store.topic(name)
         if topic is None:
             raise TopicNotFoundError(f"topic {name} of the transaction is gone")
         queue_id = queue_for(topic, queue_id)
         record, properties = half_messages.committed(half, queue_id, store_host=self._store_host)
         message = self._intake.indexed(record, properties)
-        rider = transaction_table.end_rider(half_offset, Outcome.COMMITTED)
+        attached = transaction_table.attached_end(half_offset, Outcome.COMMITTED)
         began_s = self._context.clock.monotonic()
-        await self._under_way(
+        await self._propose_end(
             half_offset,
             lambda done: self._context.appender.append(
-                topic, queue_id, [message], done, rider=rider
+                topic, queue_id, [message], done, attached=attached
             ),
         )
         took_s = self._context.clock.monotonic() - began_s
         self._context.statistics.stored(name, 1, len(half.body), took_s)
 
-    async def _end_without(self, half_offset: int, outcome: Outcome) -> None:
+    async def _end_without_message(self, half_offset: int, outcome: Outcome) -> None:
         command = encode_entry(
-            transaction_table.EndHalves(
+            transaction_table.EndTransactions(
                 self._context.group_clock.now_ms(), [(half_offset, int(outcome))]
             )
         )
@@ -293,9 +295,9 @@ class TransactionService:
         def propose(done: AppendCallback) -> None:
             self._context.raft.propose(command, lambda _result, error: done(-1, [], error))
 
-        await self._under_way(half_offset, propose)
+        await self._propose_end(half_offset, propose)
 
-    async def _under_way(
+    async def _propose_end(
         self, half_offset: int, propose: Callable[[AppendCallback], object]
     ) -> None:
         """Propose the end of a transaction and wait for the outcome."""
@@ -354,7 +356,7 @@ class TransactionService:
     async def _check_some(self) -> int:
         context, config = self._context, self._config
         now_ms = context.group_clock.now_ms()
-        due = transaction_table.due_halves(context.store.rows, now_ms, _CHECKED_AT_ONCE)
+        due = transaction_table.due_transactions(context.store.rows, now_ms, _CHECKED_AT_ONCE)
         if not due:
             return 0
         context.gate.check()
@@ -372,17 +374,17 @@ class TransactionService:
             elif half.checks >= config.check_max or age_ms > config.age_max_s * 1000:
                 over.append(half_offset)
             else:
-                later.append((half_offset, await self._ask(half_offset, half)))
+                later.append((half_offset, await self._check_back(half_offset, half)))
         later += [(offset, True) for offset in over if not await self._give_up(offset)]
         if later:
             due_ms = now_ms + int(config.check_interval_s * 1000)
             await context.raft.submit(encode_entry(transaction_table.ChecksSent(due_ms, later)))
         return len(due)
 
-    async def _ask(self, half_offset: int, half: HalfRow) -> bool:
+    async def _check_back(self, half_offset: int, half: HalfRow) -> bool:
         """Send a check-back. Return whether the attempt counts towards `check_max`."""
         try:
-            return await self._send_question(half_offset, half)
+            return await self._send_check_back(half_offset, half)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
@@ -390,7 +392,7 @@ class TransactionService:
             logger.warning("transaction not checked: half=%d error=%s", half_offset, error)
             return True
 
-    async def _send_question(self, half_offset: int, half: HalfRow) -> bool:
+    async def _send_check_back(self, half_offset: int, half: HalfRow) -> bool:
         message = self._read(half_offset, half)
         if message is None:
             return True
@@ -404,13 +406,13 @@ class TransactionService:
             "offsetMsgId": offset_message_id(
                 pack_host(host.strip("[]"), int(port)), half.physical_offset
             ),
-            "topic": half_messages.real_place(message)[0],
+            "topic": half_messages.target_queue(message)[0],
             "bname": self._context.config.broker_name,
         }
-        body = half_messages.question(message, half.checks)
+        body = half_messages.check_request_body(message, half.checks)
         opener = message.properties.get(Property.OPENER, "")
         code = RequestCode.CHECK_TRANSACTION_STATE
-        return await self._producers.ask_any(half.group, code, ext, body, opener)
+        return await self._producers.check_back(half.group, code, ext, body, opener)
 
     async def _give_up(self, half_offset: int) -> bool:
         """Move an unresolved half message to `GIVEN_UP_TOPIC`, where operators can find it.
@@ -441,16 +443,18 @@ class TransactionService:
             message is not None,
         )
         if message is None:
-            await self._end_without(half_offset, Outcome.GIVEN_UP)
+            await self._end_without_message(half_offset, Outcome.GIVEN_UP)
             return
         record, properties = half_messages.given_up(
             message, GIVEN_UP_TOPIC, store_host=self._store_host
         )
-        rider = transaction_table.end_rider(half_offset, Outcome.GIVEN_UP)
+        attached = transaction_table.attached_end(half_offset, Outcome.GIVEN_UP)
         encoded = self._intake.indexed(record, properties)
-        await self._under_way(
+        await self._propose_end(
             half_offset,
-            lambda done: self._context.appender.append(topic, 0, [encoded], done, rider=rider),
+            lambda done: self._context.appender.append(
+                topic, 0, [encoded], done, attached=attached
+            ),
         )
 
     async def _given_up_topic(self) -> TopicConfig:
@@ -500,9 +504,9 @@ class TransactionProcessor:
         self._context = context
         self._service = service
 
-    @answers(
+    @handles(
         Code.END_TRANSACTION,
-        at=Place.LEADER,
+        at=HandledBy.LEADER,
         needs=[checks("Pub on the transaction's own topic; if another user began it, also Sub")],
     )
     async def end(self, connection: Connection, command: Command) -> None:
@@ -520,12 +524,12 @@ class TransactionProcessor:
             self._context.gate.check()
             self._check_sender(command, header)
             await self._service.end(
-                End(
+                EndRequest(
                     half_offset=header.queue_offset,
                     physical_offset=header.physical_offset,
                     group=header.producer_group,
                     is_commit=header.commit_or_rollback == _COMMIT,
-                    is_answer=header.from_transaction_check,
+                    is_check_back=header.from_transaction_check,
                 )
             )
         connection.reply(command)
@@ -535,5 +539,5 @@ class TransactionProcessor:
         topic, opener = header.topic, ""
         half = self._service.half_at(header.queue_offset, header.physical_offset)
         if half is not None:
-            topic, opener = real_place(half)[0], half.properties.get(Property.OPENER, "")
-        self._context.require(command, *needs_to_end(topic, opener, asker_of(command)[0]))
+            topic, opener = target_queue(half)[0], half.properties.get(Property.OPENER, "")
+        self._context.require(command, *needs_to_end(topic, opener, principal_of(command)[0]))

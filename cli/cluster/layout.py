@@ -71,7 +71,7 @@ class ClusterSpec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class NameserverPlace:
+class NameserverLayout:
     """The name and address of a nameserver."""
 
     id: str
@@ -79,7 +79,7 @@ class NameserverPlace:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReplicaPlace:
+class ReplicaLayout:
     """The name, addresses and ports of a replica.
 
     Attributes:
@@ -95,11 +95,11 @@ class ReplicaPlace:
 
 
 @dataclass(frozen=True, kw_only=True)
-class GroupPlace:
+class GroupLayout:
     """The replicas of one broker group."""
 
     name: str
-    replicas: tuple[ReplicaPlace, ...]
+    replicas: tuple[ReplicaLayout, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,15 +107,15 @@ class Layout:
     """All processes of a cluster."""
 
     cluster_name: str
-    nameservers: tuple[NameserverPlace, ...]
-    groups: tuple[GroupPlace, ...]
+    nameservers: tuple[NameserverLayout, ...]
+    groups: tuple[GroupLayout, ...]
 
     @property
     def nameserver_addresses(self) -> str:
         """The nameserver addresses, as `host:port;host:port`."""
         return ";".join(place.address for place in self.nameservers)
 
-    def replicas(self) -> Iterator[tuple[GroupPlace, ReplicaPlace]]:
+    def replicas(self) -> Iterator[tuple[GroupLayout, ReplicaLayout]]:
         """Yield every replica with its broker group."""
         for group in self.groups:
             for replica in group.replicas:
@@ -144,21 +144,21 @@ class ReplicaPorts(NamedTuple):
     metrics: int | None = None
 
 
-def place_nameservers(hosts: Sequence[str], ports: Sequence[int]) -> tuple[NameserverPlace, ...]:
+def nameserver_layouts(hosts: Sequence[str], ports: Sequence[int]) -> tuple[NameserverLayout, ...]:
     """Return a nameserver for each host and port."""
     return tuple(
-        NameserverPlace(id=f"nameserver-{number}", address=join_address(host, port))
+        NameserverLayout(id=f"nameserver-{number}", address=join_address(host, port))
         for number, (host, port) in enumerate(zip(hosts, ports, strict=True))
     )
 
 
-def place_group(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupPlace:
+def group_layout(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupLayout:
     """Return broker group `number` (0 is broker-a), with one replica per host."""
     name = f"broker-{string.ascii_lowercase[number]}"
-    return GroupPlace(
+    return GroupLayout(
         name=name,
         replicas=tuple(
-            ReplicaPlace(
+            ReplicaLayout(
                 id=f"{name}-{each}",
                 address=join_address(host, own.client),
                 raft_address=join_address(host, own.raft),
@@ -182,7 +182,7 @@ def plan(spec: ClusterSpec) -> LocalLayout:
     return LocalLayout(
         cluster_name=spec.cluster_name,
         spec=spec,
-        nameservers=place_nameservers(
+        nameservers=nameserver_layouts(
             [HOST] * spec.nameservers, range(spec.port_base, spec.port_base + spec.nameservers)
         ),
         groups=tuple(
@@ -210,7 +210,7 @@ def with_group(layout: LocalLayout, replicas: int) -> LocalLayout:
     return replace(layout, spec=spec, groups=(*layout.groups, group))
 
 
-def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, ReplicaPlace]:
+def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, ReplicaLayout]:
     """Return the layout with one more replica in a broker group, and the new replica.
 
     Raises:
@@ -220,7 +220,7 @@ def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, Rep
     taken = {replica.id for replica in group.replicas}
     names = (f"{group_name}-{number}" for number in count())
     port = next_port(layout, 3)
-    replica = ReplicaPlace(
+    replica = ReplicaLayout(
         id=next(name for name in names if name not in taken),
         address=f"{HOST}:{port}",
         raft_address=f"{HOST}:{port + 1}",
@@ -236,7 +236,7 @@ def without_replica(layout: LocalLayout, group_name: str, replica_id: str) -> Lo
     return with_replicas(layout, group, others)
 
 
-def find_group(layout: Layout, name: str) -> GroupPlace:
+def find_group(layout: Layout, name: str) -> GroupLayout:
     """Return the broker group with this name.
 
     Raises:
@@ -250,7 +250,7 @@ def find_group(layout: Layout, name: str) -> GroupPlace:
 
 
 def with_replicas(
-    layout: LocalLayout, group: GroupPlace, replicas: tuple[ReplicaPlace, ...]
+    layout: LocalLayout, group: GroupLayout, replicas: tuple[ReplicaLayout, ...]
 ) -> LocalLayout:
     """Return the layout with the replicas of a broker group replaced."""
     changed = replace(group, replicas=replicas)
@@ -275,6 +275,6 @@ def next_port(layout: LocalLayout, count_: int) -> int:
     return port
 
 
-def _local_group(number: int, replicas: int, port: int, grpc_port: int) -> GroupPlace:
+def _local_group(number: int, replicas: int, port: int, grpc_port: int) -> GroupLayout:
     ports = [ReplicaPorts(port + 2 * n, port + 2 * n + 1, grpc_port + n) for n in range(replicas)]
-    return place_group(number, [HOST] * replicas, ports)
+    return group_layout(number, [HOST] * replicas, ports)

@@ -22,7 +22,7 @@ from typing import Self
 from cli.cluster.layout import (
     ClusterSpec,
     LocalLayout,
-    ReplicaPlace,
+    ReplicaLayout,
     plan,
     with_group,
     with_replica,
@@ -41,11 +41,11 @@ from cli.cluster.processes import servers_in
 from cli.cluster.status import (
     ClusterStatus,
     GroupStatus,
-    ask_cluster,
     check_majorities,
     is_routed,
-    questions,
-    what_lacks,
+    query_cluster,
+    replica_targets,
+    why_not_ready,
 )
 from cli.cluster.supervisor import (
     ProcessPlan,
@@ -57,7 +57,7 @@ from cli.cluster.supervisor import (
 )
 from cli.errors import CommandError, StartError, UsageError
 from dledger.clock import Clock, SystemClock
-from dledger.runtime.private_files import PRIVATE, make_folder, narrow
+from dledger.runtime.private_files import PRIVATE, make_folder, make_private
 
 LOCK_NAME = "lock"
 _POLL_S = 0.03
@@ -74,7 +74,7 @@ def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]
         make_folder(directory)
         place = directory / LOCK_NAME
         handle = os.open(place, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
-        narrow([place, layout_path(directory)])
+        make_private([place, layout_path(directory)])
     except OSError as error:
         raise CommandError(f"cannot write {directory}: {error.strerror}") from error
     try:
@@ -209,7 +209,7 @@ class LocalCluster:
         self.start()
         return self.layout.groups[-1].name
 
-    def plan_replica(self, group: str) -> ReplicaPlace:
+    def plan_replica(self, group: str) -> ReplicaLayout:
         """Add a replica to the layout and write its configuration, without starting it.
 
         The replica joins its broker group only after the leader adds it; see
@@ -312,7 +312,7 @@ class LocalCluster:
             replicas = [replica for group in status.groups for replica in group.replicas]
             return all(replica.answers or replica.pid is None for replica in replicas)
 
-        return self._look_until(is_settled, timeout_s)[0]
+        return self._poll_until(is_settled, timeout_s)[0]
 
     def plans(self) -> list[ProcessPlan]:
         """Return the launch specification of each process, nameservers first."""
@@ -331,9 +331,11 @@ class LocalCluster:
     def status(self, timeout_s: float = 1.0) -> ClusterStatus:
         """Query the status of all processes."""
         plans = {process.name: process for process in self.plans()}
-        asked = questions(self.layout, lambda name: self._supervisor.running_pid(plans[name]))
+        targets = replica_targets(
+            self.layout, lambda name: self._supervisor.running_pid(plans[name])
+        )
         addresses = [place.address for place in self.layout.nameservers]
-        return ask_cluster(addresses, asked, timeout_s=timeout_s)
+        return query_cluster(addresses, targets, timeout_s=timeout_s)
 
     def leader(self, group: str | None = None) -> str | None:
         """Return the ID of a broker group's serving leader. Default: the first broker group."""
@@ -360,9 +362,9 @@ class LocalCluster:
             check_majorities(self.layout, self.failures())
             return False
 
-        status, is_met = self._look_until(serves, timeout_s)
+        status, is_met = self._poll_until(serves, timeout_s)
         if not is_met:
-            raise StartError(f"not ready after {timeout_s:g} s: {what_lacks(status)}")
+            raise StartError(f"not ready after {timeout_s:g} s: {why_not_ready(status)}")
         return status
 
     def wait(
@@ -373,14 +375,14 @@ class LocalCluster:
         Raises:
             CommandError: The timeout expired.
         """
-        status, is_met = self._look_until(condition, timeout_s)
+        status, is_met = self._poll_until(condition, timeout_s)
         if not is_met:
             raise CommandError(f"condition not met after {timeout_s:g} s: {status}")
         return status
 
     # --- private --------------------------------------------------------------------------------
 
-    def _look_until(
+    def _poll_until(
         self, condition: Callable[[ClusterStatus], bool], timeout_s: float
     ) -> tuple[ClusterStatus, bool]:
         """Poll until the condition or the timeout. Return the last status and whether it is met."""

@@ -17,10 +17,10 @@ from typing import Any
 from cli.cluster.layout import (
     HOST,
     ClusterSpec,
-    GroupPlace,
+    GroupLayout,
     LocalLayout,
-    NameserverPlace,
-    ReplicaPlace,
+    NameserverLayout,
+    ReplicaLayout,
     find_group,
     next_port,
     with_replicas,
@@ -28,7 +28,7 @@ from cli.cluster.layout import (
 )
 from cli.errors import CommandError, UsageError
 from dledger.config import render_toml
-from dledger.runtime.private_files import make_folder, write_whole
+from dledger.runtime.private_files import make_folder, write_atomic
 
 FORMAT_VERSION = 1
 
@@ -70,13 +70,13 @@ def save_layout(
             make_folder(home)
             shared = _shared_address(directory, group, new_replicas)
             text = render_toml(broker_settings(layout, group, replica, home, shared))
-            write_whole(home / "broker.toml", text.encode())
+            write_atomic(home / "broker.toml", text.encode())
         content = {
             "version": FORMAT_VERSION,
             "directory": str(directory),
             **asdict(layout, dict_factory=without_nones),  # for older versions
         }
-        write_whole(layout_path(directory), json.dumps(content, indent=2).encode() + b"\n")
+        write_atomic(layout_path(directory), json.dumps(content, indent=2).encode() + b"\n")
     except OSError as error:
         raise CommandError(f"cannot write {directory}: {error.strerror or error}") from error
 
@@ -101,8 +101,8 @@ def follow_move(directory: Path, layout: LocalLayout) -> None:
             home = directory / replica.id
             text = (home / "broker.toml").read_text(encoding="utf-8")
             named = Path(tomllib.loads(text)["data_directory"])
-            if _was_home(named, home, written_in):
-                write_whole(home / "broker.toml", _with_data_directory(text, home).encode())
+            if _was_previous_path(named, home, written_in):
+                write_atomic(home / "broker.toml", _with_data_directory(text, home).encode())
         save_layout(directory, layout, new_replicas=[])
     except (OSError, ValueError, KeyError) as error:
         raise CommandError(
@@ -139,7 +139,7 @@ def add_grpc_ports(
                 port = next(each for each in range(port_after, 65_536) if is_free(each))
                 port_after = port + 1
                 # A top-level key must precede all tables.
-                write_whole(path, f"grpc_port = {port}\n{text}".encode())
+                write_atomic(path, f"grpc_port = {port}\n{text}".encode())
             group = find_group(layout, group.name)
             changed = replace(replica, grpc_port=port)
             replicas = tuple(changed if each is replica else each for each in group.replicas)
@@ -150,7 +150,7 @@ def add_grpc_ports(
     return layout
 
 
-def _was_home(named: Path, home: Path, written_in: str | None) -> bool:
+def _was_previous_path(named: Path, home: Path, written_in: str | None) -> bool:
     """Return whether `named` is the path that `home` had before the move.
 
     Args:
@@ -189,11 +189,11 @@ def load_layout(directory: Path) -> LocalLayout | None:
         return LocalLayout(
             cluster_name=content["cluster_name"],
             spec=ClusterSpec(**content["spec"]),
-            nameservers=tuple(NameserverPlace(**place) for place in content["nameservers"]),
+            nameservers=tuple(NameserverLayout(**place) for place in content["nameservers"]),
             groups=tuple(
-                GroupPlace(
+                GroupLayout(
                     name=group["name"],
-                    replicas=tuple(ReplicaPlace(**place) for place in group["replicas"]),
+                    replicas=tuple(ReplicaLayout(**place) for place in group["replicas"]),
                 )
                 for group in content["groups"]
             ),
@@ -208,8 +208,8 @@ def load_layout(directory: Path) -> LocalLayout | None:
 
 def broker_settings(
     layout: LocalLayout,
-    group: GroupPlace,
-    replica: ReplicaPlace,
+    group: GroupLayout,
+    replica: ReplicaLayout,
     home: Path,
     shared_address: str | None,
 ) -> dict[str, Any]:
@@ -251,7 +251,7 @@ def _variables(prefix: str, settings: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _shared_address(
-    directory: Path, group: GroupPlace, new_replicas: Collection[str]
+    directory: Path, group: GroupLayout, new_replicas: Collection[str]
 ) -> str | None:
     """Return the address at which RocketMQ's clients reach a broker group's current leader.
 

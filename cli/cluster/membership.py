@@ -146,7 +146,7 @@ class GroupMembers:
             CommandError: The other responding voters are not a majority.
         """
         voters = {member.id: member for member in self.configuration().members if member.is_voter}
-        others = [each for each in voters.values() if each.id != name and self._answers(each)]
+        others = [each for each in voters.values() if each.id != name and self._responds(each)]
         needed = len(voters) // 2 + 1
         if len(others) < needed:
             found = ", ".join(sorted(each.id for each in others)) or "nobody"
@@ -155,7 +155,7 @@ class GroupMembers:
                 f"make a majority, and without it {found} would be left; nothing was done"
             )
 
-    def _answers(self, member: GroupMember) -> bool:
+    def _responds(self, member: GroupMember) -> bool:
         try:
             return bool(self._admin.broker_runtime_info(member.address))
         except DLedgerError:
@@ -178,7 +178,7 @@ class GroupMembers:
             CommandError: The replica was removed, is down, or is still a learner at the timeout.
         """
         deadline = time.monotonic() + timeout_s
-        told = ""
+        reported = ""
         while True:
             now: GroupMember | None = member
             try:
@@ -196,8 +196,8 @@ class GroupMembers:
             if reason is not None:
                 raise CommandError(reason)
             progress = self._progress(member)
-            if progress != told:
-                told = progress
+            if progress != reported:
+                reported = progress
                 self._report(progress)
             if time.monotonic() >= deadline:
                 raise CommandError(

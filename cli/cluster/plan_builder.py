@@ -15,14 +15,14 @@ from cli.cluster.layout import (
     DEFAULT_CLUSTER_NAME,
     DEFAULT_PORT_BASE,
     NAMESERVERS_MAX,
-    GroupPlace,
+    GroupLayout,
     ReplicaPorts,
     check_counts,
-    place_group,
-    place_nameservers,
+    group_layout,
+    nameserver_layouts,
     without_nones,
 )
-from cli.cluster.status import GroupStatus, ask_cluster, discover, with_members
+from cli.cluster.status import GroupStatus, discover, query_cluster, with_members
 from cli.errors import CommandError, UsageError
 from dledger.codes import RequestCode
 from dledger.config import flatten_config, load_config, render_toml
@@ -44,7 +44,7 @@ _HEAD = """\
 
 
 @dataclass(frozen=True, kw_only=True)
-class Wanted:
+class PlanSpec:
     """The requested shape of a new cluster.
 
     Attributes:
@@ -85,7 +85,7 @@ def split_hosts(text: str, option: str = "--hosts") -> list[str]:
     return hosts
 
 
-def make_plan(wanted: Wanted) -> dict[str, Any]:
+def make_plan(spec: PlanSpec) -> dict[str, Any]:
     """Return the content of a plan file.
 
     The replicas of a broker group get different hosts, and preferred leaders are spread evenly.
@@ -93,11 +93,11 @@ def make_plan(wanted: Wanted) -> dict[str, Any]:
     Raises:
         UsageError: A count is out of range or needs more hosts.
     """
-    hosts = list(wanted.hosts)
-    replicas = wanted.replicas
+    hosts = list(spec.hosts)
+    replicas = spec.replicas
     if replicas is None:
         replicas = 1 if len(hosts) == 1 else 3
-    groups = wanted.groups
+    groups = spec.groups
     if groups is None:
         groups = -(-len(hosts) // max(1, replicas))
     check_counts(groups=groups, replicas=replicas)
@@ -106,25 +106,25 @@ def make_plan(wanted: Wanted) -> dict[str, Any]:
             f"{replicas} replicas of a broker group need as many hosts, not "
             f"{len(hosts)}: name more hosts, or use --replicas 1"
         )
-    nameservers = _nameservers(wanted)
+    nameservers = _nameservers(spec)
     return {
-        "cluster_name": wanted.cluster_name,
-        "data_directory": wanted.data_directory,
-        **({"nameserver_access": "reads"} if "access" in wanted.settings else {}),
+        "cluster_name": spec.cluster_name,
+        "data_directory": spec.data_directory,
+        **({"nameserver_access": "reads"} if "access" in spec.settings else {}),
         "nameservers": [
             asdict(place)
-            for place in place_nameservers(nameservers, [DEFAULT_PORT_BASE] * len(nameservers))
+            for place in nameserver_layouts(nameservers, [DEFAULT_PORT_BASE] * len(nameservers))
         ],
         "groups": list(_groups(hosts, groups, replicas)),
-        **({"broker": dict(wanted.settings)} if wanted.settings else {}),
+        **({"broker": dict(spec.settings)} if spec.settings else {}),
     }
 
 
-def _nameservers(wanted: Wanted) -> Sequence[str]:
-    places = wanted.nameserver_hosts or wanted.hosts
-    count = wanted.nameservers
+def _nameservers(spec: PlanSpec) -> Sequence[str]:
+    places = spec.nameserver_hosts or spec.hosts
+    count = spec.nameservers
     if count is None:
-        count = len(places) if wanted.nameserver_hosts else min(3, len(places))
+        count = len(places) if spec.nameserver_hosts else min(3, len(places))
     most = min(NAMESERVERS_MAX, len(places))
     if not 1 <= count <= most:
         raise UsageError(
@@ -144,7 +144,7 @@ def _groups(hosts: Sequence[str], count: int, replicas: int) -> Iterator[dict[st
     leads = Counter[str]()  # preferred leaders per host
     for number in range(count):
         chosen = [hosts[(number * replicas + each) % len(hosts)] for each in range(replicas)]
-        group = place_group(number, chosen, [_ports(taken[host]) for host in chosen])
+        group = group_layout(number, chosen, [_ports(taken[host]) for host in chosen])
         taken.update(chosen)
         preferred = None
         if count > 1 and replicas > 1:
@@ -160,7 +160,7 @@ def _ports(number: int) -> ReplicaPorts:
     return ReplicaPorts(CLIENT_PORT + step, RAFT_PORT + step, GRPC_PORT + step, METRICS_PORT + step)
 
 
-def _table(group: GroupPlace, preferred_leader: str | None) -> dict[str, Any]:
+def _table(group: GroupLayout, preferred_leader: str | None) -> dict[str, Any]:
     fields = {"broker_name": group.name, "preferred_leader": preferred_leader}
     replicas = [asdict(each, dict_factory=without_nones) for each in group.replicas]
     return {**without_nones(fields.items()), "replicas": replicas}
@@ -180,15 +180,15 @@ def running_plan(nameservers: Sequence[str]) -> dict[str, Any]:
     Raises:
         CommandError: No nameserver responds, or a broker group has no leader to report its members.
     """
-    status = with_members(ask_cluster(nameservers, discover(nameservers)))
+    status = with_members(query_cluster(nameservers, discover(nameservers)))
     if not any(server.alive for server in status.nameservers):
         raise CommandError(f"no nameserver answers at {';'.join(nameservers)}")
     if not status.groups:
         raise CommandError("the nameservers know no broker yet")
-    found = {group.name: _ask_settings(group) for group in status.groups}
+    found = {group.name: _query_settings(group) for group in status.groups}
     every = [texts for replicas in found.values() for texts in replicas.values()]
     root = _common_root(every)
-    common = _shared(_own(texts, root) for texts in every)
+    common = _shared(_non_default(texts, root) for texts in every)
     return {
         "cluster_name": every[0].get("cluster_name", "DefaultCluster"),
         "data_directory": root,
@@ -201,7 +201,7 @@ def running_plan(nameservers: Sequence[str]) -> dict[str, Any]:
     }
 
 
-def _ask_settings(group: GroupStatus) -> dict[str, Texts]:
+def _query_settings(group: GroupStatus) -> dict[str, Texts]:
     """Return the settings of each responding replica, as text."""
     found: dict[str, Texts] = {}
     for replica in group.replicas:
@@ -219,16 +219,18 @@ def _group(
     group: GroupStatus, found: Mapping[str, Texts], root: str | None, common: Texts
 ) -> dict[str, Any]:
     own = {
-        name: {key: text for key, text in _own(texts, root).items() if common.get(key) != text}
+        name: {
+            key: text for key, text in _non_default(texts, root).items() if common.get(key) != text
+        }
         for name, texts in found.items()
     }
     shared = _shared(own.values()) if len(own) > 1 else {}
     leader = group.replica(str(group.leader))
-    answer = probe.call(leader.address, RequestCode.GET_REPLICAS, timeout_s=3.0)
-    if answer is None or answer.code != 0:
+    response = probe.call(leader.address, RequestCode.GET_REPLICAS, timeout_s=3.0)
+    if response is None or response.code != 0:
         raise CommandError(f"{leader.id} did not report the members of {group.name}; try again")
     replicas = []
-    for member in decode_group_configuration(bytes(answer.body)).members:
+    for member in decode_group_configuration(bytes(response.body)).members:
         texts = own.get(member.id, {})
         mine = {key: text for key, text in texts.items() if shared.get(key) != text}
         place = {"id": member.id, "address": member.address, "raft_address": member.raft_address}
@@ -236,7 +238,7 @@ def _group(
     return {"broker_name": group.name, **_typed(shared), "replicas": replicas}
 
 
-def _own(texts: Texts, root: str | None) -> dict[str, str]:
+def _non_default(texts: Texts, root: str | None) -> dict[str, str]:
     """Return a replica's non-default settings, as text."""
     defaults = dict(flatten_config(load_config(BrokerConfig, overrides=_identity({}))))
     chosen = {

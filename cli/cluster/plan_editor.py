@@ -15,7 +15,7 @@ from broker.cluster.plan import ClusterPlan
 from cli.errors import CommandError
 from dledger.config import build_config
 from dledger.errors import ConfigError
-from dledger.runtime.private_files import PUBLIC, write_whole
+from dledger.runtime.private_files import PUBLIC, write_atomic
 
 DEFAULT: Final = "default"
 
@@ -40,7 +40,7 @@ def change_plan(path: Path, changes: Mapping[str, str]) -> list[str]:
         plan = build_config(ClusterPlan, tomllib.loads(text))
     except ConfigError as error:
         raise ConfigError(f"{path}: {error.field}", error.value, error.rule) from error
-    write_whole(path, text.encode(), PUBLIC)
+    write_atomic(path, text.encode(), PUBLIC)
     return [replica.id for replica in plan.replicas()]
 
 

@@ -11,9 +11,9 @@ from typing import TypeVar
 from broker.cluster.local_addresses import listen_host, own_hosts
 from broker.cluster.plan import ClusterPlan, NameserverEntry, ReplicaEntry
 from cli.cluster import systemd
-from cli.cluster.layout import GroupPlace, Layout, NameserverPlace, ReplicaPlace
+from cli.cluster.layout import GroupLayout, Layout, NameserverLayout, ReplicaLayout
 from cli.cluster.membership import GroupMembers
-from cli.cluster.status import GroupStatus, ask_cluster, questions
+from cli.cluster.status import GroupStatus, query_cluster, replica_targets
 from cli.cluster.supervisor import (
     ProcessPlan,
     StopResult,
@@ -28,11 +28,11 @@ from dledger.net.addresses import join_address, split_address
 from dledger.runtime.private_files import make_folder
 
 # Exit codes that a restart cannot fix: invalid configuration, removed from the broker group.
-EXITS_FOR_GOOD = frozenset({2, 3})
-Place = TypeVar("Place", NameserverEntry, ReplicaEntry)
+FATAL_EXIT_CODES = frozenset({2, 3})
+Entry = TypeVar("Entry", NameserverEntry, ReplicaEntry)
 
 RESTART_MIN_S, RESTART_MAX_S = 0.5, 30.0
-ASK_S = 1.0
+POLL_S = 1.0
 
 
 def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
@@ -59,20 +59,20 @@ def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
     return found
 
 
-def part_here(places: Sequence[Place], name: str | None, option: str) -> Place:
+def select_entry(entries: Sequence[Entry], name: str | None, option: str) -> Entry:
     """Return the nameserver or replica called `name`. Default: the only one on this host.
 
     Raises:
         UsageError: There is not exactly one match.
     """
-    ids = ", ".join(place.id for place in places) or "none"
+    ids = ", ".join(place.id for place in entries) or "none"
     if name is not None:
-        for place in places:
+        for place in entries:
             if place.id == name:
                 return place
         raise UsageError(f"{option} {name} is not in the plan, which has {ids}")
-    here = own_hosts([place.host for place in places])
-    found = [place for place in places if place.host in here]
+    here = own_hosts([place.host for place in entries])
+    found = [place for place in entries if place.host in here]
     if len(found) != 1:
         what = f"{len(found)} of them are" if found else "none of them is"
         raise UsageError(f"choose one with {option}: {ids}; {what} on this host")
@@ -130,13 +130,13 @@ def plan_layout(plan: ClusterPlan) -> Layout:
     return Layout(
         cluster_name=plan.cluster_name,
         nameservers=tuple(
-            NameserverPlace(id=entry.id, address=entry.address) for entry in plan.nameservers
+            NameserverLayout(id=entry.id, address=entry.address) for entry in plan.nameservers
         ),
         groups=tuple(
-            GroupPlace(
+            GroupLayout(
                 name=group["broker_name"],
                 replicas=tuple(
-                    ReplicaPlace(
+                    ReplicaLayout(
                         id=entry["id"],
                         address=entry["address"],
                         raft_address=entry["raft_address"],
@@ -149,7 +149,7 @@ def plan_layout(plan: ClusterPlan) -> Layout:
     )
 
 
-class HostPart:
+class HostSupervisor:
     """A supervisor of this host's processes that restarts them when they exit."""
 
     def __init__(self, processes: Sequence[ProcessPlan], clock: Clock | None = None) -> None:
@@ -184,7 +184,7 @@ class HostPart:
             if name in self._given_up or self._supervisor.running_pid(process) is not None:
                 continue
             if name not in self._due:
-                self._note_end(process, now, report)
+                self._handle_exit(process, now, report)
             elif now >= self._due[name]:
                 del self._due[name]
                 self._start(process)
@@ -203,11 +203,11 @@ class HostPart:
         self._supervisor.start(process)
         self._began[process.name] = self._clock.monotonic()
 
-    def _note_end(self, process: ProcessPlan, now: float, report: Callable[[str], None]) -> None:
+    def _handle_exit(self, process: ProcessPlan, now: float, report: Callable[[str], None]) -> None:
         pid = self._supervisor.last_pid(process)
         code = None if pid is None else self._supervisor.exit_code(pid)
         report(self._supervisor.describe_end(process))
-        if code in EXITS_FOR_GOOD:
+        if code in FATAL_EXIT_CODES:
             self._given_up.add(process.name)
             return
         if now - self._began.get(process.name, now) > RESTART_MAX_S:
@@ -224,7 +224,7 @@ class LeaderWatch:
         self,
         plan: ClusterPlan,
         hosts: Collection[str],
-        patience_s: float,
+        grace_s: float,
         clock: Clock | None = None,
     ) -> None:
         """Create the watcher.
@@ -238,10 +238,12 @@ class LeaderWatch:
         here = [replica for replica in plan.replicas() if replica.host in hosts]
         groups = {replica.broker_name for replica in here}
         self._here = {replica.id for replica in here}
-        self._questions = [each for each in questions(plan_layout(plan)) if each.group in groups]
+        self._targets = [
+            each for each in replica_targets(plan_layout(plan)) if each.group in groups
+        ]
         self._clock = clock or SystemClock()
-        self._told: dict[str, str] = {}
-        self._due = self._clock.monotonic() + patience_s
+        self._reported: dict[str, str] = {}
+        self._due = self._clock.monotonic() + grace_s
         self._next = 0.0
 
     def poll(self, report: Callable[[str], None]) -> bool:
@@ -252,13 +254,13 @@ class LeaderWatch:
         """
         now = self._clock.monotonic()
         if now >= self._next:
-            self._next = now + ASK_S
-            for group in ask_cluster([], self._questions, timeout_s=ASK_S).groups:
+            self._next = now + POLL_S
+            for group in query_cluster([], self._targets, timeout_s=POLL_S).groups:
                 text = describe_leader(group, self._here)
-                if self._told.get(group.name) != text and (group.leader or now >= self._due):
-                    self._told[group.name] = text
+                if self._reported.get(group.name) != text and (group.leader or now >= self._due):
+                    self._reported[group.name] = text
                     report(text)
-        return len(self._told) == len({question.group for question in self._questions})
+        return len(self._reported) == len({replica.group for replica in self._targets})
 
 
 def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
@@ -280,10 +282,10 @@ def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
             f"run and reach each other, but there is no answer from {' and '.join(silent)}. Start "
             "them there with `dledger cluster start`, and let these ports through the firewall"
         )
-    places = ", ".join(replica.raft_address for replica in group.replicas)
+    entries = ", ".join(replica.raft_address for replica in group.replicas)
     return (
         f"{group.name} has no leader although enough of its replicas answer: see in their logs "
-        f"whether they reach each other at {places}"
+        f"whether they reach each other at {entries}"
     )
 
 
@@ -320,10 +322,10 @@ def join_planned(
             The replica's data is untouched.
         CommandError: The replica did not catch up in time or cannot be started.
     """
-    places = [each for each in plan.replicas() if group in (None, each.broker_name)]
-    if not places:
+    entries = [each for each in plan.replicas() if group in (None, each.broker_name)]
+    if not entries:
         raise UsageError(f"{path} has no broker group {group}")
-    place = part_here(places, name, "REPLICA")
+    place = select_entry(entries, name, "REPLICA")
     settings = plan.config(place)
     runner = _Runner(path, plan, place.id, place.host)
     runner.check_user(plan.data_directory)
@@ -331,7 +333,7 @@ def join_planned(
         members = GroupMembers(admin, place.broker_name, report)
         members.check_majority_without(place.id)
         runner.stop()
-        _own_root(plan.data_directory)
+        _create_data_root(plan.data_directory)
         own = settings.replica
         member = members.join(own.id, own.address, own.raft_address, settings.data_directory)
         runner.start()
@@ -377,7 +379,7 @@ class _Runner:
         return f"{self._process.name} ended; see {self._process.log_path}"
 
 
-def _own_root(root: Path) -> None:
+def _create_data_root(root: Path) -> None:
     """Create the host's data directory, as on a replaced disk, for the service user.
 
     Raises:

@@ -34,9 +34,9 @@ from dledger.remoting.commands import (
 from dledger.remoting.errors import response_error
 from dledger.tls.config import client_tls
 from dledger.tls.contexts import client_context
-from dledger.tls.diagnostics import NO_CERTIFICATE_YET, PASSING, explain
+from dledger.tls.diagnostics import NO_CERTIFICATE_YET, TRANSIENT_CAUSES, explain
 
-UNWELCOME = (NotAdmittedError, NotPermittedError)
+AUTH_ERRORS = (NotAdmittedError, NotPermittedError)
 _READ_BYTES = 64 * 1024
 _json = msgspec.json.Decoder()
 
@@ -74,7 +74,7 @@ def call(
             return decode_command(frame)
     except ssl.SSLError as error:
         failure = explain(error, place[0])
-        if failure.cause in PASSING:
+        if failure.cause in TRANSIENT_CAUSES:
             return None
         raise NotAdmittedError(f"cannot connect to {address}: it {failure}") from error
     except (OSError, ValueError, OverflowError, DLedgerError):
@@ -122,8 +122,8 @@ def _open(host: str, port: int, timeout_s: float) -> socket.socket:
 
 def broker_runtime(address: str, *, timeout_s: float = 1.0) -> dict[str, str] | None:
     """Return a replica's runtime information: `replicaId`, `raftRole`, `raftTerm`, ..."""
-    answer = call(address, RequestCode.GET_BROKER_RUNTIME_INFO, timeout_s=timeout_s)
-    content = _content(answer, address)
+    response = call(address, RequestCode.GET_BROKER_RUNTIME_INFO, timeout_s=timeout_s)
+    content = _content(response, address)
     table = content.get("table") if content else None
     if not isinstance(table, dict):
         return None
@@ -136,11 +136,13 @@ def member_addresses(table: Mapping[str, str]) -> dict[str, str]:
     return dict(part.partition("=")[::2] for part in parts if "=" in part)
 
 
-def look_at(address: str, *, timeout_s: float = 1.0) -> tuple[dict[str, str] | None, str]:
+def try_broker_runtime(
+    address: str, *, timeout_s: float = 1.0
+) -> tuple[dict[str, str] | None, str]:
     """Return a replica's runtime information or None, and the reason if access was denied."""
     try:
         return broker_runtime(address, timeout_s=timeout_s), ""
-    except UNWELCOME as error:
+    except AUTH_ERRORS as error:
         return None, reason(error)
 
 
@@ -148,8 +150,8 @@ def cluster_addresses(
     nameserver: str, *, timeout_s: float = 1.0
 ) -> dict[str, dict[int, str]] | None:
     """Return a nameserver's broker addresses, by broker group and broker ID."""
-    answer = call(nameserver, RequestCode.GET_BROKER_CLUSTER_INFO, timeout_s=timeout_s)
-    content = _content(answer, nameserver)
+    response = call(nameserver, RequestCode.GET_BROKER_CLUSTER_INFO, timeout_s=timeout_s)
+    content = _content(response, nameserver)
     table = content.get("brokerAddrTable") if content else None
     if not isinstance(table, dict):
         return None
@@ -164,8 +166,8 @@ def cluster_addresses(
 def remembered_groups(nameserver: str, *, timeout_s: float = 1.0) -> set[str]:
     """Return all broker groups that a nameserver remembers as having registered."""
     ext = {"namespace": BROKER_GROUPS_NAMESPACE}
-    answer = call(nameserver, RequestCode.GET_KVLIST_BY_NAMESPACE, ext, timeout_s=timeout_s)
-    content = _content(answer, nameserver)
+    response = call(nameserver, RequestCode.GET_KVLIST_BY_NAMESPACE, ext, timeout_s=timeout_s)
+    content = _content(response, nameserver)
     table = content.get("table") if content else None
     return set(table) if isinstance(table, dict) else set()
 
@@ -176,11 +178,11 @@ def settings(address: str, *, timeout_s: float = 3.0) -> dict[str, str] | None:
     Raises:
         NotPermittedError: The user may not read the settings.
     """
-    answer = call(address, RequestCode.GET_BROKER_CONFIG, timeout_s=timeout_s)
-    check_allowed(answer, address)
-    if answer is None or answer.code != ResponseCode.SUCCESS:
+    response = call(address, RequestCode.GET_BROKER_CONFIG, timeout_s=timeout_s)
+    check_allowed(response, address)
+    if response is None or response.code != ResponseCode.SUCCESS:
         return None
-    return read_settings(answer.body)
+    return read_settings(response.body)
 
 
 def read_settings(body: bytes | memoryview) -> dict[str, str]:
@@ -188,14 +190,14 @@ def read_settings(body: bytes | memoryview) -> dict[str, str]:
     return dict(line.partition("=")[::2] for line in bytes(body).decode().splitlines())
 
 
-def check_allowed(answer: Command | None, address: str) -> None:
+def check_allowed(response: Command | None, address: str) -> None:
     """Raise if a response is NO_PERMISSION.
 
     Raises:
         NotPermittedError: The user lacks a permission. The message names it.
     """
-    if answer is not None and answer.code == ResponseCode.NO_PERMISSION:
-        raise response_error(answer, address)
+    if response is not None and response.code == ResponseCode.NO_PERMISSION:
+        raise response_error(response, address)
 
 
 def reason(error: DLedgerError) -> str:
@@ -203,12 +205,12 @@ def reason(error: DLedgerError) -> str:
     return error.remark if isinstance(error, NotPermittedError) else str(error)
 
 
-def _content(answer: Command | None, address: str) -> dict[str, Any] | None:
-    check_allowed(answer, address)
-    if answer is None or answer.code != ResponseCode.SUCCESS:
+def _content(response: Command | None, address: str) -> dict[str, Any] | None:
+    check_allowed(response, address)
+    if response is None or response.code != ResponseCode.SUCCESS:
         return None
     try:
-        content = _json.decode(answer.body)
+        content = _json.decode(response.body)
     except msgspec.DecodeError:
         return None
     return content if isinstance(content, dict) else None

@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from cli.cluster import probe
-from cli.cluster.status import ReplicaQuestion
+from cli.cluster.status import ReplicaTarget
 from cli.errors import CommandError
 
 _POLL_S: Final = 0.2
 
 
 def wait_ready(
-    replicas: Sequence[ReplicaQuestion], timeout_s: float, report: Callable[[str], None]
+    replicas: Sequence[ReplicaTarget], timeout_s: float, report: Callable[[str], None]
 ) -> None:
     """Wait until each replica is a voter and has applied its leader's commit index.
 
@@ -30,9 +30,9 @@ def wait_ready(
     """
     deadline = time.monotonic() + timeout_s
     for replica in replicas:
-        told, wanted = "", None
+        reported, wanted = "", None
         while True:
-            table, refusal = probe.look_at(replica.address)
+            table, refusal = probe.try_broker_runtime(replica.address)
             if wanted is None:
                 wanted = _committed(table or {})
             reason = refusal or _reason(table or {}, wanted)
@@ -40,8 +40,8 @@ def wait_ready(
                 break
             if time.monotonic() >= deadline:
                 raise CommandError(f"{replica.id} is not ready: {reason}")
-            if reason != told:
-                told = reason
+            if reason != reported:
+                reported = reason
                 report(f"{replica.id}: {reason}")
             time.sleep(_POLL_S)
 

@@ -16,10 +16,10 @@ from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli.commands.cert import AUTHORITY, create
-from cli.options import PLAN_NAME, PLAN_PLACES
+from cli.commands.cert import CA_FILE, create
+from cli.options import PLAN_NAME, PLAN_PATHS
 from dledger.access.credentials import make_credentials, make_secret, write_credentials
-from dledger.runtime.private_files import PUBLIC, make_folder, write_whole
+from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
     from broker.cluster.plan import ClusterPlan
@@ -32,12 +32,12 @@ METRICS_TOKEN = "metrics.token"  # noqa: S105 - a file name
 
 def secure_settings() -> dict[str, Any]:
     """Return the `broker.toml` settings that refer to these files."""
-    folder = PLAN_PLACES[-1].parent
+    folder = PLAN_PATHS[-1].parent
     return {
         "tls": {
             "mode": "enforcing",
             "certificate": str(folder / CERTIFICATE),
-            "ca": str(folder / AUTHORITY),
+            "ca": str(folder / CA_FILE),
         },
         "access": {"credentials": str(folder / CREDENTIALS)},
         "metrics_token_file": str(folder / METRICS_TOKEN),
@@ -64,12 +64,12 @@ def write_host_folders(
     if not (folder / CREDENTIALS).exists():
         write_credentials(folder / CREDENTIALS, make_credentials())
     if not (folder / METRICS_TOKEN).exists():
-        write_whole(folder / METRICS_TOKEN, make_secret().encode() + b"\n")
+        write_atomic(folder / METRICS_TOKEN, make_secret().encode() + b"\n")
     for host in hosts:
-        place = folder / host
-        make_folder(place)
-        (folder / f"{host}.pem").replace(place / CERTIFICATE)
-        write_whole(place / AUTHORITY, (folder / AUTHORITY).read_bytes(), PUBLIC)
+        host_folder = folder / host
+        make_folder(host_folder)
+        (folder / f"{host}.pem").replace(host_folder / CERTIFICATE)
+        write_atomic(host_folder / CA_FILE, (folder / CA_FILE).read_bytes(), PUBLIC)
         for name in (CREDENTIALS, METRICS_TOKEN):
-            write_whole(place / name, (folder / name).read_bytes())
-        write_whole(place / PLAN_NAME, plan.encode(), PUBLIC)
+            write_atomic(host_folder / name, (folder / name).read_bytes())
+        write_atomic(host_folder / PLAN_NAME, plan.encode(), PUBLIC)

@@ -103,7 +103,7 @@ class ClusterStatus:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReplicaQuestion:
+class ReplicaTarget:
     """A replica to query, with the fields known in advance."""
 
     group: str
@@ -113,9 +113,9 @@ class ReplicaQuestion:
     pid: int | None
 
 
-def questions(
+def replica_targets(
     layout: Layout, pid: Callable[[str], int | None] = lambda _name: None
-) -> list[ReplicaQuestion]:
+) -> list[ReplicaTarget]:
     """Return the replicas of a layout as query targets.
 
     Args:
@@ -123,7 +123,7 @@ def questions(
         pid: Returns the pid of a replica that is known to run on this machine.
     """
     return [
-        ReplicaQuestion(
+        ReplicaTarget(
             group=group.name,
             id=replica.id,
             address=replica.address,
@@ -134,8 +134,8 @@ def questions(
     ]
 
 
-def ask_cluster(
-    nameservers: Sequence[str], replicas: Sequence[ReplicaQuestion], *, timeout_s: float = 1.0
+def query_cluster(
+    nameservers: Sequence[str], replicas: Sequence[ReplicaTarget], *, timeout_s: float = 1.0
 ) -> ClusterStatus:
     """Query all nameservers and replicas concurrently.
 
@@ -144,8 +144,8 @@ def ask_cluster(
     """
     with ThreadPoolExecutor(max_workers=_PROBES_MAX) as pool:
         servers = [pool.submit(_is_alive, address, timeout_s) for address in nameservers]
-        asked = [pool.submit(ask_replica, question, timeout_s) for question in replicas]
-        answers = [future.result() for future in asked]
+        futures = [pool.submit(query_replica, target, timeout_s) for target in replicas]
+        answers = [future.result() for future in futures]
         refusals = [replica.refusal for replica in answers if replica.refusal]
         if refusals and not any(replica.answers for replica in answers):
             raise CommandError(refusals[0])
@@ -161,30 +161,30 @@ def ask_cluster(
 def _is_alive(nameserver: str, timeout_s: float) -> bool:
     try:
         return probe.cluster_addresses(nameserver, timeout_s=timeout_s) is not None
-    except probe.UNWELCOME:
+    except probe.AUTH_ERRORS:
         return True
 
 
-def ask_replica(question: ReplicaQuestion, timeout_s: float) -> ReplicaStatus:
+def query_replica(target: ReplicaTarget, timeout_s: float) -> ReplicaStatus:
     """Query the status of one replica."""
-    table, refusal = probe.look_at(question.address, timeout_s=timeout_s)
+    table, refusal = probe.try_broker_runtime(target.address, timeout_s=timeout_s)
     if table is None:
         return ReplicaStatus(
-            id=question.id,
+            id=target.id,
             role=None,
-            address=question.address,
-            raft_address=question.raft_address,
-            pid=question.pid,
-            alive=question.pid is not None or bool(refusal),
+            address=target.address,
+            raft_address=target.raft_address,
+            pid=target.pid,
+            alive=target.pid is not None or bool(refusal),
             refusal=refusal,
         )
     role = table.get("raftRole", "").lower()
     return ReplicaStatus(
-        id=table.get("replicaId") or question.id,
+        id=table.get("replicaId") or target.id,
         role=role if role in {member.value for member in Role} else None,
-        address=question.address,
-        raft_address=table.get("raftAddress") or question.raft_address,
-        pid=_number(table.get("pid")) or question.pid,
+        address=target.address,
+        raft_address=table.get("raftAddress") or target.raft_address,
+        pid=_number(table.get("pid")) or target.pid,
         alive=True,
         commit_index=_number(table.get("commitIndex")),
         applied_index=_number(table.get("appliedIndex")),
@@ -214,7 +214,7 @@ def is_routed(status: ClusterStatus, *, timeout_s: float) -> bool:
     return True
 
 
-def what_lacks(status: ClusterStatus) -> str:
+def why_not_ready(status: ClusterStatus) -> str:
     """Return why a cluster is not ready for clients."""
     silent = [n.address for n in status.nameservers if not n.alive]
     if silent:
@@ -245,7 +245,7 @@ def check_majorities(layout: Layout, failures: Mapping[str, str]) -> None:
             raise StartError(failures[gone[0]])
 
 
-def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[ReplicaQuestion]:
+def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[ReplicaTarget]:
     """Return the replicas registered with the first responding nameserver.
 
     Raises:
@@ -255,12 +255,12 @@ def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[Repl
     for address in nameservers:
         try:
             found = probe.cluster_addresses(address, timeout_s=timeout_s)
-        except probe.UNWELCOME as error:
+        except probe.AUTH_ERRORS as error:
             refusal = error
             continue
         if found is not None:
             return [
-                ReplicaQuestion(group=name, id=place, address=place, raft_address="", pid=None)
+                ReplicaTarget(group=name, id=place, address=place, raft_address="", pid=None)
                 for name in sorted(found)
                 for place in sorted(found[name].values())
             ]
@@ -306,8 +306,8 @@ def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
         replicas = [r for r in replicas if r.answers or r.refusal or r.address in places]
     known = {replica.id for replica in replicas}
     replicas += [
-        ask_replica(
-            ReplicaQuestion(
+        query_replica(
+            ReplicaTarget(
                 group=group.name, id=member_id, address=address, raft_address="", pid=None
             ),
             timeout_s,

@@ -20,11 +20,11 @@ from cli.cluster.processes import ServerProcess, command_line, runs_in
 from cli.errors import CommandError
 from dledger.clock import Clock
 from dledger.programs import HOME
-from dledger.runtime.logs import LOG_FILE_VARIABLE, put_aside
+from dledger.runtime.logs import LOG_FILE_VARIABLE, rotate_if_full
 from dledger.runtime.private_files import (
     close_to_others,
     make_folder,
-    narrow,
+    make_private,
     open_private,
     write_file,
 )
@@ -145,9 +145,11 @@ class Supervisor:
         try:
             make_folder(plan.directory)
             close_to_others(plan.directory)
-            narrow(plan.directory / name for name in ("broker.toml", plan.log_path.name + ".1"))
+            make_private(
+                plan.directory / name for name in ("broker.toml", plan.log_path.name + ".1")
+            )
             with contextlib.suppress(FileNotFoundError):
-                put_aside(plan.log_path)
+                rotate_if_full(plan.log_path)
             with open_private(plan.log_path, "ab") as log:
                 child = subprocess.Popen(
                     command,
@@ -275,16 +277,16 @@ class Supervisor:
         Returns:
             One result for each process that was running.
         """
-        asked: list[tuple[ProcessPlan, int]] = []
+        signalled: list[tuple[ProcessPlan, int]] = []
         for plan in plans:
             pid = self.signal(plan, signal.SIGTERM)
             if pid is not None:
-                asked.append((plan, pid))
+                signalled.append((plan, pid))
                 # A process suspended by SIGSTOP handles SIGTERM only after it resumes.
                 self.signal(plan, signal.SIGCONT)
         deadline = self._clock.monotonic() + grace_s
         results: list[StopResult] = []
-        for plan, pid in asked:
+        for plan, pid in signalled:
             left = max(0.0, deadline - self._clock.monotonic())
             clean = self.wait_gone(plan, pid, left)
             if not clean:

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from cli.commands.user import Name, change, find_user, read_users, say_rules, user_fields
+from cli.commands.user import Name, change, find_user, print_rules, read_users, user_fields
 from cli.errors import UsageError
-from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, hosts_plan
-from cli.output import print_line, print_notice, say_json, say_table
+from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, read_plan
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.roles import ROLES, rules_of
-from cli.runner import ask
+from cli.runner import run_admin
 from cli.shell import command_line
 from dledger.access.audit import FILE_NAME
-from dledger.access.policies import Action, Kind, Need, Rule, decide, make_rule
+from dledger.access.policies import Action, Kind, RequiredPermission, Rule, decide, make_rule
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ _ANY: Final = (Action.PUB, Action.SUB, Action.GET)  # any of these satisfies a n
 
 
 @dataclass(frozen=True, kw_only=True)
-class Refusal:
+class Denial:
     """A request that was denied, or would be denied, according to an audit log.
 
     Attributes:
@@ -51,13 +51,13 @@ class Refusal:
     user: str
     source: str
     why: str
-    need: Need | None
+    need: RequiredPermission | None
     last: str
 
 
-def read_refusals(lines: Iterable[str]) -> list[Refusal]:
+def read_denials(lines: Iterable[str]) -> list[Denial]:
     """Parse audit log lines and return the most recent of each distinct denial."""
-    found: dict[tuple[str, str], Refusal] = {}
+    found: dict[tuple[str, str], Denial] = {}
     for line in lines:
         match = _LINE.match(line.rstrip("\n"))
         if match is None:
@@ -66,7 +66,7 @@ def read_refusals(lines: Iterable[str]) -> list[Refusal]:
         # Unauthenticated clients can be distinguished only by their address.
         key = match["user"], match["why"] if need else f"{match['source']} {match['why']}"
         if key not in found or found[key].last <= match["at"]:
-            found[key] = Refusal(
+            found[key] = Denial(
                 user=match["user"],
                 source=match["source"],
                 why=match["why"],
@@ -77,8 +77,8 @@ def read_refusals(lines: Iterable[str]) -> list[Refusal]:
 
 
 def still_missing(
-    refusals: Iterable[Refusal], rules: Mapping[str, Iterable[Rule]]
-) -> tuple[dict[str, dict[str, set[Action]]], list[Refusal]]:
+    denials: Iterable[Denial], rules: Mapping[str, Iterable[Rule]]
+) -> tuple[dict[str, dict[str, set[Action]]], list[Denial]]:
     """Work out which denials still apply under the current rules.
 
     Args:
@@ -89,13 +89,13 @@ def still_missing(
         A small set of actions to grant, by user and resource, and the denials that no rule fixes.
     """
     missing: dict[str, dict[str, set[Action]]] = {}
-    others: list[Refusal] = []
-    needs: list[tuple[str, Need]] = []
-    for refusal in refusals:
-        if refusal.need is None or refusal.user not in rules:
-            others.append(refusal)
-        elif not decide([*rules[refusal.user]], refusal.need, refusal.source):
-            needs.append((refusal.user, refusal.need))
+    others: list[Denial] = []
+    needs: list[tuple[str, RequiredPermission]] = []
+    for denial in denials:
+        if denial.need is None or denial.user not in rules:
+            others.append(denial)
+        elif not decide([*rules[denial.user]], denial.need, denial.source):
+            needs.append((denial.user, denial.need))
     # If any of several actions suffices, prefer an action that is required anyway.
     for user, need in sorted(needs, key=lambda pair: len(pair[1].actions)):
         actions = missing.setdefault(user, {}).setdefault(f"{need.kind}:{need.name}", set())
@@ -104,14 +104,14 @@ def still_missing(
     return missing, others
 
 
-def _need(why: str) -> Need | None:
+def _need(why: str) -> RequiredPermission | None:
     match = _NEED.match(why)
     if match is None:
         return None
     try:
         said = match["actions"]
         actions = tuple(Action(text) for text in said.split(" or ")) if said else _ANY
-        return Need(Kind(match["kind"]), match["name"], actions)
+        return RequiredPermission(Kind(match["kind"]), match["name"], actions)
     except ValueError:
         return None
 
@@ -130,9 +130,9 @@ def list_rules(
     """Show all rules."""
     users = [find_user(nameserver, user)] if user else read_users(nameserver)
     if json_output:
-        say_json([user_fields(each) for each in users if each.rules])
+        print_json([user_fields(each) for each in users if each.rules])
     else:
-        say_rules(users)
+        print_rules(users)
 
 
 @app.command("roles")
@@ -145,7 +145,7 @@ def roles(
     """Show the roles for `acl grant --role` and the rules of each."""
     shown = {name: role.rules(prefix.removesuffix("*")) for name, role in ROLES.items()}
     if json_output:
-        say_json(
+        print_json(
             [
                 {
                     "role": name,
@@ -156,7 +156,7 @@ def roles(
             ]
         )
         return
-    say_table(
+    print_table(
         ["role", "to", "rules"],
         [[name, ROLES[name].task, "; ".join(map(str, rules))] for name, rules in shown.items()],
     )
@@ -240,7 +240,7 @@ def grant(
     before, after = _grant(nameserver, name, rules, keeps=keeps)
     lost = [text for text in before if text not in after]
     if json_output:
-        say_json({"user": name, "rules": after, "replaced": [] if keeps else lost})
+        print_json({"user": name, "rules": after, "replaced": [] if keeps else lost})
         return
     print_notice(f"{name} may now: {'; '.join(after)}")
     if lost and not keeps:
@@ -265,7 +265,7 @@ def revoke(
         raise UsageError("name one RESOURCE, or give --all")
     change(nameserver, lambda users: users.revoke(name, resource))
     if json_output:
-        say_json({"user": name, "revoked": resource or "*"})
+        print_json({"user": name, "revoked": resource or "*"})
 
 
 @app.command("missing")
@@ -291,17 +291,17 @@ def missing(
     """
     logs = files or _own_logs()
     lines = [line for file in logs for line in file.read_text(errors="replace").splitlines()]
-    users = {user.name: _held(user) for user in read_users(nameserver)}
-    wanted, others = still_missing(read_refusals(lines), users)
+    users = {user.name: _effective_rules(user) for user in read_users(nameserver)}
+    wanted, others = still_missing(read_denials(lines), users)
     if json_output:
-        say_json(
+        print_json(
             {
                 "missing": [
                     {"user": user, "resource": resource, "actions": sorted(actions)}
                     for user, resources in wanted.items()
                     for resource, actions in sorted(resources.items())
                 ],
-                "others": [_refusal_fields(each) for each in others],
+                "others": [_denial_fields(each) for each in others],
             }
         )
         return
@@ -309,7 +309,7 @@ def missing(
         for resource, actions in sorted(resources.items()):
             print_line(command_line("acl grant", user, resource, *sorted(actions), add=True))
     if others:
-        say_table(
+        print_table(
             ["user", "from", "last", "why"],
             [[each.user, each.source, each.last, each.why] for each in others],
         )
@@ -325,7 +325,7 @@ def _own_logs() -> list[Path]:
     folders, found = [DEFAULT_DATA], set[Path]()
     path = find_plan()
     if path is not None:
-        plan = hosts_plan(path)
+        plan = read_plan(path)
         folders.append(plan.data_directory)
         for replica in plan.replicas():  # a replica may have its own data directory
             found.update(plan.config(replica).data_directory.glob(f"{FILE_NAME}*"))
@@ -349,7 +349,7 @@ def _grant(
         for r in rules
     ]
 
-    async def question(admin: AsyncAdmin) -> tuple[list[str], list[str]]:
+    async def operation(admin: AsyncAdmin) -> tuple[list[str], list[str]]:
         users = admin.users()
 
         async def held() -> list[str]:
@@ -357,7 +357,7 @@ def _grant(
                 str(rule)
                 for user in await users.list()
                 if user.name == name
-                for rule in _held(user)
+                for rule in _effective_rules(user)
                 if rule.resource in resources
             ]
 
@@ -366,20 +366,20 @@ def _grant(
         # A caller who may update the user but not read it sees only the granted rules.
         return before, await held() or [str(rule) for rule in rules]
 
-    return ask(nameserver, question, changes=True)
+    return run_admin(nameserver, operation, changes=True)
 
 
-def _held(user: UserDescription) -> list[Rule]:
+def _effective_rules(user: UserDescription) -> list[Rule]:
     from dledger.client.admin.users import checked_rule
 
     everything = [make_rule("*", ["All"])] if user.is_super else []
     return everything + [checked_rule(rule) for rule in user.rules]
 
 
-def _refusal_fields(refusal: Refusal) -> dict[str, str]:
+def _denial_fields(denial: Denial) -> dict[str, str]:
     return {
-        "user": refusal.user,
-        "from": refusal.source,
-        "last": refusal.last,
-        "reason": refusal.why,
+        "user": denial.user,
+        "from": denial.source,
+        "last": denial.last,
+        "reason": denial.why,
     }

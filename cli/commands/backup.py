@@ -14,8 +14,14 @@ from cli.cluster import probe
 from cli.cluster.layout import ClusterSpec, plan
 from cli.cluster.local_files import load_layout, save_layout
 from cli.errors import CommandError, UsageError
-from cli.options import DEFAULT_DATA, JsonOption, hosts_plan, trusted, trusted_replica
-from cli.output import print_line, print_notice, say_json
+from cli.options import (
+    DEFAULT_DATA,
+    JsonOption,
+    read_plan,
+    use_plan_credentials,
+    use_replica_credentials,
+)
+from cli.output import print_json, print_line, print_notice
 from cli.shell import command_line
 from dledger.config import expand_path
 
@@ -23,9 +29,9 @@ if TYPE_CHECKING:
     from broker.config import BrokerConfig
 
 SETTLE_S = 10.0
-_NOTE_S = 2.0
+_PROGRESS_S = 2.0
 
-DataPlace = Annotated[
+DataDirectory = Annotated[
     Path | None,
     typer.Option(
         "--data",
@@ -68,7 +74,7 @@ Survivor = Annotated[
 
 def backup(
     target: Annotated[Path, typer.Argument(metavar="FOLDER", parser=expand_path)],
-    data: DataPlace = None,
+    data: DataDirectory = None,
     config: ConfigFile = None,
     cluster: PlanFile = None,
     survivor: Survivor = None,
@@ -128,7 +134,7 @@ def backup(
             )
             print_line(f"{name}: everything acknowledged before {at} is in {target / name}")
     if json_output:
-        say_json(done)
+        print_json(done)
 
 
 Replica = Annotated[
@@ -154,7 +160,7 @@ PortBase = Annotated[
 
 def restore(
     source: Annotated[Path, typer.Argument(metavar="FOLDER", parser=expand_path)],
-    data: DataPlace = None,
+    data: DataDirectory = None,
     config: ConfigFile = None,
     cluster: PlanFile = None,
     replica: Replica = None,
@@ -187,15 +193,15 @@ def restore(
     done = []
     configs = list(_configs(data, config, cluster, replica))
     for name, settings in ((settings.broker_name, settings) for settings in configs):
-        _check_held(source, groups, name)
-        _check_alone(settings)
+        _check_in_backup(source, groups, name)
+        _check_not_running(settings)
     for settings in configs:
         restore_replica(source / settings.broker_name, settings, until_ms=until_ms)
         done.append({"replica": settings.replica_id, "directory": str(settings.data_directory)})
         if not json_output:
             print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
     if json_output:
-        say_json(done)
+        print_json(done)
     elif data is not None:
         print_line(f"start it: {command_line('up', data=str(data))}")
 
@@ -258,11 +264,11 @@ class _Progress:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._next_s = time.monotonic() + _NOTE_S
+        self._next_s = time.monotonic() + _PROGRESS_S
 
     def __call__(self, done: int, total: int) -> None:
         if time.monotonic() >= self._next_s:
-            self._next_s = time.monotonic() + _NOTE_S
+            self._next_s = time.monotonic() + _PROGRESS_S
             print_notice(f"{self._name}: {done >> 20} of {total >> 20} MiB")
 
 
@@ -275,15 +281,15 @@ def _configs(
     if sum(place is not None for place in (data, config, cluster)) > 1:
         raise UsageError("give one of --data, --config and --cluster")
     if config is not None:
-        yield trusted_replica(load_broker_config(config))
+        yield use_replica_credentials(load_broker_config(config))
     elif cluster is not None:
         from broker.cluster.local_addresses import own_hosts
-        from cli.cluster.plan_host import part_here
+        from cli.cluster.plan_host import select_entry
 
-        planned = trusted(hosts_plan(cluster.absolute()))
+        planned = use_plan_credentials(read_plan(cluster.absolute()))
         places = list(planned.replicas())
         if replica is not None:
-            places = [part_here(places, replica, "--replica")]
+            places = [select_entry(places, replica, "--replica")]
         else:
             here = own_hosts([place.host for place in places])
             places = [place for place in places if place.host in here]
@@ -355,7 +361,7 @@ def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
         time.sleep(0.05)
 
 
-def _check_alone(settings: BrokerConfig) -> None:
+def _check_not_running(settings: BrokerConfig) -> None:
     """Reject a restore if a broker group with the same name or address is running."""
     name = settings.broker_name
     for nameserver in settings.nameservers:
@@ -371,7 +377,7 @@ def _check_alone(settings: BrokerConfig) -> None:
         raise CommandError(f"another process already serves at {settings.replica.address}")
 
 
-def _check_held(source: Path, groups: Sequence[str], name: str) -> None:
+def _check_in_backup(source: Path, groups: Sequence[str], name: str) -> None:
     if name not in groups:
         raise UsageError(
             f"{source} has no broker group {name}, only {', '.join(groups)}: if it "
@@ -390,7 +396,7 @@ def _plan_local(
     layout = plan(spec)
     for group in layout.groups:
         # before saving: a leftover layout would block a retry
-        _check_held(source, groups, group.name)
+        _check_in_backup(source, groups, group.name)
     save_layout(data, layout)
 
 

@@ -12,7 +12,7 @@ import typer
 
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
-from cli.output import print_notice, say_json, say_table
+from cli.output import print_json, print_notice, print_table
 
 if TYPE_CHECKING:
     from dledger.bench import Figures, Load
@@ -77,7 +77,7 @@ def bench(
     )
     results = run_cases(chosen, load)
     if as_json:
-        say_json([figures.as_dict() for figures in results])
+        print_json([figures.as_dict() for figures in results])
         return
     columns = ("case", "messages", "messages/s", "MB/s", "p50 ms", "p99 ms", "max ms")
     rows = [
@@ -87,7 +87,7 @@ def bench(
         )
         for figures in results
     ]
-    say_table(columns, rows)
+    print_table(columns, rows)
 
 
 def run_cases(cases: list[str], load: Load) -> list[Figures]:

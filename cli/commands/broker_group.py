@@ -12,7 +12,7 @@ import typer
 from cli.cluster import START_TIMEOUT_S, LocalCluster
 from cli.cluster.extend import extend
 from cli.cluster.local_files import load_layout
-from cli.cluster.status import ask_cluster, discover
+from cli.cluster.status import discover, query_cluster
 from cli.commands.cluster import PlanOption, load
 from cli.commands.replica import CatchUp, rejoin
 from cli.errors import UsageError
@@ -22,12 +22,12 @@ from cli.options import (
     JsonOption,
     NameserverOption,
     check_data,
-    local_plan,
     nameserver_list,
     nameservers,
+    selected_layout,
 )
-from cli.output import print_line, print_notice, say_json
-from cli.runner import ask
+from cli.output import print_json, print_line, print_notice
+from cli.runner import run_admin
 from dledger.config import expand_path
 from dledger.errors import DLedgerError
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.partial_cluster import PartialAdmin
 
-LEAVE_S, LEAVE_PAUSE_S = 10.0, 0.5
+TRANSFER_TIMEOUT_S, TRANSFER_RETRY_S = 10.0, 0.5
 
 app = typer.Typer(
     help="Manage broker groups and their replicas. Alias: `dledger group`.", no_args_is_help=True
@@ -79,9 +79,9 @@ def add(
     cluster.wait_serving(timeout)
     extended: list[str] = []
     if topics:
-        extended = ask(cluster.nameserver, lambda admin: extend(admin, name), changes=True)
+        extended = run_admin(cluster.nameserver, lambda admin: extend(admin, name), changes=True)
     if json_output:
-        say_json({"group": name, "topics": extended})
+        print_json({"group": name, "topics": extended})
     else:
         print_line(f"{name} serves; {len(extended)} topics extended to it")
 
@@ -95,12 +95,12 @@ def forget(
     Until it is forgotten, cluster-wide commands fail because they cannot reach it.
     """
 
-    async def question(admin: PartialAdmin) -> None:
+    async def operation(admin: PartialAdmin) -> None:
         await admin.forget(group)
 
-    ask(nameserver, question, changes=True, needs=())
+    run_admin(nameserver, operation, changes=True, needs=())
     if json_output:
-        say_json({"group": group, "forgotten": True})
+        print_json({"group": group, "forgotten": True})
     else:
         print_line(f"{group} was forgotten")
 
@@ -130,20 +130,22 @@ def transfer_leader(
 ) -> None:
     """Transfer the leadership of a broker group to another replica."""
 
-    async def question(admin: AsyncAdmin) -> str:
+    async def operation(admin: AsyncAdmin) -> str:
         return await admin.transfer_leader(group, replica)
 
     def transfer() -> str:
-        return ask(nameserver, question, needs=())
+        return run_admin(nameserver, operation, needs=())
 
-    leader = transfer() if away_from is None else _leave(group, away_from, nameserver, transfer)
+    leader = (
+        transfer() if away_from is None else _transfer_away(group, away_from, nameserver, transfer)
+    )
     if json_output:
-        say_json({"group": group, "leader": leader or None})
+        print_json({"group": group, "leader": leader or None})
     else:
         print_line(f"{group}: led by {leader or 'another replica'}")
 
 
-def _leave(
+def _transfer_away(
     group: str, replica: str, nameserver: str | None, transfer: Callable[[], str]
 ) -> str | None:
     """Transfer leadership away from `replica`, retrying until a successor is ready.
@@ -154,10 +156,10 @@ def _leave(
     Raises:
         DLedgerError: No successor was ready in time.
     """
-    deadline = time.monotonic() + LEAVE_S
+    deadline = time.monotonic() + TRANSFER_TIMEOUT_S
     while True:
         places = discover(nameserver_list(nameserver))
-        status = ask_cluster([], [place for place in places if place.group == group])
+        status = query_cluster([], [place for place in places if place.group == group])
         leader = next((found.leader for found in status.groups), None)
         if leader != replica:
             return leader
@@ -166,7 +168,7 @@ def _leave(
         except DLedgerError:
             if time.monotonic() >= deadline:
                 raise
-            time.sleep(LEAVE_PAUSE_S)
+            time.sleep(TRANSFER_RETRY_S)
 
 
 @app.command("add-replica")
@@ -218,7 +220,7 @@ def add_replica(
 
         name = LocalMembers(LocalCluster(check_data(data)), print_notice).add(group, timeout)
     if json_output:
-        say_json({"group": group, "replica": name})
+        print_json({"group": group, "replica": name})
     else:
         print_line(f"{group}: {name} was added")
 
@@ -241,7 +243,7 @@ def remove_replica(
     from cli.cluster.membership import GroupMembers, LocalMembers
     from dledger.client.sync.admin import Admin
 
-    if local_plan(nameserver, data) is not None:
+    if selected_layout(nameserver, data) is not None:
         cluster = LocalCluster(data)
         if cluster.group_of(replica) != group:
             raise UsageError(f"{replica} is not a replica of {group}")
@@ -250,6 +252,6 @@ def remove_replica(
         with Admin(nameserver=nameservers(nameserver)) as admin:
             GroupMembers(admin, group, print_notice).remove(replica)
     if json_output:
-        say_json({"group": group, "removed": replica})
+        print_json({"group": group, "removed": replica})
     else:
         print_line(f"{group}: {replica} was removed")

@@ -10,9 +10,9 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption
-from cli.output import print_line, print_notice, say_json, say_table
+from cli.output import print_json, print_line, print_notice, print_table
 from dledger.config import expand_path
-from dledger.runtime.private_files import PRIVATE, PUBLIC, make_folder, write_whole
+from dledger.runtime.private_files import PRIVATE, PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
     from dledger.tls.certificates import Issued
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(help="Create and show certificates for TLS.", no_args_is_help=True)
 
-AUTHORITY, AUTHORITY_KEY = "ca.pem", "ca.key"
+CA_FILE, CA_KEY_FILE = "ca.pem", "ca.key"
 _SOON = datetime.timedelta(days=30)
 
 
@@ -70,27 +70,27 @@ def create(
         raise UsageError("name at least one HOST, or a client with --client")
     files = [names[0] for names in servers] + list(clients or ())
     for name in files:
-        if name in (".", "..") or "/" in name or f"{name}.pem" == AUTHORITY:
+        if name in (".", "..") or "/" in name or f"{name}.pem" == CA_FILE:
             raise UsageError(f"{name!r} cannot be the name of a file")
         if files.count(name) > 1:
             raise UsageError(f"{name} is named twice")
     from dledger.tls.certificates import make_certificate
 
-    authority, is_new = _authority(directory)
+    authority, is_new = _load_or_create_ca(directory)
     issued = {
         names[0]: make_certificate(authority, names[0], names, days=days) for names in servers
     }
     issued |= {name: make_certificate(authority, name, days=days) for name in clients or ()}
     if is_new:  # save the CA last, so that a failure leaves no files behind
-        _keep_authority(directory, authority)
+        _save_ca(directory, authority)
     written = [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
     if json_output:
-        say_json({"ca": str(directory / AUTHORITY), "certificates": [str(p) for p in written]})
+        print_json({"ca": str(directory / CA_FILE), "certificates": [str(p) for p in written]})
         return
     for path in written:
         print_line(str(path))
     print_notice(
-        f"broker.toml: [tls] certificate = one of these, ca = {str(directory / AUTHORITY)!r}"
+        f"broker.toml: [tls] certificate = one of these, ca = {str(directory / CA_FILE)!r}"
     )
 
 
@@ -110,7 +110,7 @@ def show(
     now = datetime.datetime.now(datetime.UTC)
     found = [(path, each) for path in files for each in read_certificates(path)]
     if json_output:
-        say_json([_fields(path, each) for path, each in found])
+        print_json([_fields(path, each) for path, each in found])
     else:
         rows = [
             [
@@ -123,7 +123,7 @@ def show(
             ]
             for path, each in found
         ]
-        say_table(["file", "name", "kind", "hosts", "signed by", "until"], rows)
+        print_table(["file", "name", "kind", "hosts", "signed by", "until"], rows)
     expired = [str(path) for path, each in found if each.ends <= now]
     if expired:
         raise CommandError(f"expired: {', '.join(dict.fromkeys(expired))}")
@@ -136,32 +136,32 @@ def _names(text: str) -> list[str]:
     return names
 
 
-def _authority(directory: Path) -> tuple[Issued, bool]:
+def _load_or_create_ca(directory: Path) -> tuple[Issued, bool]:
     """Load the CA in a directory or create one. Also return whether it is new."""
-    from dledger.tls.certificates import Issued, make_authority
+    from dledger.tls.certificates import Issued, make_ca
 
-    certificate, key = directory / AUTHORITY, directory / AUTHORITY_KEY
+    certificate, key = directory / CA_FILE, directory / CA_KEY_FILE
     if not certificate.exists() and not key.exists():
-        return make_authority(f"dledger {datetime.datetime.now(datetime.UTC):%Y-%m-%d}"), True
+        return make_ca(f"dledger {datetime.datetime.now(datetime.UTC):%Y-%m-%d}"), True
     try:
         return Issued(certificate=certificate.read_bytes(), key=key.read_bytes()), False
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from error
 
 
-def _keep_authority(directory: Path, authority: Issued) -> None:
+def _save_ca(directory: Path, authority: Issued) -> None:
     try:
         make_folder(directory)
     except OSError as error:
         raise CommandError(f"{error.filename}: {error.strerror}") from error
-    key = _write(directory / AUTHORITY_KEY, authority.key)
-    certificate = _write(directory / AUTHORITY, authority.certificate, mode=PUBLIC)
+    key = _write(directory / CA_KEY_FILE, authority.key)
+    certificate = _write(directory / CA_FILE, authority.certificate, mode=PUBLIC)
     print_notice(f"new CA: {certificate}; keep its key, {key}, away from servers")
 
 
 def _write(path: Path, content: bytes, mode: int = PRIVATE) -> Path:
     try:
-        write_whole(path, content, mode)
+        write_atomic(path, content, mode)
     except OSError as error:
         raise CommandError(f"cannot write {path}: {error.strerror or error}") from error
     return path

@@ -11,19 +11,19 @@ import typer
 
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.local import STOP_GRACE_S, LocalCluster
-from cli.commands.up import say_stopped, stop_or_kill, stop_signals, tell_stopped
+from cli.commands.up import print_stop_result, report_stopped, stop_or_kill, stop_signals
 from cli.errors import CommandError, UsageError
 from cli.options import (
     PLAN_NAME,
-    PLAN_PLACES,
+    PLAN_PATHS,
     JsonOption,
     NameserverOption,
     find_plan,
-    hosts_plan,
     nameserver_list,
-    trusted,
+    read_plan,
+    use_plan_credentials,
 )
-from cli.output import print_line, print_notice, say_json, say_table
+from cli.output import print_json, print_line, print_notice, print_table
 from dledger.config import build_config, expand_path, read_toml
 from dledger.runtime.private_files import PUBLIC, make_folder, write_file
 
@@ -40,7 +40,7 @@ PlanOption = Annotated[
         "--cluster",
         metavar="FILE",
         parser=expand_path,
-        help=f"Cluster plan file. Default: ./{PLAN_NAME}, else {PLAN_PLACES[1]}.",
+        help=f"Cluster plan file. Default: ./{PLAN_NAME}, else {PLAN_PATHS[1]}.",
     ),
 ]
 HostsOption = Annotated[
@@ -155,10 +155,10 @@ def init(
     each.
     """
     from broker.cluster.plan import ClusterPlan
-    from cli.cluster.plan_builder import Wanted, make_plan, plan_text, split_hosts
+    from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts
     from cli.cluster.security_files import HOST_FOLDERS, secure_settings, write_host_folders
 
-    wanted = Wanted(
+    wanted = PlanSpec(
         hosts=split_hosts(hosts),
         groups=groups,
         replicas=replicas,
@@ -182,9 +182,9 @@ def init(
     if secure:
         write_host_folders(folder, plan.hosts(), text, is_quiet=json_output)
     if json_output:
-        say_json({"plan": str(output), "host_folders": str(folder) if secure else None})
+        print_json({"plan": str(output), "host_folders": str(folder) if secure else None})
         return
-    _say_plan(plan)
+    _print_plan(plan)
     if secure:
         print_line(
             f"Copy the content of {folder}/HOST to /etc/dledger on that host, and start its "
@@ -211,15 +211,15 @@ def show(
     if cluster is not None:
         path, plan = load(cluster)
         if json_output:
-            say_json(read_toml(path))
+            print_json(read_toml(path))
         else:
-            _say_plan(plan)
+            _print_plan(plan)
         return
     from cli.cluster.plan_builder import plan_text, running_plan
 
     found = running_plan(nameserver_list(nameserver))
     if json_output:
-        say_json(found)
+        print_json(found)
     else:
         print_line(plan_text(found).rstrip())
 
@@ -242,7 +242,7 @@ def start(
 
     They run in the foreground until Ctrl-C and are restarted if they exit.
     """
-    from cli.cluster.plan_host import HostPart, LeaderWatch, hosts_here, planned_processes
+    from cli.cluster.plan_host import HostSupervisor, LeaderWatch, hosts_here, planned_processes
 
     path, plan = load(cluster, hosts)
     for text in plan.advice():
@@ -255,27 +255,27 @@ def start(
     except OSError as error:
         text = f"cannot write {root}: {error.strerror}; choose another directory with --data"
         raise CommandError(text) from error
-    part, leaders = HostPart(processes), LeaderWatch(plan, here, timeout)
+    part, leaders = HostSupervisor(processes), LeaderWatch(plan, here, timeout)
     with stop_signals(detach) as stopping:
         started = part.start()
         try:
-            said = print_notice if json_output else print_line
-            said(f"{', '.join(here)}: started {', '.join(started) or 'nothing, all of it runs'}")
+            report = print_notice if json_output else print_line
+            report(f"{', '.join(here)}: started {', '.join(started) or 'nothing, all of it runs'}")
             if detach:
-                while not leaders.poll(said):
+                while not leaders.poll(report):
                     if failures := part.failures():
                         raise CommandError("\n".join(failures.values()))
                     time.sleep(_CHECK_S)
-                said(f"stop them with: dledger cluster stop --data {root}")
+                report(f"stop them with: dledger cluster stop --data {root}")
                 if json_output:
-                    say_json({"hosts": here, "started": started})
+                    print_json({"hosts": here, "started": started})
                 return
             print_notice("Ctrl-C stops them.")
             while part.poll(print_notice) and not stopping.wait(_CHECK_S):
-                leaders.poll(said)
+                leaders.poll(report)
         finally:
             if not detach:
-                tell_stopped(stop_or_kill(part.stop), STOP_GRACE_S)
+                report_stopped(stop_or_kill(part.stop), STOP_GRACE_S)
 
 
 @app.command("stop")
@@ -290,7 +290,7 @@ def stop(
     """Stop the processes that `dledger cluster start --detach` started on this host."""
     root = data or load(cluster)[1].data_directory
     results = LocalCluster(root, ClusterSpec()).stop(grace)
-    say_stopped(results, grace, json_output=json_output)
+    print_stop_result(results, grace, json_output=json_output)
 
 
 def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan]:
@@ -308,23 +308,23 @@ def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan
     if hosts is not None:
         path = _ensure_plan(path or Path(PLAN_NAME), hosts)
     if path is None:
-        places = " nor ".join(str(place) for place in PLAN_PLACES)
+        places = " nor ".join(str(place) for place in PLAN_PATHS)
         raise UsageError(
             f"there is neither {places}: make a plan with `dledger cluster init --hosts A,B,C`, "
             "or name one with --cluster"
         )
-    return path.absolute(), trusted(hosts_plan(path))
+    return path.absolute(), use_plan_credentials(read_plan(path))
 
 
 def _ensure_plan(path: Path, hosts: str) -> Path:
     """Write a plan for these hosts, or check that the existing plan has the same hosts."""
-    from cli.cluster.plan_builder import Wanted, make_plan, plan_text, split_hosts
+    from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts
 
     wanted = split_hosts(hosts)
     if not path.exists():
-        write_file(path, plan_text(make_plan(Wanted(hosts=wanted))).encode(), PUBLIC)
+        write_file(path, plan_text(make_plan(PlanSpec(hosts=wanted))).encode(), PUBLIC)
         print_notice(f"{path.absolute()} was written")
-    elif set(planned := hosts_plan(path).hosts()) != set(wanted):
+    elif set(planned := read_plan(path).hosts()) != set(wanted):
         raise UsageError(
             f"{path} is the plan of {','.join(planned)}: omit --hosts to use it, or replace it "
             "with `dledger cluster init --force`"
@@ -332,9 +332,9 @@ def _ensure_plan(path: Path, hosts: str) -> Path:
     return path
 
 
-def _say_plan(plan: ClusterPlan) -> None:
+def _print_plan(plan: ClusterPlan) -> None:
     rows = [[entry.host, entry.id, "", entry.address] for entry in plan.nameservers]
     rows += [[r.host, r.id, r.broker_name, r.address] for r in plan.replicas()]
     order = plan.hosts()
     rows.sort(key=lambda row: order.index(row[0]))
-    say_table(["host", "process", "group", "address"], rows)
+    print_table(["host", "process", "group", "address"], rows)

@@ -12,8 +12,8 @@ from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import print_line, say_json, say_table
-from cli.runner import ask
+from cli.output import print_json, print_line, print_table
+from cli.runner import run_admin
 from dledger.codes import RequestCode, ResponseCode
 from dledger.config import expand_path
 
@@ -84,14 +84,14 @@ def show(
         for place, settings in found.items()
     }
     if json_output:
-        say_json(shown)
+        print_json(shown)
         return
     for place, settings in shown.items():
         rows = [
             [name, value, "" if defaults.get(name) == value else defaults.get(name, "")]
             for name, value in settings.items()
         ]
-        say_table(["setting", "value", "default, if another"], rows, title=place)
+        print_table(["setting", "value", "default, if another"], rows, title=place)
 
 
 @app.command("set")
@@ -140,7 +140,7 @@ def set_(
         _change_all(places, changes)
         text = f"changed at {', '.join(places)}"
     if json_output:
-        say_json({"changed": places, "settings": changes})
+        print_json({"changed": places, "settings": changes})
     else:
         print_line(text)
 
@@ -181,13 +181,13 @@ def _change(address: str, changes: Mapping[str, str]) -> None:
     # The body is in the format of Java properties.
     body = "".join(f"{name}={value}\n" for name, value in changes.items()).encode()
     code = RequestCode.UPDATE_BROKER_CONFIG
-    answer = probe.call(address, code, body=body, timeout_s=_CHANGE_S)
-    probe.check_allowed(answer, address)
-    if answer is None:
+    response = probe.call(address, code, body=body, timeout_s=_CHANGE_S)
+    probe.check_allowed(response, address)
+    if response is None:
         text = f"{address} did not answer in time; check the outcome with `dledger config show`"
         raise CommandError(text, ExitCode.UNKNOWN)
-    if answer.code != ResponseCode.SUCCESS:
-        raise CommandError(f"{address}: {answer.remark}")
+    if response.code != ResponseCode.SUCCESS:
+        raise CommandError(f"{address}: {response.remark}")
 
 
 def _from_plan(path: Path) -> dict[str, dict[str, str]]:
@@ -224,7 +224,7 @@ def _leaders(
     nameserver: str | None, group: str | None = None, *, changes: bool = False
 ) -> list[str]:
     needs = None if group is None else [group]
-    info = ask(nameserver, lambda admin: admin.cluster(), changes=changes, needs=needs)
+    info = run_admin(nameserver, lambda admin: admin.cluster(), changes=changes, needs=needs)
     found = [
         data.addresses[0]
         for name, data in sorted(info.brokers.items())

@@ -13,10 +13,10 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
-    local_plan,
     nameserver_list,
+    selected_layout,
 )
-from cli.output import print_line, say_json
+from cli.output import print_json, print_line
 from dledger.config import expand_path
 from dledger.net.addresses import join_address, numeric_address, split_address
 
@@ -60,15 +60,17 @@ def console(
     People log in as users of the cluster and have those users' permissions. If the cluster requires
     no users, anyone on this machine can use the console.
     """
-    place = split_address(listen)
-    if place is None:
+    host_port = split_address(listen)
+    if host_port is None:
         raise UsageError(f"--listen must be HOST:PORT, not {listen}")
-    if not _is_loopback(place[0]) and tls is None:
-        raise UsageError(f"{place[0]} can be reached from elsewhere: give a certificate with --tls")
+    if not _is_loopback(host_port[0]) and tls is None:
+        raise UsageError(
+            f"{host_port[0]} can be reached from elsewhere: give a certificate with --tls"
+        )
     addresses = nameserver_list(nameserver, data)
-    layout = local_plan(nameserver, data)
+    layout = selected_layout(nameserver, data)
     planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
-    hosts = {"localhost", "127.0.0.1", "::1", place[0], *(names or ()), *_certified(tls)}
+    hosts = {"localhost", "127.0.0.1", "::1", host_port[0], *(names or ()), *_certified(tls)}
     scheme = "http" if tls is None else "https"
     try:
         from cli.web.cluster_poller import Cluster
@@ -77,14 +79,14 @@ def console(
         raise CommandError(MISSING) from error
     server = ConsoleServer(
         Cluster(nameservers=addresses, planned=planned),
-        place=place,
+        place=host_port,
         hosts=hosts,
         certificate=tls,
-        needs_users=not _is_loopback(place[0]),
+        needs_users=not _is_loopback(host_port[0]),
     )
-    address = f"{scheme}://{join_address(place[0], server.port)}/"
+    address = f"{scheme}://{join_address(host_port[0], server.port)}/"
     shown = {"address": address}
-    server.run(lambda: say_json(shown) if json_output else print_line(f"console     {address}"))
+    server.run(lambda: print_json(shown) if json_output else print_line(f"console     {address}"))
 
 
 def _is_loopback(host: str) -> bool:

@@ -16,9 +16,9 @@ import typer
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
 from cli.output import is_output_terminal, print_notice, terminal_bytes, write_out
-from cli.runner import note_unreached
+from cli.runner import check_broker_groups
 from cli.streams.json_output import json_line
-from cli.streams.shutdown import Ending
+from cli.streams.shutdown import ShutdownSignals
 from cli.streams.wait_notices import WaitReporter
 from dledger.errors import DLedgerError, NotFoundError, OffsetOutOfRangeError
 from dledger.model import ConsumeFrom, MessageQueue
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 _NEVER_S = 1e8
 _COMMIT_S = 1.0
 _LAST_COMMIT_S = 30.0
-_ASKED_COMMIT_S = 5.0  # after a signal; a supervisor will soon send SIGKILL
-_ASSIGN_PATIENCE_S = 15.0
+_SHUTDOWN_COMMIT_S = 5.0  # after a signal; a supervisor will soon send SIGKILL
+_ASSIGN_TIMEOUT_S = 15.0
 _POLL_S = 0.1
 _PULL_COUNT = 1000
 _OUT_BYTES = 64 * 1024
@@ -163,18 +163,18 @@ def consume(
     )
     began = time.monotonic()
     output = Output(as_json=job.as_json)
-    with Ending() as ending:
-        if asyncio.run(run_consume(job, output, ending)):
-            note_unreached(nameserver)  # the timeout may be due to an unreachable broker group
+    with ShutdownSignals() as shutdown:
+        if asyncio.run(run_consume(job, output, shutdown)):
+            check_broker_groups(nameserver)  # the timeout may be due to an unreachable broker group
         if not json_output:
             print_notice(f"{output.count:,} messages in {time.monotonic() - began:.1f} s")
-        if ending.number not in (None, signal.SIGINT):
-            ending.leave()
+        if shutdown.number not in (None, signal.SIGINT):
+            shutdown.exit_by_signal()
 
 
-async def run_consume(job: ConsumeJob, output: Output, ending: Ending) -> bool:
+async def run_consume(job: ConsumeJob, output: Output, shutdown: ShutdownSignals) -> bool:
     """Consume, print and commit messages. Return whether the idle timeout ended the job."""
-    stopping = ending.event()
+    stopping = shutdown.event()
     read = _consume_share if job.queue is None else _consume_queue
     await read(job, output, stopping)
     return not stopping.is_set() and (job.count is None or output.count < job.count)
@@ -195,32 +195,32 @@ async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Even
     async with consumer:
         deliveries = consumer.reader.deliveries
         began = committed = time.monotonic()
-        silence, waiting = _Silence(consumer), WaitReporter()
+        idle, waiting = _IdleTimer(consumer), WaitReporter()
         # Poll at least once, even with --timeout 0.
         timeout_s = math.inf if job.timeout_s is None else max(job.timeout_s, _POLL_S)
         while not stopping.is_set() and (job.count is None or output.count < job.count):
             delivery = await deliveries.take(_POLL_S)
             now = time.monotonic()
-            waiting.update(consumer.reader.hindrance)
-            await silence.update(now, is_over=delivery is not None)
+            waiting.update(consumer.reader.last_error)
+            await idle.update(now, is_over=delivery is not None)
             if delivery is not None:
                 output.write(delivery.message, partial(deliveries.finish, delivery))
             elif consumer.reader.refusal is not None:
                 output.flush()
                 raise consumer.reader.refusal
-            elif silence.seconds >= timeout_s:
+            elif idle.seconds >= timeout_s:
                 break
-            elif not silence.says_something and now - began >= timeout_s:
-                await _explain_nothing_assigned(job, now - began, consumer.reader.hindrance)
+            elif not idle.is_assigned and now - began >= timeout_s:
+                await _explain_nothing_assigned(job, now - began, consumer.reader.last_error)
             if now - committed >= _COMMIT_S:
                 output.flush()
                 await _commit(consumer.commit, 0.0)
                 committed = now
         output.flush()
-        await _commit(consumer.commit, _ASKED_COMMIT_S if stopping.is_set() else _LAST_COMMIT_S)
+        await _commit(consumer.commit, _SHUTDOWN_COMMIT_S if stopping.is_set() else _LAST_COMMIT_S)
 
 
-class _Silence:
+class _IdleTimer:
     """A timer of how long no message has arrived although one could have.
 
     It excludes the time before queues are assigned and the time this process was suspended, since
@@ -229,19 +229,19 @@ class _Silence:
 
     def __init__(self, consumer: AsyncPushConsumer) -> None:
         self.seconds = 0.0
-        self.says_something = False
+        self.is_assigned = False
         self._consumer = consumer
-        self._looked = time.monotonic()
+        self._updated_at = time.monotonic()
 
     async def update(self, now: float, *, is_over: bool) -> None:
         """Advance or reset the timer. Call at least every `_POLL_S`."""
         if is_over:
             self.seconds = 0.0
-        elif self.says_something:
-            self.seconds += min(now - self._looked, 2 * _POLL_S)
+        elif self.is_assigned:
+            self.seconds += min(now - self._updated_at, 2 * _POLL_S)
         else:
-            self.says_something = await self._consumer.wait_assigned(0.0)
-        self._looked = now
+            self.is_assigned = await self._consumer.wait_assigned(0.0)
+        self._updated_at = now
 
 
 async def _explain_nothing_assigned(
@@ -258,7 +258,7 @@ async def _explain_nothing_assigned(
 
     async with AsyncPullConsumer(job.group, nameserver=job.nameserver) as consumer:
         await consumer.queues(job.topic)
-    if waited_s >= _ASSIGN_PATIENCE_S:
+    if waited_s >= _ASSIGN_TIMEOUT_S:
         text = f"no queue of {job.topic} was assigned within {waited_s:.0f} s"
         raise CommandError(f"{text}: {last_error}" if last_error else text)
 
@@ -293,7 +293,7 @@ async def _consume_queue(job: ConsumeJob, output: Output, stopping: asyncio.Even
                 await _commit(consumer.commit, 0.0)
                 committed = now
         output.flush()
-        await _commit(consumer.commit, _ASKED_COMMIT_S if stopping.is_set() else _LAST_COMMIT_S)
+        await _commit(consumer.commit, _SHUTDOWN_COMMIT_S if stopping.is_set() else _LAST_COMMIT_S)
 
 
 async def _pull(

@@ -10,8 +10,8 @@ import typer
 
 from cli.errors import CommandError
 from cli.options import JsonOption, NameserverOption
-from cli.output import confirm, duration, print_line, print_notice, say_json, say_table
-from cli.runner import ask, require_group
+from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
+from cli.runner import require_group, run_admin
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -25,18 +25,18 @@ app = typer.Typer(help="Inspect consumer groups and manage their offsets.", no_a
 def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
     """List consumer groups and how many members are online."""
 
-    async def question(admin: AsyncAdmin) -> list[tuple[str, int]]:
+    async def operation(admin: AsyncAdmin) -> list[tuple[str, int]]:
         found: list[tuple[str, int]] = []
         for group in await admin.groups():
             online = await admin.consumer_connections(group.name)
             found.append((group.name, len(online.connections) if online else 0))
         return found
 
-    groups = ask(nameserver, question)
+    groups = run_admin(nameserver, operation)
     if json_output:
-        say_json([{"group": name, "members": members} for name, members in groups])
+        print_json([{"group": name, "members": members} for name, members in groups])
     else:
-        say_table(["group", "members online"], groups)
+        print_table(["group", "members online"], groups)
 
 
 @app.command("progress")
@@ -51,13 +51,13 @@ def progress(
     The lag excludes messages that retention has deleted.
     """
 
-    async def question(admin: AsyncAdmin) -> list[QueueProgress]:
+    async def operation(admin: AsyncAdmin) -> list[QueueProgress]:
         found = await admin.consumer_progress(group, topic)
         if not found:
             await require_group(admin, group)
         return found
 
-    entries = ask(nameserver, question)
+    entries = run_admin(nameserver, operation)
     lag = sum(entry.lag for entry in entries)
     now_ms = time.time() * 1000
     ages_s = [
@@ -66,7 +66,7 @@ def progress(
     ]
     oldest_s = max((age_s for age_s in ages_s if age_s is not None), default=None)
     if json_output:
-        say_json(
+        print_json(
             {
                 "group": group,
                 "lag": lag,
@@ -86,7 +86,7 @@ def progress(
             }
         )
         return
-    say_table(
+    print_table(
         ["topic", "broker group", "queue", "consumed", "newest", "lag", "oldest waits"],
         [
             [
@@ -140,7 +140,7 @@ def reset(
     """Move a consumer group to another offset or time, even while its members are running."""
     target = parse_target(to, has_queue=queue is not None)
 
-    async def question(admin: AsyncAdmin) -> dict[MessageQueue, int]:
+    async def operation(admin: AsyncAdmin) -> dict[MessageQueue, int]:
         from dledger.errors import InvalidParameterError
 
         chosen = None
@@ -161,9 +161,9 @@ def reset(
         return await admin.reset_offsets(group, topic, where, queue=chosen)
 
     needs = None if broker_group is None else [broker_group]
-    moved = ask(nameserver, question, changes=True, needs=needs)
+    moved = run_admin(nameserver, operation, changes=True, needs=needs)
     if json_output:
-        say_json(
+        print_json(
             {
                 "group": group,
                 "queues": [
@@ -179,7 +179,7 @@ def reset(
         )
     else:
         rows = [[each.topic, each.broker_name, each.queue_id, at] for each, at in moved.items()]
-        say_table(["topic", "broker group", "queue", "goes on at"], rows)
+        print_table(["topic", "broker group", "queue", "goes on at"], rows)
 
 
 @app.command("clone")
@@ -196,7 +196,7 @@ def clone(
 ) -> None:
     """Copy the offsets of one consumer group to another."""
 
-    async def question(admin: AsyncAdmin) -> None:
+    async def operation(admin: AsyncAdmin) -> None:
         if not await admin.consumer_progress(source, topic):
             await require_group(admin, source)
             raise CommandError(
@@ -204,9 +204,9 @@ def clone(
             )
         await admin.clone_offsets(source, target, topic)
 
-    ask(nameserver, question, changes=True)
+    run_admin(nameserver, operation, changes=True)
     if json_output:
-        say_json({"group": target, "from_group": source, "topic": topic or None})
+        print_json({"group": target, "from_group": source, "topic": topic or None})
     else:
         print_line(f"{target} continues where {source} is")
 
@@ -223,15 +223,15 @@ def delete(
         print_notice(f"{group} was not deleted")
         raise typer.Abort
 
-    async def question(admin: AsyncAdmin) -> int:
+    async def operation(admin: AsyncAdmin) -> int:
         await require_group(admin, group)
         online = await admin.consumer_connections(group)
         await admin.delete_group(group)
         return len(online.connections) if online else 0
 
-    members = ask(nameserver, question, changes=True)
+    members = run_admin(nameserver, operation, changes=True)
     if json_output:
-        say_json({"group": group, "deleted": True, "members_online": members})
+        print_json({"group": group, "deleted": True, "members_online": members})
         return
     print_line(f"{group} deleted")
     if members:

@@ -9,8 +9,8 @@ import typer
 
 from cli.diagnosis.reasons import Reasons, moment
 from cli.options import JsonOption, NameserverOption
-from cli.output import duration, print_line, say_json, say_table
-from cli.runner import ask, require_group
+from cli.output import duration, print_json, print_line, print_table
+from cli.runner import require_group, run_admin
 from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
@@ -29,13 +29,13 @@ Topic = Annotated[
 def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
     """Explain why a consumer group is not progressing, for each queue with a backlog."""
 
-    async def question(admin: AsyncAdmin) -> GroupStanding:
+    async def operation(admin: AsyncAdmin) -> GroupStanding:
         found = await admin.waiting().standing(group)
         if found.config is None:
             await require_group(admin, group)
         return found
 
-    standing = ask(nameserver, question)
+    standing = run_admin(nameserver, operation)
     reasons = Reasons(standing)
     rows: list[dict[str, Any]] = []
     for broker_name, backlog in standing.backlogs.found.items():
@@ -63,7 +63,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
             {"unique_key": t.unique_key, "failures": t.reconsume_times, "due_ms": t.deliver_ms}
             for t in timers
         ]
-        say_json({"group": group, "queues": rows, "retries": waiting})
+        print_json({"group": group, "queues": rows, "retries": waiting})
         return
     for timer in timers:
         when = reasons.of_retry(timer).say(moment)
@@ -71,7 +71,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
     if not rows:
         print_line(f"nothing waits for {group}")
         return
-    say_table(
+    print_table(
         ["topic", "queue", "waits for", "behind", "state", "cause"],
         [
             [
@@ -127,16 +127,16 @@ def _do(
     nameserver: str | None,
     message_id: str,
     topic: str | None,
-    deed: Callable[[Interventions, ReceivedMessage], Awaitable[None]],
+    action: Callable[[Interventions, ReceivedMessage], Awaitable[None]],
 ) -> None:
-    async def question(admin: AsyncAdmin) -> None:
-        await deed(admin.interventions(), await admin.message(message_id, topic))
+    async def operation(admin: AsyncAdmin) -> None:
+        await action(admin.interventions(), await admin.message(message_id, topic))
 
-    ask(nameserver, question, changes=True, needs=())
+    run_admin(nameserver, operation, changes=True, needs=())
 
 
 def _done(text: str, group: str, message_id: str, json_output: bool) -> None:
     if json_output:
-        say_json({"group": group, "message_id": message_id, "done": True})
+        print_json({"group": group, "message_id": message_id, "done": True})
     else:
         print_line(text)

@@ -18,7 +18,7 @@ from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from cli.errors import CommandError, ExitCode
 from cli.options import JsonOption
-from cli.output import print_line, print_notice, say_json
+from cli.output import print_json, print_line, print_notice
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
@@ -118,12 +118,14 @@ class Run:
     half: int = 0
     half_done: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def settle(self, queue_id: int, number: int, future: asyncio.Future[SendResult]) -> None:
+    def record_outcome(
+        self, queue_id: int, number: int, future: asyncio.Future[SendResult]
+    ) -> None:
         """Record the outcome of one send."""
         error = future.exception()
         if error is not None:
             self.failures.append(error)
-            self._look_at_half()
+            self._check_halfway()
             return
         now = time.monotonic()
         if self.killed_at is not None and now - self.last_at > self.pause_to - self.pause_from:
@@ -132,9 +134,9 @@ class Run:
         self.acknowledged[queue_id].append(number)
         self.acknowledged_count += 1
         self.resent += future.result().outcome_unknown_attempts > 0
-        self._look_at_half()
+        self._check_halfway()
 
-    def _look_at_half(self) -> None:
+    def _check_halfway(self) -> None:
         if self.acknowledged_count + len(self.failures) >= self.half:
             self.half_done.set()
 
@@ -158,21 +160,21 @@ def demo(
     Uses a temporary directory and free ports. The last line is JSON. Exit code 4 if an acknowledged
     message is lost, stored twice or out of order.
     """
-    tell: Callable[[str], None] = (lambda text: None) if json_output else print_line
+    report: Callable[[str], None] = (lambda text: None) if json_output else print_line
     directory = Path(tempfile.mkdtemp(prefix="dledger-demo-"))
     keep = False
     try:
         began = time.monotonic()
         spec = ClusterSpec(port_base=free_port_base(ClusterSpec().port_count))
-        tell("starting a nameserver and three replicas ...")
+        report("starting a nameserver and three replicas ...")
         with LocalCluster(directory, spec) as cluster:
-            tell(f"  ready after {time.monotonic() - began:.2f} s")
-            result, verdict = _run(cluster, messages, tell)
+            report(f"  ready after {time.monotonic() - began:.2f} s")
+            result, verdict = _run(cluster, messages, report)
         result["seconds"] = round(time.monotonic() - began, 2)
         if verdict.is_violation:
             keep = True
             print_notice(f"error: a guarantee was violated: {verdict}; the logs are in {directory}")
-        say_json(result)
+        print_json(result)
         if verdict.is_violation:
             raise typer.Exit(ExitCode.VIOLATION)
         if result["acknowledged"] < messages:
@@ -187,23 +189,23 @@ def demo(
 
 
 def _run(
-    cluster: LocalCluster, messages: int, tell: Callable[[str], None]
+    cluster: LocalCluster, messages: int, report: Callable[[str], None]
 ) -> tuple[dict[str, Any], Verdict]:
     before = cluster.leader()
     if before is None:
         raise CommandError("the cluster has no leader")
-    tell(f"{before} leads; sending {messages:,} numbered messages to {QUEUES} queues ...")
+    report(f"{before} leads; sending {messages:,} numbered messages to {QUEUES} queues ...")
     run = Run(half=messages // 2)
-    asyncio.run(_produce(cluster, run, messages, before, tell))
+    asyncio.run(_produce(cluster, run, messages, before, report))
     after = cluster.leader()
     failover_ms = run.failover_ms
-    tell(f"{after} leads now; writes went on {failover_ms or 0:,.0f} ms after the kill")
+    report(f"{after} leads now; writes went on {failover_ms or 0:,.0f} ms after the kill")
     for failure in run.failures[:3]:
         print_notice(f"not acknowledged: {failure}")
-    tell("reading everything back ...")
+    report("reading everything back ...")
     consumed = asyncio.run(_consume(cluster))
     verdict = compare(run.sent, run.acknowledged, consumed)
-    tell(
+    report(
         f"acknowledged {run.acknowledged_count:,}, read {verdict.consumed:,}, lost {verdict.lost}, "
         f"out of order {verdict.out_of_order}, twice {verdict.duplicates:,}"
         + (
@@ -226,7 +228,7 @@ def _run(
 
 
 async def _produce(
-    cluster: LocalCluster, run: Run, messages: int, leader: str, tell: Callable[[str], None]
+    cluster: LocalCluster, run: Run, messages: int, leader: str, report: Callable[[str], None]
 ) -> None:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.config import ProducerConfig
@@ -236,7 +238,9 @@ async def _produce(
         await admin.create_topic(TOPIC, queue_count=QUEUES)
     config = ProducerConfig(send_timeout_s=_SEND_TIMEOUT_S, in_flight_max=IN_FLIGHT_MAX)
     async with AsyncProducer("demo", nameserver=cluster.nameserver, config=config) as producer:
-        killer = asyncio.create_task(_kill_in_the_middle(cluster, run, leader, tell), name="killer")
+        killer = asyncio.create_task(
+            _kill_in_the_middle(cluster, run, leader, report), name="killer"
+        )
         try:
             await _send_all(producer, run, messages)
             await producer.wait_idle()
@@ -255,11 +259,11 @@ async def _send_all(producer: AsyncProducer, run: Run, messages: int) -> None:
             await asyncio.sleep(0)
         run.sent[queue_id].append(number)
         future = producer.send(Message(TOPIC, b"%d" % number), queue=queue_id)
-        future.add_done_callback(functools.partial(run.settle, queue_id, number))
+        future.add_done_callback(functools.partial(run.record_outcome, queue_id, number))
 
 
 async def _kill_in_the_middle(
-    cluster: LocalCluster, run: Run, leader: str, tell: Callable[[str], None]
+    cluster: LocalCluster, run: Run, leader: str, report: Callable[[str], None]
 ) -> None:
     await run.half_done.wait()
     # Acknowledgements arrive in bursts. Wait until the next batches have reached the leader.
@@ -267,7 +271,7 @@ async def _kill_in_the_middle(
     count = run.acknowledged_count
     run.killed_at = time.monotonic()
     pid = await asyncio.to_thread(cluster.kill, leader)
-    tell(f"  {count:,} acknowledged: kill -9 {pid} ({leader})")
+    report(f"  {count:,} acknowledged: kill -9 {pid} ({leader})")
 
 
 async def _consume(cluster: LocalCluster) -> dict[int, list[int]]:

@@ -11,8 +11,8 @@ import typer
 
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import print_line, print_notice, say_json, say_table
-from cli.runner import ask, require_group
+from cli.output import print_json, print_line, print_notice, print_table
+from cli.runner import require_group, run_admin
 from cli.streams.json_output import message_to_json
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.errors import NotFoundError
@@ -34,7 +34,7 @@ GroupArgument = Annotated[str, typer.Argument(metavar="CONSUMER_GROUP", help="Co
 def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
     """List the consumer groups with dead letters, and how many were not replayed."""
 
-    async def question(admin: AsyncAdmin) -> list[DeadLetterQueue]:
+    async def operation(admin: AsyncAdmin) -> list[DeadLetterQueue]:
         letters = admin.dead_letters()
         groups = {
             topic.name.removeprefix(DEAD_LETTER_PREFIX)
@@ -43,11 +43,11 @@ def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) 
         }
         return [queue for group in sorted(groups) for queue in await letters.queues(group)]
 
-    queues = ask(nameserver, question)
+    queues = run_admin(nameserver, operation)
     if json_output:
-        say_json([_queue_to_json(queue) for queue in queues])
+        print_json([_queue_to_json(queue) for queue in queues])
         return
-    say_table(
+    print_table(
         ["group", "broker group", "queue", "dead letters", "not replayed"],
         [[q.group, q.queue.broker_name, q.queue.queue_id, q.count, q.waiting] for q in queues],
     )
@@ -67,7 +67,7 @@ def show(
 ) -> None:
     """Show a consumer group's dead letters, oldest first, with origin and reason."""
 
-    async def question(admin: AsyncAdmin) -> list[DeadLetter]:
+    async def operation(admin: AsyncAdmin) -> list[DeadLetter]:
         dead = admin.dead_letters()
         found: list[DeadLetter] = []
         for queue in await _queues(admin, dead, group):
@@ -77,14 +77,14 @@ def show(
                     return found
         return found
 
-    letters = ask(nameserver, question)
+    letters = run_admin(nameserver, operation)
     if len(letters) > count:
         letters.pop()
         print_notice(f"there are more than {count}: use --count")
     if json_output:
-        say_json([_letter_to_json(letter) for letter in letters])
+        print_json([_letter_to_json(letter) for letter in letters])
         return
-    say_table(
+    print_table(
         ["offset", "id", "original topic", "tries", "failed first", "failed last", "reason"],
         [
             [
@@ -153,9 +153,9 @@ def replay(
         raise UsageError(f"--to must be group or topic, not {to}")
     job = ReplayJob(group, to, rate, count, message_id, everything, dry_run)
 
-    letters = ask(nameserver, lambda admin: replay_letters(admin, job), changes=not dry_run)
+    letters = run_admin(nameserver, lambda admin: replay_letters(admin, job), changes=not dry_run)
     if json_output:
-        say_json(
+        print_json(
             {
                 "group": group,
                 "dry_run": dry_run,
@@ -183,8 +183,8 @@ async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> list[DeadLetter]:
     begun = loop.time()
     for queue in await _queues(admin, dead, job.group):
         # Replaying a single message must not mark the earlier ones as replayed.
-        keeps_place = not job.dry_run and job.message_id is None
-        replayed = noted = queue.replayed or 0
+        commits_progress = not job.dry_run and job.message_id is None
+        replayed = committed = queue.replayed or 0
         start = 0 if job.everything or job.message_id else replayed
         position = start
         try:
@@ -200,13 +200,13 @@ async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> list[DeadLetter]:
                     await dead.replay(letter, ReplayTarget(job.target))
                 done.append(letter)
                 position = letter.message.queue_offset + 1
-                if keeps_place and position - noted >= _COMMIT_EVERY:
+                if commits_progress and position - committed >= _COMMIT_EVERY:
                     await dead.note_replayed(queue, position)
-                    noted = position
+                    committed = position
                 if len(done) == job.count:
                     return done
         finally:
-            if keeps_place and position > noted:
+            if commits_progress and position > committed:
                 await dead.note_replayed(queue, position)
     if job.message_id is not None and not done:
         raise NotFoundError(f"{job.group} has no dead letter {job.message_id}")

@@ -15,13 +15,13 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
-    local_plan,
     nameserver_list,
+    selected_layout,
 )
-from cli.output import print_line, say_json, say_table
+from cli.output import print_json, print_line, print_table
 
 if TYPE_CHECKING:
-    from cli.diagnosis.collection import Examination
+    from cli.diagnosis.collection import ClusterStatus
 
 _SHOWN = {Level.GOOD: "ok", Level.WARNING: "look", Level.PROBLEM: "BAD"}
 
@@ -37,16 +37,16 @@ def doctor(
     inspect any replica.
     """
     addresses = nameserver_list(nameserver, data)
-    layout = local_plan(nameserver, data)
+    layout = selected_layout(nameserver, data)
     planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
-    found = asyncio.run(_look(addresses, planned))
-    if not found.is_answered:
+    found = asyncio.run(_run_checks(addresses, planned))
+    if not found.has_routes:
         raise CommandError(found.refusal or f"no nameserver answers at {';'.join(addresses)}")
     if found.refusal:
         raise CommandError(found.refusal)
     findings = found.findings()
     if json_output:
-        say_json(
+        print_json(
             {
                 "healthy": worst(findings) < Level.PROBLEM,
                 "findings": [
@@ -57,7 +57,7 @@ def doctor(
         )
     else:
         rows = [[_SHOWN[f.level], f.check, f.text] for f in findings]
-        say_table(["", "check", "finding"], rows)
+        print_table(["", "check", "finding"], rows)
         print_line(_verdict(findings))
     if worst(findings) is Level.PROBLEM:
         raise typer.Exit(ExitCode.VIOLATION)
@@ -74,14 +74,14 @@ def _verdict(findings: Sequence[Finding]) -> str:
     return "healthy"
 
 
-async def _look(nameservers: Sequence[str], planned: Mapping[str, str]) -> Examination:
-    from cli.diagnosis.collection import examine
+async def _run_checks(nameservers: Sequence[str], planned: Mapping[str, str]) -> ClusterStatus:
+    from cli.diagnosis.collection import collect_status
     from dledger.client.credentials import client_credentials
     from dledger.remoting.client import RemotingClient
     from dledger.tls.config import client_tls
 
     remoting = RemotingClient(tls=client_tls(), credentials=client_credentials())
     try:
-        return await examine(remoting, nameservers, planned)
+        return await collect_status(remoting, nameservers, planned)
     finally:
         await remoting.close()

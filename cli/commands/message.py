@@ -11,8 +11,8 @@ import typer
 
 from cli.diagnosis.reasons import Reasons, moment
 from cli.options import JsonOption, NameserverOption
-from cli.output import print_line, say_body, say_json, say_table
-from cli.runner import ask
+from cli.output import print_body, print_json, print_line, print_table
+from cli.runner import run_admin
 from cli.streams.json_output import message_to_json
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.escaping import escape_line
@@ -50,17 +50,19 @@ def get(
 ) -> None:
     """Show a message."""
 
-    async def question(admin: AsyncAdmin) -> ReceivedMessage:
+    async def operation(admin: AsyncAdmin) -> ReceivedMessage:
         return await admin.message(message_id, topic)
 
-    message = ask(nameserver, question, needs=())  # other broker groups are irrelevant once found
+    message = run_admin(
+        nameserver, operation, needs=()
+    )  # other broker groups are irrelevant once found
     if json_output:
-        say_json(message_to_json(message))
+        print_json(message_to_json(message))
         return
     for name, value in _facts(message).items():
         print_line(f"{escape_line(name):<18} {escape_line(str(value))}")
     print_line("")
-    say_body(message.body)
+    print_body(message.body)
 
 
 @app.command("query")
@@ -83,16 +85,16 @@ def query(
 ) -> None:
     """Find messages by key, oldest first."""
 
-    async def question(admin: AsyncAdmin) -> list[ReceivedMessage]:
+    async def operation(admin: AsyncAdmin) -> list[ReceivedMessage]:
         return await admin.messages_by_key(topic, key, unique=unique, count_max=count)
 
-    messages = ask(nameserver, question)
+    messages = run_admin(nameserver, operation)
     if json_output:
-        say_json([message_to_json(message) for message in messages])
+        print_json([message_to_json(message) for message in messages])
         return
     if not messages:
         raise NotFoundError(f"no message of {topic} has the key {key}")
-    say_table(
+    print_table(
         ["id", "broker group", "queue", "offset", "stored", "tags", "bytes"],
         [
             [
@@ -143,18 +145,18 @@ def explain(
 ) -> None:
     """Show which replicas store a message and its state in each consumer group."""
 
-    async def question(admin: AsyncAdmin) -> tuple[Explanation, dict[str, str]]:
+    async def operation(admin: AsyncAdmin) -> tuple[Explanation, dict[str, str]]:
         explained = await admin.inspector().explain(message_id, topic)
-        became: dict[str, str] = {}
+        outcomes: dict[str, str] = {}
         for view in explained.groups:
             standing = await admin.waiting().standing(view.group)
             reason = Reasons(standing).of_message(explained.message, view)
-            became[view.group] = reason.say(moment)
-        return explained, became
+            outcomes[view.group] = reason.say(moment)
+        return explained, outcomes
 
-    found, became = ask(nameserver, question)
+    found, outcomes = run_admin(nameserver, operation)
     if json_output:
-        say_json(_to_json(found, became))
+        print_json(_to_json(found, outcomes))
         return
     message = found.message
     print_line(f"message      {escape_line(message.message_id)}")
@@ -162,14 +164,14 @@ def explain(
     print_line(f"offset       {message.queue_offset}  (physical {message.physical_offset})")
     entry = "unknown" if found.index is None else f"{found.index} of term {found.term}"
     print_line(f"log entry    {entry}")
-    say_table(
+    print_table(
         ["replica", "address", "role", "holds it"],
         [
             [
                 copy.replica_id,
                 copy.address,
                 "leader" if copy.is_leader else "",
-                _held(copy),
+                _storage_state(copy),
             ]
             for copy in found.replicas
         ],
@@ -177,7 +179,7 @@ def explain(
     if not found.groups:
         print_line("no consumer group consumes the topic")
         return
-    say_table(
+    print_table(
         ["group", "is at", "passed it", "retries", "dead letters", "what became of it"],
         [
             [
@@ -186,7 +188,7 @@ def explain(
                 view.is_passed,
                 _attempts(view),
                 len(view.dead_letters),
-                became[view.group],
+                outcomes[view.group],
             ]
             for view in found.groups
         ],
@@ -196,7 +198,7 @@ def explain(
 # --- private ------------------------------------------------------------------------------------
 
 
-def _held(copy: ReplicaCopy) -> str:
+def _storage_state(copy: ReplicaCopy) -> str:
     if copy.holds is None:
         return "no answer"
     if not copy.holds:
@@ -209,7 +211,7 @@ def _attempts(view: GroupView) -> str:
     return f"{len(times)} (attempts {', '.join(times)})" if times else "0"
 
 
-def _to_json(found: Explanation, became: dict[str, str]) -> dict[str, Any]:
+def _to_json(found: Explanation, outcomes: dict[str, str]) -> dict[str, Any]:
     return {
         "message": message_to_json(found.message),
         "log_index": found.index,
@@ -229,7 +231,7 @@ def _to_json(found: Explanation, became: dict[str, str]) -> dict[str, Any]:
                 "group": view.group,
                 "consumer_offset": view.consumer_offset,
                 "passed": view.is_passed,
-                "became": became[view.group],
+                "became": outcomes[view.group],
                 "retries": [message_to_json(copy) for copy in view.retries],
                 "dead_letters": [message_to_json(copy) for copy in view.dead_letters],
             }
@@ -257,20 +259,20 @@ def trace(
 
     where = topic or TRACE_TOPIC
 
-    async def question(admin: AsyncAdmin) -> list[Record]:
+    async def operation(admin: AsyncAdmin) -> list[Record]:
         try:
             found = await admin.messages_by_key(where, message_id, count_max=_TRACES_MAX)
         except RouteNotFoundError:
             return []
         return [record for message in found for record in decode_trace(message.body)]
 
-    rows = story(message_id, ask(nameserver, question))
+    rows = trace_events(message_id, run_admin(nameserver, operation))
     if not rows:
         raise NotFoundError(f"no trace of {message_id} in {where}; do its clients write traces?")
     if json_output:
-        say_json(rows)
+        print_json(rows)
         return
-    say_table(
+    print_table(
         ["what", "group", "when", "took ms", "success", "attempt", "where"],
         [
             [
@@ -287,7 +289,7 @@ def trace(
     )
 
 
-def story(message_id: str, records: Iterable[Record]) -> list[dict[str, Any]]:
+def trace_events(message_id: str, records: Iterable[Record]) -> list[dict[str, Any]]:
     """Return a message's trace events in time order, one per send or delivery.
 
     Args:
@@ -351,7 +353,7 @@ def waiting(
 ) -> None:
     """List delayed messages and open transactions."""
 
-    async def question(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo]]:
+    async def operation(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo]]:
         inquiry = admin.waiting()
         timers = (await inquiry.timers(topic, count_max=count)).found.values()
         halves = (await inquiry.halves()).found.values()
@@ -360,11 +362,11 @@ def waiting(
             [half for each in halves for half in each.halves if topic in ("", half.topic)],
         )
 
-    timers, halves = ask(nameserver, question)
+    timers, halves = run_admin(nameserver, operation)
     if json_output:
-        say_json(msgspec.to_builtins({"timers": timers, "transactions": halves}))
+        print_json(msgspec.to_builtins({"timers": timers, "transactions": halves}))
         return
-    say_table(
+    print_table(
         ["message", "goes to", "at", "failures"],
         [
             [t.keys or t.unique_key, t.topic, moment(t.deliver_ms), t.reconsume_times]
@@ -372,7 +374,7 @@ def waiting(
         ],
         title="waiting for their time",
     )
-    say_table(
+    print_table(
         ["message", "goes to", "opened", "producer group", "asked about"],
         [
             [h.keys or h.unique_key, h.topic, moment(h.stored_ms), h.producer_group, h.checks]

@@ -12,12 +12,12 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
-from cli.output import is_interactive, print_line, print_notice, say_json
+from cli.output import is_interactive, print_json, print_line, print_notice
 from cli.streams.input import Input, LineSplitter, open_input
-from cli.streams.message_parser import Form
+from cli.streams.message_parser import MessageParser
 from cli.streams.send_report import INTERRUPTED, ProduceCounts
-from cli.streams.shutdown import Ending
-from cli.streams.wait_notices import explain_pauses
+from cli.streams.shutdown import ShutdownSignals
+from cli.streams.wait_notices import report_waits
 from dledger.codes import MESSAGE_BODY_BYTES_MAX
 from dledger.errors import InvalidParameterError, MessageRejectedError
 
@@ -43,7 +43,7 @@ class ProduceJob:
         keep_going: Continue reading after a send has failed.
     """
 
-    form: Form
+    form: MessageParser
     nameserver: str
     queue: int | None = None
     priority: int | None = None
@@ -132,7 +132,7 @@ def produce(
     if format_ not in ("raw", "json"):
         raise UsageError(f"--format must be raw or json, not {format_}")
     _check_topic(topic)
-    form = Form(
+    form = MessageParser(
         topic=topic,
         is_json=format_ == "json",
         tag=tag,
@@ -152,16 +152,16 @@ def produce(
         keep_going=keep_going,
     )
     counts = ProduceCounts()
-    with open_input(file) as source, Ending(counts.say_at_once) as ending:
-        asyncio.run(run_produce(job, source, counts, ending))
+    with open_input(file) as source, ShutdownSignals(counts.print_interim_summary) as shutdown:
+        asyncio.run(run_produce(job, source, counts, shutdown))
         if json_output:
-            say_json({"topic": topic, **counts.to_json()})
+            print_json({"topic": topic, **counts.to_json()})
         else:
             print_line(counts.to_text())
         if counts.first_error:
             print_notice(f"error: {counts.first_error}")
         if counts.exit_code == INTERRUPTED:
-            ending.leave()
+            shutdown.exit_by_signal()
     if counts.exit_code:
         raise typer.Exit(counts.exit_code)
 
@@ -184,7 +184,7 @@ def _property(text: str) -> tuple[str, str]:
 
 
 async def run_produce(
-    job: ProduceJob, source: BinaryIO, counts: ProduceCounts, ending: Ending
+    job: ProduceJob, source: BinaryIO, counts: ProduceCounts, shutdown: ShutdownSignals
 ) -> None:
     """Send every line of a stream and wait for all outcomes.
 
@@ -198,15 +198,15 @@ async def run_produce(
     async with AsyncProducer(PRODUCER_GROUP, nameserver=job.nameserver, config=config) as producer:
         progress = asyncio.create_task(_show_progress(counts), name="progress")
         explaining = asyncio.create_task(
-            explain_pauses(lambda: producer.statistics().hindrance), name="explaining"
+            report_waits(lambda: producer.statistics().hindrance), name="explaining"
         )
         try:
-            await send_lines(job, producer, source, counts, ending.event())
+            await send_lines(job, producer, source, counts, shutdown.event())
             await producer.wait_idle()
         finally:
             progress.cancel()
             explaining.cancel()
-    counts.interrupted = ending.number is not None
+    counts.interrupted = shutdown.number is not None
     counts.ended = time.monotonic()
 
 
@@ -234,7 +234,7 @@ async def send_lines(
                 data = await reader.rest_of_line() if not job.is_whole else None
                 if data is None:
                     counts.lines += 1
-                    counts.refuse(
+                    counts.record_failure(
                         counts.lines, CommandError("the input ended in the middle of a line")
                     )
                     return
@@ -281,7 +281,7 @@ def _send(
             raise MessageRejectedError(f"longer than {MESSAGE_BODY_BYTES_MAX} bytes; left out")
         outgoing = job.form.read(line)
     except MessageRejectedError as error:
-        counts.refuse(number, error)
+        counts.record_failure(number, error)
         return
     future = producer.send(
         outgoing.message,
@@ -290,7 +290,7 @@ def _send(
         delay=outgoing.delay,
         priority=job.priority,
     )
-    future.add_done_callback(lambda done: counts.settle(number, done))
+    future.add_done_callback(lambda done: counts.record_outcome(number, done))
 
 
 async def _show_progress(counts: ProduceCounts) -> None:

@@ -11,8 +11,8 @@ from broker.runtime.client_registry import GUARD, REFUSE, WARN
 from broker.runtime.quotas import BYTES, MESSAGES, parse_quotas
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import print_line, say_json
-from cli.runner import ask, require_group
+from cli.output import print_json, print_line
+from cli.runner import require_group, run_admin
 from dledger.errors import InvalidParameterError
 
 if TYPE_CHECKING:
@@ -38,13 +38,13 @@ def topic_quota(
     """Set or show a topic's send quota, which applies in each broker group."""
     changes = _changes(messages, size)
 
-    async def question(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
+    async def operation(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
         if changes:
             await admin.inspector().change_topic(topic, changes)
         found = await admin.topic(topic)
         return {name: config.attributes for name, config in found.items()}
 
-    _say(ask(nameserver, question, changes=bool(changes)), json_output)
+    _print_quotas(run_admin(nameserver, operation, changes=bool(changes)), json_output)
 
 
 def group_quota(
@@ -57,12 +57,12 @@ def group_quota(
     """Set or show a consumer group's read quota, which applies on each replica."""
     changes = _changes(messages, size)
 
-    async def question(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
+    async def operation(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
         if changes:
             await admin.inspector().change_group(group, changes)
         return {group: await _attributes(admin, group)}
 
-    _say(ask(nameserver, question, changes=bool(changes)), json_output)
+    _print_quotas(run_admin(nameserver, operation, changes=bool(changes)), json_output)
 
 
 def group_guard(
@@ -81,14 +81,14 @@ def group_guard(
     if mode not in (None, WARN, REFUSE):
         raise UsageError(f"the mode must be {WARN} or {REFUSE}, not {mode}")
 
-    async def question(admin: AsyncAdmin) -> str:
+    async def operation(admin: AsyncAdmin) -> str:
         if mode is not None:
             await admin.inspector().change_group(group, {GUARD: mode})
         return (await _attributes(admin, group)).get(GUARD, "default")
 
-    found = ask(nameserver, question, changes=mode is not None)
+    found = run_admin(nameserver, operation, changes=mode is not None)
     if json_output:
-        say_json({"group": group, "guard": found})
+        print_json({"group": group, "guard": found})
     else:
         print_line(f"{group}: {found}")
 
@@ -109,7 +109,7 @@ def _changes(messages: str | None, size: str | None) -> dict[str, str | None]:
     return {name: None if text == OFF else text for name, text in given.items()}
 
 
-def _say(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
+def _print_quotas(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
     shown = {
         place: {
             "messages_per_second": quotas.get(MESSAGES),
@@ -119,7 +119,7 @@ def _say(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
         for quotas in (parse_quotas(attributes),)
     }
     if json_output:
-        say_json(shown)
+        print_json(shown)
         return
     for place, quotas in shown.items():
         parts = [f"{value:,g} {name.replace('_', ' ')}" for name, value in quotas.items() if value]

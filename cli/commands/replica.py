@@ -9,7 +9,7 @@ import typer
 
 from cli.cluster import LocalCluster, probe
 from cli.cluster.local_files import load_layout
-from cli.cluster.status import ReplicaQuestion, questions
+from cli.cluster.status import ReplicaTarget, replica_targets
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, UsageError
 from cli.options import (
@@ -19,9 +19,9 @@ from cli.options import (
     NameserverOption,
     check_data,
     nameservers,
-    trusted_replica,
+    use_replica_credentials,
 )
-from cli.output import print_line, print_notice, say_json
+from cli.output import print_json, print_line, print_notice
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def rebuild(
 
         LocalMembers(LocalCluster(check_data(data)), print_notice).rebuild(replica, timeout)
     if json_output:
-        say_json({"replica": replica, "rebuilt": True})
+        print_json({"replica": replica, "rebuilt": True})
     else:
         print_line(f"{replica} was rebuilt")
 
@@ -130,28 +130,28 @@ def wait(
     """
     from cli.cluster.readiness import wait_ready
 
-    places = [each for each in _places_here(cluster, data) if replica in (None, each.id)]
+    places = [each for each in _local_replicas(cluster, data) if replica in (None, each.id)]
     if not places:
         raise UsageError(f"no replica {replica or ''} is on this host".replace("  ", " "))
     wait_ready(places, timeout, print_notice)
     names = [place.id for place in places]
     if json_output:
-        say_json({"ready": names})
+        print_json({"ready": names})
     else:
         print_line(f"ready: {', '.join(names)}")
 
 
-def _places_here(cluster: Path | None, data: Path) -> list[ReplicaQuestion]:
+def _local_replicas(cluster: Path | None, data: Path) -> list[ReplicaTarget]:
     """Return this host's replicas, from a local cluster or a cluster plan."""
     layout = None if cluster is not None else load_layout(data)
     if layout is not None:
-        return questions(layout)
+        return replica_targets(layout)
     from cli.cluster.plan_host import hosts_here, plan_layout
 
     _, plan = load(cluster)
     here = hosts_here(plan, None)
     own = {place.id for place in plan.replicas() if place.host in here}
-    return [question for question in questions(plan_layout(plan)) if question.id in own]
+    return [replica for replica in replica_targets(plan_layout(plan)) if replica.id in own]
 
 
 def rejoin(
@@ -183,10 +183,10 @@ def _prepare(
     cluster: Path | None, replica: str | None, nameserver: str | None, *, json_output: bool
 ) -> None:
     """Prepare a replica of a cluster plan to join its broker group."""
-    from cli.cluster.plan_host import part_here
+    from cli.cluster.plan_host import select_entry
 
     path, plan = load(cluster)
-    place = part_here(list(plan.replicas()), replica, "REPLICA")
+    place = select_entry(list(plan.replicas()), replica, "REPLICA")
     start = "it can start now"
     _join_again(plan.config(place), str(path), start, nameserver, json_output=json_output)
 
@@ -197,14 +197,14 @@ def _join_again(
     from cli.cluster.membership import GroupMembers
     from dledger.client.sync.admin import Admin
 
-    settings = trusted_replica(settings)
+    settings = use_replica_credentials(settings)
     place = settings.replica
     directory = settings.data_directory
     table = probe.broker_runtime(place.address) or {}
     if table.get("replicaId") == place.id:
         raise CommandError(f"{place.id} runs (pid {table.get('pid')}); stop it first")
-    asked = nameserver or ";".join(settings.nameservers) or nameservers(None)
-    with Admin(nameserver=asked) as admin:
+    addresses = nameserver or ";".join(settings.nameservers) or nameservers(None)
+    with Admin(nameserver=addresses) as admin:
         members = GroupMembers(admin, settings.broker_name, print_notice)
         is_member = members.configuration().member(place.id) is not None
         if is_member and not directory.is_absolute() and not directory.exists():
@@ -214,6 +214,6 @@ def _join_again(
             )
         member = members.join(place.id, place.address, place.raft_address, directory)
     if json_output:
-        say_json({"replica": place.id, "incarnation": member.incarnation})
+        print_json({"replica": place.id, "incarnation": member.incarnation})
     else:
         print_line(f"{place.id} is prepared; {start}")

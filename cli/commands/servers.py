@@ -14,7 +14,7 @@ import typer
 
 from cli.cluster.supervisor import server_environment
 from cli.errors import CommandError, UsageError
-from cli.options import hosts_plan
+from cli.options import read_plan
 from dledger.config import expand_path
 from dledger.runtime.logs import FORMAT_VARIABLE, LOG_FILE_VARIABLE
 from dledger.runtime.private_files import make_folder, open_private
@@ -188,12 +188,12 @@ def nameserver_start(
 
     arguments: list[str] = []
     if cluster is not None:
-        from cli.cluster.plan_host import listen_address, part_here, tls_options
+        from cli.cluster.plan_host import listen_address, select_entry, tls_options
 
-        plan = hosts_plan(cluster.absolute())
-        place = part_here(plan.nameservers, name, "--name")
-        listen = listen or listen_address(place)
-        data = data or plan.data_directory / place.id
+        plan = read_plan(cluster.absolute())
+        entry = select_entry(plan.nameservers, name, "--name")
+        listen = listen or listen_address(entry)
+        data = data or plan.data_directory / entry.id
         arguments += tls_options(plan)
     listen = listen or DEFAULT_LISTEN
     parse_address(listen, "--listen")
@@ -249,11 +249,11 @@ def broker_start(
                 "--replica and --data belong to --cluster; with --config, set them in the file"
             )
         _exec_server("broker", ["--config", str(config)], log_file, json_log=json_output)
-    from cli.cluster.plan_host import part_here
+    from cli.cluster.plan_host import select_entry
 
     path = Path(str(cluster)).absolute()
-    place = part_here(list(hosts_plan(path).replicas()), replica, "--replica")
-    arguments = ["--cluster", str(path), "--replica", place.id]
+    entry = select_entry(list(read_plan(path).replicas()), replica, "--replica")
+    arguments = ["--cluster", str(path), "--replica", entry.id]
     if data is not None:
         arguments += ["--data", str(data)]
     _exec_server("broker", arguments, log_file, json_log=json_output)

@@ -18,10 +18,10 @@ from cli.cluster.systemd import UNIT_FOLDER, is_running, run_tool, systemctl, un
 from cli.cluster.systemd_units import UnitSettings, has_state_directory, instance, unit_files
 from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
 from cli.errors import CommandError, UsageError
-from cli.options import PLAN_PLACES, JsonOption
-from cli.output import print_line, print_notice, say_json
+from cli.options import PLAN_PATHS, JsonOption
+from cli.output import print_json, print_line, print_notice
 from dledger.config import expand_path
-from dledger.runtime.private_files import PUBLIC, make_folder, write_whole
+from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
     from broker.cluster.plan import ClusterPlan
@@ -93,7 +93,7 @@ def install(
     if not processes:
         raise UsageError(f"the plan has no process on {host}")
     program = _program()
-    own_plan = PLAN_PLACES[-1]
+    own_plan = PLAN_PATHS[-1]
     units = _units(plan, program, user)
     instances = [instance(process.module, process.name) for process in processes]
     if print_only:
@@ -102,7 +102,7 @@ def install(
         print_line(f"# instances: {' '.join(instances)}")
         return
     plan_text = path.read_text(encoding="utf-8")
-    _check_whole_path(plan_text)
+    _check_absolute_path(plan_text)
     for text in plan.advice():
         print_notice(f"warning: {text}")
     installed = _below(root, own_plan)
@@ -111,7 +111,7 @@ def install(
     if root is None:
         _check_system(program)
         _make_user(user, plan.data_directory)
-        _hand_over_files(plan, user)
+        _chown_files(plan, user)
         units = _units(plan, program, user)  # the data directory exists now
     _write(installed, plan_text)
     if path.resolve() != installed.resolve():
@@ -126,7 +126,7 @@ def install(
     systemctl("daemon-reload")
     systemctl("enable", "--now", *instances)
     if json_output:
-        say_json({"started": instances})
+        print_json({"started": instances})
         return
     print_line(f"started: {' '.join(instances)}")
     print_line("see them with: systemctl status 'dledger-*'; their log: journalctl -u 'dledger-*'")
@@ -148,7 +148,7 @@ def remove(root: Root = None, json_output: JsonOption = False) -> None:
         if COMMAND.is_symlink() and str(COMMAND.readlink()) == _program():
             COMMAND.unlink()
     if json_output:
-        say_json({"removed": instances})
+        print_json({"removed": instances})
     else:
         print_line(f"removed: {' '.join(instances) or 'nothing was installed'}")
 
@@ -158,7 +158,7 @@ def _units(plan: ClusterPlan, program: str, user: str) -> dict[str, str]:
     folders = [plan.config(each).data_directory for each in plan.replicas()]
     settings = UnitSettings(
         program=program,
-        plan=PLAN_PLACES[-1],
+        plan=PLAN_PATHS[-1],
         data=plan.data_directory,
         user=user,
         folders=[each for each in folders if not each.is_relative_to(plan.data_directory)],
@@ -166,7 +166,7 @@ def _units(plan: ClusterPlan, program: str, user: str) -> dict[str, str]:
     return unit_files(settings)
 
 
-def _hand_over_files(plan: ClusterPlan, user: str) -> None:
+def _chown_files(plan: ClusterPlan, user: str) -> None:
     """Make the service user the owner of the secrets and the data directory."""
     from cli.cluster.security_files import secret_files
 
@@ -179,7 +179,7 @@ def _hand_over_files(plan: ClusterPlan, user: str) -> None:
         shutil.chown(plan.data_directory, user, user)
 
 
-def _check_whole_path(plan_text: str) -> None:
+def _check_absolute_path(plan_text: str) -> None:
     """Require an absolute `data_directory`, so that services and commands agree on it.
 
     Raises:
@@ -209,10 +209,10 @@ def _check_system(program: str) -> None:
     if os.geteuid() != 0:
         raise CommandError("installing services needs root")
     file = Path(program.partition(" ")[0])
-    for place in (file, *file.resolve().parents, *file.parents):
-        if not place.stat().st_mode & 0o001:
+    for path in (file, *file.resolve().parents, *file.parents):
+        if not path.stat().st_mode & 0o001:
             raise UsageError(
-                f"other users cannot read {place}, where the program is installed: install it "
+                f"other users cannot read {path}, where the program is installed: install it "
                 "elsewhere, such as in /opt/dledger, or name a user who can with --user"
             )
 
@@ -265,7 +265,7 @@ def _write(path: Path, text: str) -> None:
     """Write a world-readable file if its content differs."""
     _make_public_folder(path.parent)
     if not path.exists() or path.read_text(encoding="utf-8") != text:
-        write_whole(path, text.encode(), PUBLIC)
+        write_atomic(path, text.encode(), PUBLIC)
         print_notice(f"{path} was written")
     elif path.stat().st_mode & PUBLIC != PUBLIC:  # copied here with a stricter mode
         path.chmod(PUBLIC)

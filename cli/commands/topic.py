@@ -10,8 +10,8 @@ from broker.names import is_system_topic
 from cli.cluster.extend import extend
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import confirm, print_line, print_notice, say_json, say_table
-from cli.runner import ask
+from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.runner import run_admin
 from dledger.client.cluster.routes import parse_order
 from dledger.errors import RemoteProtocolError
 
@@ -71,7 +71,7 @@ def create(
     if priorities is not None and queues is not None:
         raise UsageError("give --queues or --priorities, not both: each priority is a queue")
 
-    async def question(admin: AsyncAdmin) -> dict[str, TopicConfig]:
+    async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig]:
         await admin.create_topic(
             name,
             queue_count=priorities or queues,
@@ -82,9 +82,9 @@ def create(
             await admin.inspector().change_topic(name, {"message.type": "PRIORITY"})
         return await admin.topic(name)
 
-    found = ask(nameserver, question, changes=True, needs=groups)
+    found = run_admin(nameserver, operation, changes=True, needs=groups)
     if json_output:
-        say_json({"topic": name, "groups": {group: _settings(c) for group, c in found.items()}})
+        print_json({"topic": name, "groups": {group: _settings(c) for group, c in found.items()}})
     else:
         counts = sorted({config.write_queue_count for config in found.values()})
         print_line(f"{name}: {' or '.join(map(str, counts))} queues in {', '.join(found)}")
@@ -101,10 +101,10 @@ def list_(
 ) -> None:
     """List topics."""
 
-    async def question(admin: AsyncAdmin) -> tuple[list[TopicDescription], ClusterInfo]:
+    async def operation(admin: AsyncAdmin) -> tuple[list[TopicDescription], ClusterInfo]:
         return await admin.describe_topics(), await admin.cluster()
 
-    described, info = ask(nameserver, question)
+    described, info = run_admin(nameserver, operation)
     clusters = {name: data.cluster for name, data in info.brokers.items()}
     shown = [
         topic
@@ -117,7 +117,7 @@ def list_(
         )
     ]
     if json_output:
-        say_json(
+        print_json(
             [
                 {
                     "topic": topic.name,
@@ -130,7 +130,7 @@ def list_(
             ]
         )
         return
-    say_table(
+    print_table(
         ["topic", "broker group", "read queues", "write queues", "permission"],
         [
             [
@@ -149,15 +149,15 @@ def list_(
 def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
     """Show a topic's settings and the offset range of each queue."""
 
-    async def question(
+    async def operation(
         admin: AsyncAdmin,
     ) -> tuple[dict[str, TopicConfig], list[QueueBounds], list[str]]:
         settings = await admin.topic(name)
         return settings, await admin.bounds(name), await admin.topic_consumers(name)
 
-    settings, bounds, consumers = ask(nameserver, question)
+    settings, bounds, consumers = run_admin(nameserver, operation)
     if json_output:
-        say_json(
+        print_json(
             {
                 "topic": name,
                 "groups": {group: _settings(config) for group, config in settings.items()},
@@ -179,7 +179,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             f"{name} in {group}: {config.read_queue_count} read queues, "
             f"{config.write_queue_count} write queues, {_permission(config.permission)}"
         )
-    say_table(
+    print_table(
         ["broker group", "queue", "first offset", "next offset", "messages"],
         [
             [
@@ -207,13 +207,13 @@ def delete(
         print_notice(f"{name} was not deleted")
         raise typer.Abort
 
-    async def question(admin: AsyncAdmin) -> None:
+    async def operation(admin: AsyncAdmin) -> None:
         await admin.topic(name)
         await admin.delete_topic(name)
 
-    ask(nameserver, question, changes=True)
+    run_admin(nameserver, operation, changes=True)
     if json_output:
-        say_json({"topic": name, "deleted": True})
+        print_json({"topic": name, "deleted": True})
     else:
         print_line(f"{name} deleted")
 
@@ -232,9 +232,9 @@ def extend_(
 
     A topic's shard keys then map to different queues, unless it is an order topic.
     """
-    created = ask(nameserver, lambda admin: extend(admin, group, names or ()), changes=True)
+    created = run_admin(nameserver, lambda admin: extend(admin, group, names or ()), changes=True)
     if json_output:
-        say_json({"group": group, "topics": created})
+        print_json({"group": group, "topics": created})
     else:
         print_line(f"{group}: {', '.join(created) or 'nothing was missing'}")
 
@@ -271,15 +271,15 @@ def order(
     except RemoteProtocolError as error:
         raise UsageError(f"--queues: {error}") from error
 
-    async def question(admin: AsyncAdmin) -> dict[str, int]:
+    async def operation(admin: AsyncAdmin) -> dict[str, int]:
         topology = admin.topology()
         if none or queues is not None:
             await topology.set_order(name, wanted)
         return await topology.order(name)
 
-    found = ask(nameserver, question, needs=())  # stored on the nameservers
+    found = run_admin(nameserver, operation, needs=())  # stored on the nameservers
     if json_output:
-        say_json({"topic": name, "order": found})
+        print_json({"topic": name, "order": found})
     else:
         shown = ", ".join(f"{count} of {group}" for group, count in found.items())
         print_line(f"{name}: " + (f"keys go to {shown}" if found else "no order topic"))

@@ -22,9 +22,9 @@ from cli.cluster.processes import servers_in
 from cli.cluster.status import (
     ClusterStatus,
     ReplicaStatus,
-    ask_cluster,
     discover,
-    questions,
+    query_cluster,
+    replica_targets,
     with_members,
     with_remembered,
 )
@@ -35,13 +35,20 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
-    local_plan,
-    named_plan,
     nameserver_list,
+    selected_layout,
+    selected_plan,
 )
-from cli.output import clear_screen, is_interactive, print_line, print_notice, say_json, say_table
+from cli.output import (
+    clear_screen,
+    is_interactive,
+    print_json,
+    print_line,
+    print_notice,
+    print_table,
+)
 from cli.shell import command_line
-from cli.web.background import ConsoleBeside, is_installed
+from cli.web.background import BackgroundConsole, is_installed
 from dledger.tls.expiry import WARNING_DAYS
 
 _WATCH_S = 1.0
@@ -118,7 +125,7 @@ def up(
     spec = _spec(data, {name: value for name, value in asked.items() if value is not None}, flush)
     began = time.monotonic()
     cluster = LocalCluster(data, spec)
-    beside = ConsoleBeside(cluster.directory)
+    web_console = BackgroundConsole(cluster.directory)
     with stop_signals(detach) as stopping:
         started = cluster.start()
         try:
@@ -131,11 +138,11 @@ def up(
             status = cluster.wait_settled(_SETTLE_S)
             took_s = time.monotonic() - began
             if json_output:
-                say_json({**status.to_json(), "started": started, "seconds": round(took_s, 3)})
+                print_json({**status.to_json(), "started": started, "seconds": round(took_s, 3)})
             else:
-                _say_ready(cluster, status, started, took_s)
+                _print_ready(cluster, status, started, took_s)
             if is_interactive() if console is None else console:
-                _start_console(cluster, beside)
+                _start_console(cluster, web_console)
             failures = cluster.failures()
             for failure in failures.values():
                 print_notice(f"error: {failure}")
@@ -147,8 +154,8 @@ def up(
             _watch_processes(cluster, stopping)
         finally:
             if not detach:  # on any exit, including a broken pipe
-                tell_stopped(beside.stop(), STOP_GRACE_S)
-                tell_stopped(stop_or_kill(cluster.stop), STOP_GRACE_S)
+                report_stopped(web_console.stop(), STOP_GRACE_S)
+                report_stopped(stop_or_kill(cluster.stop), STOP_GRACE_S)
 
 
 def down(
@@ -158,9 +165,9 @@ def down(
     directory = data.resolve()
     # The layout file may have been deleted while the cluster was running.
     is_lost = load_layout(directory) is None and any(servers_in(directory))
-    results = ConsoleBeside(directory).stop()
+    results = BackgroundConsole(directory).stop()
     results += LocalCluster(directory, ClusterSpec() if is_lost else None).stop(grace)
-    say_stopped(results, grace, json_output=json_output)
+    print_stop_result(results, grace, json_output=json_output)
 
 
 def status(
@@ -178,13 +185,13 @@ def status(
     """
     try:
         while True:
-            current = _ask(data, nameserver)
+            current = _query_status(data, nameserver)
             if watch and not json_output:
                 clear_screen()
             if json_output:
-                say_json(current.to_json())
+                print_json(current.to_json())
             else:
-                _say_status(current)
+                _print_status(current)
             if not watch:
                 break
             time.sleep(_WATCH_S)
@@ -245,7 +252,7 @@ def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> N
         cluster.wait_serving(timeout, show)
 
 
-def _say_ready(
+def _print_ready(
     cluster: LocalCluster, status: ClusterStatus, started: list[str], took_s: float
 ) -> None:
     what = f"processes started: {len(started)}" if started else "everything was running"
@@ -259,13 +266,13 @@ def _say_ready(
         print_line(f"export DLEDGER_NAMESERVER='{cluster.nameserver}'")
 
 
-def _start_console(cluster: LocalCluster, beside: ConsoleBeside) -> None:
+def _start_console(cluster: LocalCluster, web_console: BackgroundConsole) -> None:
     """Start the web console and print its address. A failure is reported but not fatal."""
     if not is_installed():
         print_notice("no web console: it needs pip install 'dledger-mq[console]'")
         return
     try:
-        print_notice(f"console     {beside.start(cluster.layout.spec.port_base)}")
+        print_notice(f"console     {web_console.start(cluster.layout.spec.port_base)}")
     except CommandError as error:
         print_notice(f"no web console: {error}")
 
@@ -320,7 +327,7 @@ def stop_or_kill(stop: Callable[[float], list[StopResult]]) -> list[StopResult]:
         raise
 
 
-def tell_stopped(results: list[StopResult], grace: float) -> None:
+def report_stopped(results: list[StopResult], grace: float) -> None:
     """Report how each process was stopped."""
     for result in results:
         if result.killed:
@@ -331,43 +338,43 @@ def tell_stopped(results: list[StopResult], grace: float) -> None:
             print_notice(f"{result.name} stopped")
 
 
-def say_stopped(results: list[StopResult], grace: float, *, json_output: bool) -> None:
+def print_stop_result(results: list[StopResult], grace: float, *, json_output: bool) -> None:
     """Print the result of a stop command."""
     if json_output:
-        say_json([{"process": result.name, "killed": result.killed} for result in results])
+        print_json([{"process": result.name, "killed": result.killed} for result in results])
         return
-    tell_stopped(results, grace)
+    report_stopped(results, grace)
     if not results:
         print_notice("nothing was running")
 
 
-def _ask(data: Path, nameserver: str | None) -> ClusterStatus:
+def _query_status(data: Path, nameserver: str | None) -> ClusterStatus:
     """Query the cluster in the data directory, or else the one behind the nameservers."""
-    if local_plan(nameserver, data) is not None:
+    if selected_layout(nameserver, data) is not None:
         return LocalCluster(data).status()
     addresses = nameserver_list(nameserver, data)
-    planned = named_plan(nameserver, data)
+    planned = selected_plan(nameserver, data)
     asked = discover(addresses)
     if planned is not None:
         from cli.cluster.plan_host import plan_layout
 
-        own = questions(plan_layout(planned))
-        places = {question.address for question in own}
+        own = replica_targets(plan_layout(planned))
+        places = {replica.address for replica in own}
         asked = own + [each for each in asked if each.address not in places]
-    current = with_members(with_remembered(ask_cluster(addresses, asked)))
+    current = with_members(with_remembered(query_cluster(addresses, asked)))
     if planned is None and not any(server.alive for server in current.nameservers):
         text = f"no nameserver answers at {';'.join(addresses)}"
         raise CommandError(text, ExitCode.FAILED)
     return current
 
 
-def _say_status(status: ClusterStatus) -> None:
-    say_table(
+def _print_status(status: ClusterStatus) -> None:
+    print_table(
         ["nameserver", "state"],
         [[server.address, "alive" if server.alive else "down"] for server in status.nameservers],
     )
     for group in status.groups:
-        say_table(
+        print_table(
             [
                 "replica",
                 "role",

@@ -10,8 +10,8 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import print_line, print_notice, say_json, say_table
-from cli.runner import ask
+from cli.output import print_json, print_line, print_notice, print_table
+from cli.runner import run_admin
 from dledger.access.credentials import (
     Credentials,
     check_name,
@@ -57,7 +57,7 @@ def list_users(nameserver: NameserverOption = None, json_output: JsonOption = Fa
     """List all users except the cluster's internal user."""
     users = read_users(nameserver)
     if json_output:
-        say_json([user_fields(user) for user in users])
+        print_json([user_fields(user) for user in users])
         return
     rows = [
         [
@@ -69,7 +69,7 @@ def list_users(nameserver: NameserverOption = None, json_output: JsonOption = Fa
         ]
         for user in users
     ]
-    say_table(["user", "type", "enabled", "rules", ""], rows)
+    print_table(["user", "type", "enabled", "rules", ""], rows)
 
 
 @app.command("show")
@@ -79,7 +79,7 @@ def show_user(
     """Show a user and the user's permissions."""
     user = find_user(nameserver, name)
     if json_output:
-        say_json(user_fields(user))
+        print_json(user_fields(user))
         return
     print_line(
         f"{user.name}: {'super' if user.is_super else 'normal'}, "
@@ -87,7 +87,7 @@ def show_user(
     )
     if user.missing:
         print_notice(f"broker group {', '.join(user.missing)} knows another record of this user")
-    say_rules([user])
+    print_rules([user])
 
 
 @app.command("create")
@@ -104,7 +104,7 @@ def create_user(
     """Create a user and print the secret, which is not shown again."""
     check_name(name)
     secret = _secret(name, secret_from)
-    _hand_out(
+    _set_secret(
         Credentials(access_key=name, secret_key=secret),
         out,
         lambda users: users.create(name, secret, is_super=is_super),
@@ -127,7 +127,7 @@ def rotate_secret(
 ) -> None:
     """Give a user a new secret and print it. The old secret stays valid for --grace."""
     secret, grace_ms = _secret(name, secret_from), _milliseconds(grace)
-    _hand_out(
+    _set_secret(
         Credentials(access_key=name, secret_key=secret),
         out,
         lambda users: users.update(name, secret=secret, grace_ms=grace_ms),
@@ -162,7 +162,7 @@ def update_user(
         raise UsageError("nothing to change; see --super, --normal, --enable, --disable")
     change(nameserver, lambda users: users.update(name, is_super=is_super, is_enabled=is_enabled))
     if json_output:
-        say_json({"user": name, "super": is_super, "enabled": is_enabled})
+        print_json({"user": name, "super": is_super, "enabled": is_enabled})
 
 
 @app.command("delete")
@@ -172,7 +172,7 @@ def delete_user(
     """Delete a user and the user's rules."""
     change(nameserver, lambda users: users.delete(name))
     if json_output:
-        say_json({"user": name, "deleted": True})
+        print_json({"user": name, "deleted": True})
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -180,7 +180,7 @@ def delete_user(
 
 def read_users(nameserver: str | None) -> list[UserDescription]:
     """Return the users that the caller may see."""
-    return ask(nameserver, lambda admin: admin.users().list())
+    return run_admin(nameserver, lambda admin: admin.users().list())
 
 
 def find_user(nameserver: str | None, name: str) -> UserDescription:
@@ -193,7 +193,7 @@ def find_user(nameserver: str | None, name: str) -> UserDescription:
 
 def change(nameserver: str | None, work: Callable[[Users], Coroutine[Any, Any, None]]) -> None:
     """Apply a change to the users in all broker groups."""
-    ask(nameserver, lambda admin: work(admin.users()), changes=True)
+    run_admin(nameserver, lambda admin: work(admin.users()), changes=True)
 
 
 def _secret(name: str, source: Path | None) -> str:
@@ -206,7 +206,7 @@ def _secret(name: str, source: Path | None) -> str:
     return secret
 
 
-def _hand_out(
+def _set_secret(
     credentials: Credentials,
     out: Path | None,
     work: Callable[[Users], Coroutine[Any, Any, None]],
@@ -230,14 +230,14 @@ def _show(credentials: Credentials, out: Path | None, *, json_output: bool) -> N
     name, secret = credentials.access_key, credentials.secret_key
     if out is None:
         if json_output:
-            say_json({"user": name, "secret_key": secret})
+            print_json({"user": name, "secret_key": secret})
         else:
             print_line(secret)
         return
     try:
         write_credentials(out, credentials)
         if json_output:
-            say_json({"user": name, "file": str(out)})
+            print_json({"user": name, "file": str(out)})
     except OSError as error:
         print_line(secret)  # it could not be retrieved later
         raise CommandError(f"cannot write {out}: {error.strerror or error}") from error
@@ -254,7 +254,7 @@ def _milliseconds(text: str) -> int:
     return int(number) * _UNITS[unit] * 1000
 
 
-def say_rules(users: list[UserDescription]) -> None:
+def print_rules(users: list[UserDescription]) -> None:
     """Print a table of the users' rules."""
     rows = [
         [
@@ -267,7 +267,7 @@ def say_rules(users: list[UserDescription]) -> None:
         for user in users
         for rule in user.rules
     ]
-    say_table(["user", "", "resource", "actions", "from"], rows)
+    print_table(["user", "", "resource", "actions", "from"], rows)
 
 
 def user_fields(user: UserDescription) -> dict[str, object]:

@@ -93,7 +93,7 @@ class Observation:
         address: The address that was queried.
         table: The replica's runtime information, or None if the request failed.
         refusal: The auth error, if the replica denied the request.
-        asked_ms: The local wall clock time halfway between request and response.
+        sampled_ms: The local wall clock time halfway between request and response.
         round_trip_ms: The request's duration, which limits the accuracy of clock comparisons.
         settings: The settings that must match across the broker group, as strings.
         known_as: The replica's id according to its peers.
@@ -103,7 +103,7 @@ class Observation:
     address: str
     table: Mapping[str, str] | None
     refusal: str = ""
-    asked_ms: float = 0.0
+    sampled_ms: float = 0.0
     round_trip_ms: float = 0.0
     settings: Mapping[str, str] = field(default_factory=dict)
     known_as: str = ""
@@ -121,7 +121,7 @@ class Observation:
             return 0
 
     @property
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         """Whether the replica responded, even if with an auth error."""
         return self.table is not None or bool(self.refusal)
 
@@ -140,9 +140,9 @@ def diagnose(
     replicas: Sequence[Observation],
     differences: Mapping[str, Members],
     remembered: Collection[str] = (),
-    unseen: Sequence[str] = (),
+    subscription_errors: Sequence[str] = (),
     *,
-    unwelcome: Mapping[str, str] | None = None,
+    auth_errors: Mapping[str, str] | None = None,
 ) -> list[Finding]:
     """Run all checks and return their findings. A check without data yields no finding.
 
@@ -151,26 +151,26 @@ def diagnose(
         replicas: The status of every known replica.
         differences: Consumer groups whose members have different subscriptions.
         remembered: Broker groups that have registered in the past.
-        unseen: Errors that prevented checking some consumer groups.
-        unwelcome: Authentication and authorization errors, by nameserver address.
+        subscription_errors: Errors that prevented checking some consumer groups.
+        auth_errors: Authentication and authorization errors, by nameserver address.
     """
-    findings = [*_nameservers(nameservers, unwelcome or {})]
+    findings = [*_nameservers(nameservers, auth_errors or {})]
     for group in sorted(set(remembered) - {each.group for each in replicas}):
         text = f"{group}: none of its replicas is registered; if it was shut down for good: "
-        text += command_line("group forget", group)
+        text += command_line("broker-group forget", group)
         findings.append(Finding(check="quorum", level=Level.PROBLEM, text=text))
     for group in sorted({each.group for each in replicas}):
         members = [each for each in replicas if each.group == group]
         findings += _quorum(group, members)
         if not any(each.serves for each in members):
-            unseen = [*unseen, f"no leader of {group} was found"]
+            subscription_errors = [*subscription_errors, f"no leader of {group} was found"]
         if all(each.table is None for each in members):
             continue
         findings += [*_lag(group, members), *_disks(group, members)]
         findings += [*_routes(group, members, nameservers), *_level(group, members)]
         findings += _settings(group, members)
     findings += [*_clocks(replicas), *_versions(replicas), *_certificates(replicas)]
-    findings += _subscriptions(differences, unseen)
+    findings += _subscriptions(differences, subscription_errors)
     if not replicas:
         text = "no nameserver knows a broker"
         findings.append(Finding(check="brokers", level=Level.PROBLEM, text=text))
@@ -183,11 +183,11 @@ def worst(findings: Iterable[Finding]) -> Level:
 
 
 def _nameservers(
-    nameservers: Mapping[str, Routes | None], unwelcome: Mapping[str, str]
+    nameservers: Mapping[str, Routes | None], auth_errors: Mapping[str, str]
 ) -> Iterable[Finding]:
     for address, routes in nameservers.items():
-        if address in unwelcome:
-            text = f"{address} does not let you look: {unwelcome[address]}"
+        if address in auth_errors:
+            text = f"{address} does not let you look: {auth_errors[address]}"
             yield Finding(check="rights", level=Level.WARNING, text=text)
             continue
         if routes is None:
@@ -203,12 +203,12 @@ def _nameservers(
 def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     leaders = [each for each in members if each.serves]
     leader = max(leaders, key=lambda each: each.number("raftTerm"), default=None)
-    silent = [each.name for each in members if not each.answers]
+    silent = [each.name for each in members if not each.is_responding]
     learners = _learners(leader)
     members = [each for each in members if not _is_removed(each, leader)]
     voters = [each for each in members if each.address not in learners]
     detached = [each.name for each in voters if _is_detached(each, leader)]
-    answering = sum(each.answers for each in voters)
+    answering = sum(each.is_responding for each in voters)
     available = answering - len(detached)
     needed = len(voters) // 2 + 1
     text = f"{group}: {answering} of {len(voters)} replicas answer"
@@ -319,7 +319,7 @@ def _routes(
 
 def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
     known = {
-        each.name: (each.number("wallClockMs") - each.asked_ms, each.round_trip_ms)
+        each.name: (each.number("wallClockMs") - each.sampled_ms, each.round_trip_ms)
         for each in replicas
         if each.number("wallClockMs")
     }
@@ -327,9 +327,9 @@ def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
         return
     first, last = (f(known, key=lambda name: known[name][0]) for f in (min, max))
     apart_ms = known[last][0] - known[first][0]
-    doubt_ms = (known[last][1] + known[first][1]) / 2
-    level = Level.WARNING if apart_ms - doubt_ms > CLOCK_APART_MAX_MS else Level.GOOD
-    text = f"clocks are {apart_ms:.0f} ms apart (uncertainty {doubt_ms:.0f} ms)"
+    uncertainty_ms = (known[last][1] + known[first][1]) / 2
+    level = Level.WARNING if apart_ms - uncertainty_ms > CLOCK_APART_MAX_MS else Level.GOOD
+    text = f"clocks are {apart_ms:.0f} ms apart (uncertainty {uncertainty_ms:.0f} ms)"
     if level is Level.WARNING:
         text += f": {first} is behind {last}; delayed messages may be late after a fail-over"
     yield Finding(check="clocks", level=level, text=text)
@@ -394,8 +394,10 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         yield Finding(check="settings", level=Level.GOOD, text=text)
 
 
-def _subscriptions(differences: Mapping[str, Members], unseen: Sequence[str]) -> Iterable[Finding]:
-    for why in unseen:
+def _subscriptions(
+    differences: Mapping[str, Members], subscription_errors: Sequence[str]
+) -> Iterable[Finding]:
+    for why in subscription_errors:
         text = f"not all consumer groups could be checked: {why}"
         yield Finding(check="subscriptions", level=Level.WARNING, text=text)
     for group, members in sorted(differences.items()):
@@ -405,7 +407,7 @@ def _subscriptions(differences: Mapping[str, Members], unseen: Sequence[str]) ->
         )
         text = f"members of {group} subscribe to different things: {shown}"
         yield Finding(check="subscriptions", level=Level.PROBLEM, text=text)
-    if not differences and not unseen:
+    if not differences and not subscription_errors:
         text = "the members of every consumer group agree"
         yield Finding(check="subscriptions", level=Level.GOOD, text=text)
 

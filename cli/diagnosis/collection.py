@@ -26,7 +26,7 @@ TIMEOUT_S: Final = 2.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Examination:
+class ClusterStatus:
     """The status reported by a cluster's servers.
 
     Attributes:
@@ -34,27 +34,27 @@ class Examination:
         replicas: The status of every known replica.
         differences: Consumer groups whose members have different subscriptions.
         remembered: Broker groups that have registered in the past.
-        unseen: Errors that prevented checking some consumer groups.
-        unwelcome: Authentication and authorization errors, by nameserver address.
+        subscription_errors: Errors that prevented checking some consumer groups.
+        auth_errors: Authentication and authorization errors, by nameserver address.
     """
 
     nameservers: Mapping[str, Routes | None]
     replicas: Sequence[Observation] = ()
     differences: Mapping[str, Members] = field(default_factory=dict)
     remembered: frozenset[str] = frozenset()
-    unseen: Sequence[str] = ()
-    unwelcome: Mapping[str, str] = field(default_factory=dict)
+    subscription_errors: Sequence[str] = ()
+    auth_errors: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def is_answered(self) -> bool:
+    def has_routes(self) -> bool:
         """Whether any nameserver returned its routes."""
         return any(routes is not None for routes in self.nameservers.values())
 
     @property
     def refusal(self) -> str:
         """The auth error if all responding nameservers or replicas denied access, or ""."""
-        if not self.is_answered:
-            return next(iter(self.unwelcome.values()), "")
+        if not self.has_routes:
+            return next(iter(self.auth_errors.values()), "")
         refusals = [each.refusal for each in self.replicas if each.refusal]
         is_blind = bool(refusals) and all(each.table is None for each in self.replicas)
         return refusals[0] if is_blind else ""
@@ -66,14 +66,14 @@ class Examination:
             self.replicas,
             self.differences,
             self.remembered,
-            self.unseen,
-            unwelcome=self.unwelcome,
+            self.subscription_errors,
+            auth_errors=self.auth_errors,
         )
 
 
-async def examine(
+async def collect_status(
     remoting: RemotingClient, nameservers: Sequence[str], planned: Mapping[str, str]
-) -> Examination:
+) -> ClusterStatus:
     """Query all nameservers and replicas, with a timeout of two seconds per request.
 
     Args:
@@ -82,38 +82,40 @@ async def examine(
         planned: The broker group of each replica address in the cluster plan.
     """
     asked = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
-    answers = dict(zip(nameservers, asked, strict=True))
-    known = {each: None if isinstance(a, str) else a for each, a in answers.items()}
-    unwelcome = {each: answer for each, answer in answers.items() if isinstance(answer, str)}
+    responses = dict(zip(nameservers, asked, strict=True))
+    known = {each: None if isinstance(a, str) else a for each, a in responses.items()}
+    auth_errors = {
+        each: response for each, response in responses.items() if isinstance(response, str)
+    }
     if all(routes is None for routes in known.values()):
-        return Examination(nameservers=known, unwelcome=unwelcome)
-    replicas = await _observe_all(remoting, _places(known, planned))
-    (differences, unseen), remembered = await asyncio.gather(
+        return ClusterStatus(nameservers=known, auth_errors=auth_errors)
+    replicas = await _observe_all(remoting, _replica_groups(known, planned))
+    (differences, subscription_errors), remembered = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
         _remembered(remoting, [each for each, routes in known.items() if routes is not None]),
     )
-    return Examination(
+    return ClusterStatus(
         nameservers=known,
         replicas=replicas,
         differences=differences,
         remembered=remembered,
-        unseen=unseen,
-        unwelcome=unwelcome,
+        subscription_errors=subscription_errors,
+        auth_errors=auth_errors,
     )
 
 
 # --- private ------------------------------------------------------------------------------------
 
 
-async def _ask(
+async def _request(
     remoting: RemotingClient, address: str, code: RequestCode, ext: Ext = None
 ) -> Command | str | None:
     """Return the response, the text of an auth error, or None after any other failure."""
     try:
-        answer = await remoting.request(address, code, ext, timeout_s=TIMEOUT_S)
-        if answer.code == ResponseCode.SUCCESS:
-            return answer
-        error = response_error(answer, address)
+        response = await remoting.request(address, code, ext, timeout_s=TIMEOUT_S)
+        if response.code == ResponseCode.SUCCESS:
+            return response
+        error = response_error(response, address)
         return error.remark if isinstance(error, NotPermittedError) else None
     except NotAdmittedError as error:
         return str(error)
@@ -122,59 +124,63 @@ async def _ask(
 
 
 async def _routes(remoting: RemotingClient, address: str) -> Routes | str | None:
-    answer = await _ask(remoting, address, RequestCode.GET_BROKER_CLUSTER_INFO)
-    if not isinstance(answer, Command):
-        return answer
+    response = await _request(remoting, address, RequestCode.GET_BROKER_CLUSTER_INFO)
+    if not isinstance(response, Command):
+        return response
     try:
-        brokers = decode_cluster_info(answer.body).brokers
+        brokers = decode_cluster_info(response.body).brokers
     except DLedgerError:
         return None
     return {name: data.addresses for name, data in brokers.items()}
 
 
-def _places(known: Mapping[str, Routes | None], planned: Mapping[str, str]) -> dict[str, str]:
+def _replica_groups(
+    known: Mapping[str, Routes | None], planned: Mapping[str, str]
+) -> dict[str, str]:
     """Map each replica address from the nameservers or the plan to its broker group."""
-    places = {
+    groups_by_address = {
         address: group
         for routes in known.values()
         for group, addresses in (routes or {}).items()
         for address in addresses.values()
     }
-    return {**planned, **places}
+    return {**planned, **groups_by_address}
 
 
-async def _observe_all(remoting: RemotingClient, places: dict[str, str]) -> list[Observation]:
+async def _observe_all(
+    remoting: RemotingClient, groups_by_address: dict[str, str]
+) -> list[Observation]:
     """Query the given replicas and any further members that they report."""
     asked: dict[str, Observation] = {}
-    while missing := {a: group for a, group in places.items() if a not in asked}:
+    while missing := {a: group for a, group in groups_by_address.items() if a not in asked}:
         found = await asyncio.gather(*(_observe(remoting, g, a) for a, g in missing.items()))
         for observation in found:
             asked[observation.address] = observation
             for address in _members(observation):
-                places.setdefault(address, observation.group)
+                groups_by_address.setdefault(address, observation.group)
     names = {a: name for each in asked.values() for a, name in _members(each).items()}
     return [
         replace(asked[address], known_as=names.get(address, ""))
-        for address in sorted(asked, key=lambda a: (places[a], a))
+        for address in sorted(asked, key=lambda a: (groups_by_address[a], a))
     ]
 
 
 async def _observe(remoting: RemotingClient, group: str, address: str) -> Observation:
     began, at = time.monotonic(), time.time()
-    answer = await _ask(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
+    response = await _request(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
     took_ms = (time.monotonic() - began) * 1000
     table: dict[str, str] | None = None
-    if isinstance(answer, Command):
+    if isinstance(response, Command):
         try:
-            table = decode_kv_table(answer.body)
+            table = decode_kv_table(response.body)
         except DLedgerError:
             table = None
     return Observation(
         group=group,
         address=address,
         table=table,
-        refusal=answer if isinstance(answer, str) else "",
-        asked_ms=at * 1000 + took_ms / 2,
+        refusal=response if isinstance(response, str) else "",
+        sampled_ms=at * 1000 + took_ms / 2,
         round_trip_ms=took_ms,
         settings={} if table is None else await _group_settings(remoting, address),
     )
@@ -182,8 +188,8 @@ async def _observe(remoting: RemotingClient, group: str, address: str) -> Observ
 
 async def _group_settings(remoting: RemotingClient, address: str) -> dict[str, str]:
     """Return a replica's values for the settings that must match across its broker group."""
-    answer = await _ask(remoting, address, RequestCode.GET_BROKER_CONFIG)
-    found = read_settings(answer.body) if isinstance(answer, Command) else {}
+    response = await _request(remoting, address, RequestCode.GET_BROKER_CONFIG)
+    found = read_settings(response.body) if isinstance(response, Command) else {}
     if found.get("access.credentials", "None") != "None":
         found["access.credentials"] = "a file"  # the path may differ between hosts
     return {name: text for name, text in found.items() if name in GROUP_SETTINGS}
@@ -199,30 +205,32 @@ async def _differences(
 ) -> tuple[dict[str, Members], list[str]]:
     """Return the consumer groups with inconsistent subscriptions, and any request errors."""
     code = RequestCode.GET_SUBSCRIPTION_DIFFERENCES
-    answers = await asyncio.gather(*(_ask(remoting, each, code) for each in leaders))
+    responses = await asyncio.gather(*(_request(remoting, each, code) for each in leaders))
     found: dict[str, Members] = {}
-    unseen: list[str] = []
-    for address, answer in zip(leaders, answers, strict=True):
-        if answer is None:
-            unseen.append(f"{address} does not answer")
-        elif isinstance(answer, str):
-            unseen.append(f"{address} refuses: {answer}")
+    subscription_errors: list[str] = []
+    for address, response in zip(leaders, responses, strict=True):
+        if response is None:
+            subscription_errors.append(f"{address} does not answer")
+        elif isinstance(response, str):
+            subscription_errors.append(f"{address} refuses: {response}")
         else:
             try:
-                body = decode_differences(answer.body)
+                body = decode_differences(response.body)
             except DLedgerError as error:
-                unseen.append(f"{address} sent an invalid response: {error}")
+                subscription_errors.append(f"{address} sent an invalid response: {error}")
                 continue
             for group, members in body.groups.items():
                 found[group] = {member.client_id: member.topics for member in members}
-    return found, unseen
+    return found, subscription_errors
 
 
 async def _remembered(remoting: RemotingClient, nameservers: Sequence[str]) -> frozenset[str]:
     ext = {"namespace": BROKER_GROUPS_NAMESPACE}
     code = RequestCode.GET_KVLIST_BY_NAMESPACE
     names: set[str] = set()
-    for answer in await asyncio.gather(*(_ask(remoting, each, code, ext) for each in nameservers)):
-        if isinstance(answer, Command):
-            names.update(decode_kv_table(answer.body))
+    for response in await asyncio.gather(
+        *(_request(remoting, each, code, ext) for each in nameservers)
+    ):
+        if isinstance(response, Command):
+            names.update(decode_kv_table(response.body))
     return frozenset(names)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.inspector import GroupView
     from dledger.message import ReceivedMessage
     from dledger.remoting.bodies.admin import ProcessQueueInfo
-    from dledger.remoting.bodies.backlogs import QueueBacklog, RunOut, TimerInfo
+    from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo, UnackedRange
 
 # A message that waits or is processed for longer than this counts as stuck.
 LONG_MS: Final = 60_000
@@ -72,7 +72,7 @@ class Reason:
 
 
 @dataclass(frozen=True)
-class _Holder:
+class _Assignee:
     """The consumer assigned to a queue, and its reported state of that queue."""
 
     client_id: str
@@ -83,7 +83,7 @@ class Reasons:
     """The source of explanations for one consumer group, based on its status."""
 
     def __init__(self, standing: GroupStanding) -> None:
-        self._standing = standing
+        self._status = standing
         self._now_ms = max((b.now_ms for b in standing.backlogs.found.values()), default=0)
         self._seen: dict[str, int] = {}
         for backlog in standing.backlogs.found.values():
@@ -91,8 +91,8 @@ class Reasons:
                 known = self._seen.get(member.client_id, 0)
                 self._seen[member.client_id] = max(known, member.last_seen_ms)
         self._silent = sorted(name for name, info in standing.held.items() if info is None)
-        self._holders = {
-            queue: _Holder(client_id, held)
+        self._assignees = {
+            queue: _Assignee(client_id, held)
             for client_id, info in standing.held.items()
             if info is not None
             for queue, held in info.queues.items()
@@ -106,7 +106,7 @@ class Reasons:
 
     def owner(self, broker_name: str, queue: QueueBacklog) -> str:
         """Return the id of the client that consumes a queue, or "" if it is unknown."""
-        holder = self._holders.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
+        holder = self._assignees.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
         if holder is not None:
             return holder.client_id
         return queue.out[0].client_id if queue.out else ""
@@ -119,12 +119,12 @@ class Reasons:
         run = next((run for run in queue.out if run.holds(at)), None)
         if run is not None:
             return self._popped(run)
-        config = self._standing.config
+        config = self._status.config
         if config is not None and not config.consume_enable:
             return Reason(State.STUCK, "this group is not allowed to consume")
-        holder = self._holders.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
+        holder = self._assignees.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
         if holder is not None:
-            return self._held(holder, queue)
+            return self._assigned(holder, queue)
         return self._unowned(queue)
 
     def of_message(self, message: ReceivedMessage, view: GroupView) -> Reason:
@@ -135,7 +135,7 @@ class Reasons:
             text = "among the dead letters since {at}; "
             text += "its consumer said: {said}" if said else "it failed too often, or was given up"
             return Reason(State.STUCK, text, {"at": At(letter.store_timestamp_ms), "said": said})
-        for parts in self._standing.retries.found.values():
+        for parts in self._status.retries.found.values():
             for timer in parts.timers:
                 if timer.unique_key and timer.unique_key == message.unique_key:
                     return self.of_retry(timer)
@@ -165,7 +165,7 @@ class Reasons:
 
     # --- private ------------------------------------------------------------------------------
 
-    def _popped(self, run: RunOut) -> Reason:
+    def _popped(self, run: UnackedRange) -> Reason:
         is_long = self._now_ms - run.since_ms > LONG_MS
         text = "being processed since {since}"
         fields: dict[str, object] = {"since": At(run.since_ms), "until": At(run.until_ms)}
@@ -177,7 +177,7 @@ class Reasons:
         text += "; given to somebody else at {until} unless it is done by then"
         return Reason(State.STUCK if is_long else State.MOVING, text, fields)
 
-    def _held(self, holder: _Holder, queue: QueueBacklog) -> Reason:
+    def _assigned(self, holder: _Assignee, queue: QueueBacklog) -> Reason:
         fields: dict[str, object] = {"client": holder.client_id}
         info = holder.info
         if not info.cached_count:
@@ -196,7 +196,7 @@ class Reasons:
     def _unowned(self, queue: QueueBacklog) -> Reason:
         if not self._seen:
             return Reason(State.STUCK, "no member of the group is online")
-        connections = self._standing.connections
+        connections = self._status.connections
         topics = connections.subscriptions if connections is not None else {}
         if topics and queue.topic not in topics:
             return Reason(State.STUCK, "no member that is online subscribes to this topic")
@@ -215,14 +215,14 @@ class Reasons:
 
     def _retried(self, copy: ReceivedMessage) -> Reason:
         times = copy.reconsume_times
-        queue = self._queue(copy.broker_name, RETRY_PREFIX + self._standing.name, copy.queue_id)
+        queue = self._queue(copy.broker_name, RETRY_PREFIX + self._status.name, copy.queue_id)
         if queue is None or copy.queue_offset < queue.offset:
             return Reason(State.DONE, f"consumed, after it had failed {_times(times)}")
         cause = self.of_queue(copy.broker_name, queue)
         return Reason(cause.state, f"failed {_times(times)}; now {cause.text}", cause.fields)
 
     def _passed(self, message: ReceivedMessage) -> Reason:
-        connections = self._standing.connections
+        connections = self._status.connections
         wanted = connections.subscriptions.get(message.topic) if connections is not None else None
         if wanted is not None and wanted.expression_type in ("", "TAG"):
             tags = {trim(part) for part in wanted.expression.split("||")}
@@ -235,7 +235,7 @@ class Reasons:
         return Reason(State.DONE, "consumed")
 
     def _queue(self, broker_name: str, topic: str, queue_id: int) -> QueueBacklog | None:
-        backlog = self._standing.backlogs.found.get(broker_name)
+        backlog = self._status.backlogs.found.get(broker_name)
         for queue in backlog.queues if backlog is not None else ():
             if (queue.topic, queue.queue_id) == (topic, queue_id):
                 return queue

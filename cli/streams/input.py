@@ -16,7 +16,7 @@ from cli.errors import CommandError
 from dledger.config import expand_path
 
 _READ_BYTES = 256 * 1024
-_LINE_PATIENCE_S = 1.0  # maximum wait for the next byte of a line
+_BYTE_TIMEOUT_S = 1.0  # maximum wait for the next byte of a line
 _LINE_S_MAX = 5.0
 
 
@@ -45,7 +45,7 @@ class Input:
 
     def __init__(self, source: BinaryIO) -> None:
         self._descriptor = source.fileno()
-        self._hears, self._tells = os.pipe()
+        self._stop_read_fd, self._stop_write_fd = os.pipe()
         self._is_stopped = False
 
     def close(self) -> None:
@@ -56,7 +56,7 @@ class Input:
         """Make the pending `read` and all later ones return immediately."""
         if not self._is_stopped:
             self._is_stopped = True
-            os.close(self._tells)
+            os.close(self._stop_write_fd)
 
     async def read(self) -> bytes | None:
         """Return the next chunk, b"" at the end of the input, or None after `stop`.
@@ -76,7 +76,7 @@ class Input:
         return await _in_thread(self._read_line)
 
     def _read(self) -> bytes | None:
-        ready, _, _ = select.select([self._descriptor, self._hears], [], [])
+        ready, _, _ = select.select([self._descriptor, self._stop_read_fd], [], [])
         if self._descriptor not in ready:
             return None
         return os.read(self._descriptor, _READ_BYTES)
@@ -87,7 +87,7 @@ class Input:
         while not line.endswith(b"\n"):
             if time.monotonic() > give_up:
                 return None
-            if not select.select([self._descriptor], [], [], _LINE_PATIENCE_S)[0]:
+            if not select.select([self._descriptor], [], [], _BYTE_TIMEOUT_S)[0]:
                 return None
             byte = os.read(self._descriptor, 1)
             if not byte:

@@ -13,7 +13,7 @@ from dledger.errors import MessageRejectedError
 from dledger.message import RESERVED_PROPERTIES, Message
 
 # Fields of `dledger consume --json` that describe the stored original. They are ignored.
-_PLACE: Final = frozenset(
+_IGNORED_FIELDS: Final = frozenset(
     {
         "message_id",
         "offset_message_id",
@@ -44,7 +44,7 @@ class Outgoing:
 
 
 @dataclass(kw_only=True)
-class Form:
+class MessageParser:
     """A parser with the command's message defaults. Fields of a JSON line override them.
 
     Attributes:
@@ -73,7 +73,7 @@ class Form:
         return Outgoing(message=message, shard_key=self.shard_key, delay=self.delay)
 
     def _read_object(self, content: dict[str, Any]) -> Outgoing:
-        unknown = sorted(content.keys() - _PLACE - _CONTENT)
+        unknown = sorted(content.keys() - _IGNORED_FIELDS - _CONTENT)
         if unknown:
             raise MessageRejectedError(f"unknown fields {unknown}; known: {sorted(_CONTENT)}")
         properties = _field(content, "properties", dict, {})

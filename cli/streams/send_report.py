@@ -50,7 +50,7 @@ class ProduceCounts:
     last_acknowledged: float | None = None
     ended: float | None = None
 
-    def settle(self, number: int, future: asyncio.Future[SendResult]) -> None:
+    def record_outcome(self, number: int, future: asyncio.Future[SendResult]) -> None:
         """Record the outcome of sending one line."""
         error = future.exception()
         if error is None:
@@ -66,11 +66,11 @@ class ProduceCounts:
                 if result.may_be_twice:
                     self.twice.add(number)
         elif isinstance(error, DLedgerError):
-            self.refuse(number, error)
+            self.record_failure(number, error)
         else:
             raise error
 
-    def refuse(self, number: int, error: DLedgerError) -> None:
+    def record_failure(self, number: int, error: DLedgerError) -> None:
         """Record a line whose send failed or has an unknown outcome."""
         (self.failed if error.definite else self.unknown).add(number)
         self.first_error = self.first_error or f"line {number}: {error}"
@@ -91,7 +91,7 @@ class ProduceCounts:
             return ExitCode.FAILED
         return INTERRUPTED if self.interrupted else ExitCode.DONE
 
-    def say_at_once(self) -> int:
+    def print_interim_summary(self) -> int:
         """Print the counts while sends are still in flight, and return the exit code."""
         unknown = self.lines - self.acknowledged - self.failed.count
         text = f"\nacknowledged {self.acknowledged:,}, unknown {unknown:,}"

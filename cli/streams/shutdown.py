@@ -18,10 +18,10 @@ from typing import Any, NoReturn, Self
 
 import typer
 
-_ONCE_S = 0.3  # a terminal and a wrapper process may both deliver the same signal
+_DEBOUNCE_S = 0.3  # a terminal and a wrapper process may both deliver the same signal
 
 
-class Ending:
+class ShutdownSignals:
     """A context manager that handles shutdown signals for the duration of a command.
 
     Attributes:
@@ -36,7 +36,7 @@ class Ending:
         """
         self.number: int | None = None
         self._at_once = at_once
-        self._asked_at = 0.0
+        self._first_signal_at = 0.0
         self._before: dict[int, Any] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._event = asyncio.Event()
@@ -45,7 +45,7 @@ class Ending:
         """Install the signal handlers. Leave SIGHUP alone if it is ignored, as under nohup."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
-                self._before[number] = signal.signal(number, self._hear)
+                self._before[number] = signal.signal(number, self._handle_signal)
         return self
 
     def __exit__(
@@ -65,7 +65,7 @@ class Ending:
             self._event.set()
         return self._event
 
-    def leave(self) -> NoReturn:
+    def exit_by_signal(self) -> NoReturn:
         """Exit by re-raising the signal, or with code 128 + its number (always for SIGINT)."""
         number = self.number or signal.SIGINT
         if number != signal.SIGINT:
@@ -75,12 +75,12 @@ class Ending:
             os.kill(os.getpid(), number)  # has no effect on PID 1 of a container
         raise typer.Exit(128 + number)
 
-    def _hear(self, number: int, _frame: FrameType | None) -> None:
+    def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
         now = time.monotonic()
         if self.number is None:
-            self.number, self._asked_at = number, now
+            self.number, self._first_signal_at = number, now
             if self._loop is not None:
                 with contextlib.suppress(RuntimeError):  # the event loop is already closed
                     self._loop.call_soon_threadsafe(self._event.set)
-        elif now - self._asked_at >= _ONCE_S:
+        elif now - self._first_signal_at >= _DEBOUNCE_S:
             os._exit(self._at_once())

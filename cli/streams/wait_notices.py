@@ -10,7 +10,7 @@ from typing import Final
 from cli.output import print_notice
 
 QUIET_S: Final = 3.0  # longer than an election
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 
 
 class WaitReporter:
@@ -18,7 +18,7 @@ class WaitReporter:
 
     def __init__(self) -> None:
         self._since: float | None = None
-        self._told = ""
+        self._reported = ""
 
     def update(self, reason: object) -> None:
         """Record the current reason for waiting, or None or "" if there is none."""
@@ -28,12 +28,12 @@ class WaitReporter:
             return
         now = time.monotonic()
         self._since = now if self._since is None else self._since
-        if now - self._since >= QUIET_S and text != self._told:
-            self._told = text
+        if now - self._since >= QUIET_S and text != self._reported:
+            self._reported = text
             print_notice(f"waiting: {text}")
 
 
-async def explain_pauses(get_reason: Callable[[], object]) -> None:
+async def report_waits(get_reason: Callable[[], object]) -> None:
     """Poll for the reason the command is blocked and report it, until cancelled.
 
     Args:
@@ -41,5 +41,5 @@ async def explain_pauses(get_reason: Callable[[], object]) -> None:
     """
     waiting = WaitReporter()
     while True:
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
         waiting.update(get_reason())

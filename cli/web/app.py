@@ -16,7 +16,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from cli.web.context import Console
-from cli.web.middleware import Guard
+from cli.web.middleware import SecurityMiddleware
 from cli.web.pages import action, group, home, login, message, pending, search, topic, users
 
 HERE = Path(__file__).parent
@@ -26,7 +26,7 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
     """Build the application. See `SecurityMiddleware` for `hosts` and `scheme`."""
 
     @asynccontextmanager
-    async def life(_app: Starlette) -> AsyncIterator[None]:
+    async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         try:
             await console.start()
             yield
@@ -58,7 +58,7 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
     ]
     return Starlette(
         routes=routes,
-        lifespan=life,
-        middleware=[Middleware(Guard, hosts=hosts, scheme=scheme)],
+        lifespan=lifespan,
+        middleware=[Middleware(SecurityMiddleware, hosts=hosts, scheme=scheme)],
         exception_handlers={HTTPException: failed, 500: failed},
     )

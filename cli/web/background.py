@@ -14,7 +14,7 @@ from dledger.clock import SystemClock
 from dledger.net.addresses import join_address
 
 NEEDED: Final = ("starlette", "uvicorn", "jinja2")
-BEFORE_CLUSTER: Final = 6  # the console's port is the cluster's base port minus this
+PORT_OFFSET: Final = 6  # the console's port is the cluster's base port minus this
 READY_S: Final = 15.0
 STOP_S: Final = 5.0
 _POLL_S: Final = 0.02
@@ -25,7 +25,7 @@ def is_installed() -> bool:
     return all(find_spec(name) is not None for name in NEEDED)
 
 
-class ConsoleBeside:
+class BackgroundConsole:
     """The console process for a data directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -38,7 +38,7 @@ class ConsoleBeside:
         Raises:
             CommandError: The console exited or did not become ready in time.
         """
-        address = join_address(HOST, port_base - BEFORE_CLUSTER)
+        address = join_address(HOST, port_base - PORT_OFFSET)
         plan, supervisor = self._plan(address), self._supervisor
         if supervisor.running_pid(plan) is None:
             supervisor.start(plan)

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from cli.diagnosis.collection import TIMEOUT_S, examine
+from cli.diagnosis.collection import TIMEOUT_S, collect_status
 from cli.web.charts import History, Sample
 from cli.web.overview import Overview, make_overview
 from dledger.client.admin.partial_cluster import PartialAdmin
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY_S: Final = 4.0
-SHARE: Final = 100  # the pause after a poll is this multiple of its duration
+POLL_INTERVAL_S: Final = 4.0
+PAUSE_FACTOR: Final = 100  # the pause after a poll is this multiple of its duration
 PAUSE_MAX_S: Final = 60.0
 UNWATCHED_S: Final = 15.0  # polling slows down after this long without a page request
 SAMPLE_EVERY_S: Final = 30.0
 FRESH_S: Final = 10.0
-FIRST_S: Final = 8.0
-ASK_S: Final = 3.0
+FIRST_POLL_TIMEOUT_S: Final = 8.0
+REQUEST_TIMEOUT_S: Final = 3.0
 RECHECK_S: Final = 4.0
 
 
@@ -67,7 +67,7 @@ class Cluster:
     planned: Mapping[str, str] = field(default_factory=dict)
 
 
-class Viewer:
+class ClusterPoller:
     """One user's clients and status poller. Bound to the event loop that first uses it.
 
     Attributes:
@@ -84,7 +84,9 @@ class Viewer:
         self._remoting = RemotingClient(
             tls=client_tls(), credentials=None if credentials is None else lambda: credentials
         )
-        session = SessionConfig(operation_timeout_s=ASK_S, request_timeout_s=ASK_S)
+        session = SessionConfig(
+            operation_timeout_s=REQUEST_TIMEOUT_S, request_timeout_s=REQUEST_TIMEOUT_S
+        )
         self.admin = PartialAdmin(
             nameserver=";".join(cluster.nameservers),
             access_key="" if credentials is None else credentials.access_key,
@@ -92,12 +94,12 @@ class Viewer:
             config=AdminConfig(session=session),
         )
         self._newest: Overview | None = None
-        self._looked_s = 0.0
-        self._asked_s = float("-inf")
-        self._pause_s = LOOK_EVERY_S
+        self._polled_s = 0.0
+        self._requested_s = float("-inf")
+        self._pause_s = POLL_INTERVAL_S
         self.history = History()
-        self._looking: asyncio.Task[None] | None = None
-        self._looked = asyncio.Event()
+        self._poll_task: asyncio.Task[None] | None = None
+        self._polled = asyncio.Event()
         self._wanted = asyncio.Event()  # set when page requests resume
         self._rechecking = asyncio.Lock()
         self._recheck_at_s = 0.0
@@ -121,10 +123,10 @@ class Viewer:
 
     async def close(self) -> None:
         """Stop polling and close the connections."""
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._poll_task is not None:
+            self._poll_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._looking
+                await self._poll_task
         await self.admin.close()
         await self._remoting.close()
 
@@ -138,12 +140,12 @@ class Viewer:
             NotAdmittedError: The user is unknown or disabled, or the secret is wrong.
             DLedgerError: No broker was reachable.
         """
-        response = await self._ask_any(self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO)
+        response = await self._request_any(self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO)
         groups = decode_cluster_info(response.body).brokers.values()
         # Try leaders (id 0) first: a follower may not have applied the latest user change.
         replicas = sorted(pair for group in groups for pair in group.addresses.items())
         addresses = [address for _, address in replicas]
-        await self._ask_any(addresses, Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
+        await self._request_any(addresses, Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
 
     async def is_revoked(self) -> bool:
         """Return whether the cluster now rejects the user. Cached for `RECHECK_S` seconds.
@@ -163,7 +165,7 @@ class Viewer:
                 self._recheck_at_s = loop.time() + RECHECK_S
         return self._is_revoked
 
-    async def _ask_any(self, addresses: Sequence[str], code: Code) -> Command:
+    async def _request_any(self, addresses: Sequence[str], code: Code) -> Command:
         """Send a request that any user may send to each address, and return the first success.
 
         Raises:
@@ -189,58 +191,58 @@ class Viewer:
     async def overview(self) -> Overview:
         """Return the latest overview, waiting for a new poll if it is stale."""
         loop = asyncio.get_running_loop()
-        if loop.time() - self._asked_s > UNWATCHED_S:
+        if loop.time() - self._requested_s > UNWATCHED_S:
             self._wanted.set()
-        self._asked_s = loop.time()
-        if self._looking is None or self._looking.done():
-            self._looked.clear()
-            self._looking = start_task(self._look_on(), f"poll as {self.name or 'anonymous'}")
-        if self._newest is None or loop.time() - self._looked_s > max(FRESH_S, self._pause_s * 2):
-            self._looked.clear()
+        self._requested_s = loop.time()
+        if self._poll_task is None or self._poll_task.done():
+            self._polled.clear()
+            self._poll_task = start_task(self._poll_loop(), f"poll as {self.name or 'anonymous'}")
+        if self._newest is None or loop.time() - self._polled_s > max(FRESH_S, self._pause_s * 2):
+            self._polled.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FIRST_S):
-                    await self._looked.wait()
+                async with asyncio.timeout(FIRST_POLL_TIMEOUT_S):
+                    await self._polled.wait()
         if self._newest is None:
             raise TimeoutError("the cluster takes too long to answer")
         return self._newest
 
-    def look_soon(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate the overview after a change, so that the next page waits for a new poll."""
-        self._looked.clear()
-        if self._looking is not None:
-            self._looking.cancel()
-            self._looking = None
-        self._looked_s = float("-inf")
+        self._polled.clear()
+        if self._poll_task is not None:
+            self._poll_task.cancel()
+            self._poll_task = None
+        self._polled_s = float("-inf")
 
-    async def _look_on(self) -> None:
+    async def _poll_loop(self) -> None:
         """Poll frequently while pages are open, and otherwise only sample for the charts."""
         loop = asyncio.get_running_loop()
         while True:
             self._wanted.clear()
             began = loop.time()
-            is_watched = began - self._asked_s < UNWATCHED_S
+            is_watched = began - self._requested_s < UNWATCHED_S
             if not is_watched and self._newest is not None and self._newest.is_closed:
                 return  # access is denied, and each attempt would add to the audit logs
             try:
                 if is_watched:
-                    self._newest = await self._look()
-                    self._looked_s = loop.time()
-                    self._looked.set()
+                    self._newest = await self._poll()
+                    self._polled_s = loop.time()
+                    self._polled.set()
                 else:
                     nameservers, planned = self._cluster.nameservers, self._cluster.planned
-                    examination = await examine(self._remoting, nameservers, planned)
-                    self._note(make_overview(_now_ms(), examination, {}, {}))
+                    examination = await collect_status(self._remoting, nameservers, planned)
+                    self._record_sample(make_overview(_now_ms(), examination, {}, {}))
             except DLedgerError as error:
                 logger.warning("cannot poll the cluster: %s", error)
                 await asyncio.sleep(1.0)
                 continue
             took_s = loop.time() - began
-            self._pause_s = min(PAUSE_MAX_S, max(LOOK_EVERY_S, took_s * SHARE))
+            self._pause_s = min(PAUSE_MAX_S, max(POLL_INTERVAL_S, took_s * PAUSE_FACTOR))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._pause_s if is_watched else SAMPLE_EVERY_S):
                     await self._wanted.wait()
 
-    def _note(self, overview: Overview) -> None:
+    def _record_sample(self, overview: Overview) -> None:
         """Add a sample to the history."""
         replicas = [replica for rows in overview.brokers.values() for replica in rows]
         leaders = [replica for replica in replicas if replica.role == "leader"]
@@ -251,13 +253,13 @@ class Viewer:
             latency_ms = taken / sends if sends else 0.0
             self.history.add(Sample(overview.at_ms, sends, reads, latency_ms))
 
-    async def _look(self) -> Overview:
+    async def _poll(self) -> Overview:
         nameservers, planned = self._cluster.nameservers, self._cluster.planned
         (backlogs, missing, refusal), examination = await asyncio.gather(
-            self._backlogs(), examine(self._remoting, nameservers, planned)
+            self._backlogs(), collect_status(self._remoting, nameservers, planned)
         )
         overview = make_overview(_now_ms(), examination, backlogs, missing, refusal)
-        self._note(overview)
+        self._record_sample(overview)
         return overview
 
     async def _backlogs(self) -> tuple[Mapping[str, Backlogs], Mapping[str, str], str]:

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from cli.web import formatting
-from cli.web.cluster_poller import Cluster, Viewer
+from cli.web.cluster_poller import Cluster, ClusterPoller
 from cli.web.sessions import Session, Sessions
 from dledger.errors import (
     BrokerResponseError,
@@ -67,8 +67,8 @@ class Console:
         self._is_secure = is_secure
         self._needs_users = needs_users
         self._first: asyncio.Task[Overview] | None = None
-        self._nobody: Viewer | None = None
-        self._viewers: set[Viewer] = set()
+        self._anonymous: ClusterPoller | None = None
+        self._viewers: set[ClusterPoller] = set()
         self._log_ins = asyncio.Lock()  # serializes logins to slow down guessing
         self._templates = Environment(
             loader=FileSystemLoader(Path(__file__).parent / "templates"),
@@ -83,7 +83,7 @@ class Console:
 
     async def start(self) -> None:
         """Start polling the cluster, so that the first page loads without waiting."""
-        self._first = start_task((await self._look_as_nobody()).overview(), "first poll")
+        self._first = start_task((await self._anonymous_poller()).overview(), "first poll")
         self._first.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def close(self) -> None:
@@ -91,31 +91,33 @@ class Console:
         if self._first is not None:
             self._first.cancel()
         viewers, self._viewers = self._viewers, set()
-        if self._nobody is not None:
-            viewers.add(self._nobody)
+        if self._anonymous is not None:
+            viewers.add(self._anonymous)
         await asyncio.gather(*(viewer.close() for viewer in viewers))
 
     # --- authentication -----------------------------------------------------------------------
 
     async def visitor(self, request: Request) -> Session | None:
         """Return a request's session, or None if a login is required."""
-        is_person = REFRESH not in request.headers
-        session = self.sessions.find(request.cookies.get(self._cookie, ""), is_person=is_person)
-        if session is not None and session.viewer is not self._nobody:
+        is_user_activity = REFRESH not in request.headers
+        session = self.sessions.find(
+            request.cookies.get(self._cookie, ""), is_user_activity=is_user_activity
+        )
+        if session is not None and session.viewer is not self._anonymous:
             if not await session.viewer.is_revoked():
                 return session
             self.sessions.end_all(session.viewer)
             await self._sweep()
             return None
         if session is not None:
-            if not await self._asks_for_users():
+            if not await self._requires_login():
                 return session
             self.sessions.end(session)  # the cluster now requires a login
         if self._needs_users:
             return None
-        if await self._asks_for_users():
+        if await self._requires_login():
             return None
-        return self.sessions.open(await self._look_as_nobody())
+        return self.sessions.open(await self._anonymous_poller())
 
     async def log_in(self, credentials: Credentials) -> Session:
         """Authenticate a user against the cluster and return a new session.
@@ -125,10 +127,10 @@ class Console:
             DLedgerError: No server could verify the login.
         """
         async with self._log_ins:
-            if not await self._asks_for_users():  # the cluster would accept any credentials
+            if not await self._requires_login():  # the cluster would accept any credentials
                 raise NotAdmittedError("this cluster has no users yet, or cannot be reached")
             await self._sweep()
-            viewer = Viewer(self.cluster, credentials)
+            viewer = ClusterPoller(self.cluster, credentials)
             try:
                 await viewer.start()
                 await viewer.authenticate()
@@ -156,14 +158,14 @@ class Console:
         self._viewers -= unused
         await asyncio.gather(*(viewer.close() for viewer in unused))
 
-    async def _asks_for_users(self) -> bool:
-        return (await (await self._look_as_nobody()).overview()).is_closed
+    async def _requires_login(self) -> bool:
+        return (await (await self._anonymous_poller()).overview()).is_closed
 
-    async def _look_as_nobody(self) -> Viewer:
-        if self._nobody is None:
-            self._nobody = Viewer(self.cluster)
-            await self._nobody.start()
-        return self._nobody
+    async def _anonymous_poller(self) -> ClusterPoller:
+        if self._anonymous is None:
+            self._anonymous = ClusterPoller(self.cluster)
+            await self._anonymous.start()
+        return self._anonymous
 
     # --- pages --------------------------------------------------------------------------------
 

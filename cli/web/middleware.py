@@ -40,7 +40,7 @@ HEADERS: Final = {
 _SAFE: Final = frozenset({"GET", "HEAD"})
 
 
-class Guard:
+class SecurityMiddleware:
     """ASGI middleware that applies these checks and headers to every HTTP request."""
 
     def __init__(self, app: ASGIApp, *, hosts: Collection[str], scheme: str) -> None:
@@ -60,7 +60,7 @@ class Guard:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        refusal = self._refusal(scope["method"], Headers(scope=scope))
+        refusal = self._rejection_reason(scope["method"], Headers(scope=scope))
 
         async def answer(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -73,7 +73,7 @@ class Guard:
         app = self._app if not refusal else PlainTextResponse(refusal, status_code=403)
         await app(scope, receive, answer)
 
-    def _refusal(self, method: str, headers: Headers) -> str:
+    def _rejection_reason(self, method: str, headers: Headers) -> str:
         """Return the reason to reject a request, or "" to accept it."""
         host = headers.get("host", "")
         if not is_known(host, self._hosts):

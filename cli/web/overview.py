@@ -10,7 +10,7 @@ from cli.diagnosis.checks import Finding, Level, Observation
 from cli.diagnosis.reasons import LONG_MS, State
 
 if TYPE_CHECKING:
-    from cli.diagnosis.collection import Examination
+    from cli.diagnosis.collection import ClusterStatus
     from dledger.remoting.bodies.backlogs import Backlogs, GroupBacklog
 
 PERCENT: Final = 100
@@ -143,13 +143,13 @@ class Overview:
 
 def make_overview(
     at_ms: int,
-    examination: Examination,
+    examination: ClusterStatus,
     backlogs: Mapping[str, Backlogs],
     missing: Mapping[str, str],
     refusal: str = "",
 ) -> Overview:
     """Build the overview from the cluster's status and the consumer backlogs."""
-    findings = examination.findings() if examination.is_answered else []
+    findings = examination.findings() if examination.has_routes else []
     brokers: dict[str, list[ReplicaRow]] = {}
     for group in sorted({each.group for each in examination.replicas}):
         members = [each for each in examination.replicas if each.group == group]
@@ -209,13 +209,13 @@ def _replica(seen: Observation, newest: int) -> ReplicaRow:
         behind=max(0, newest - seen.number("appliedIndex")),
         version=table.get("programVersion", ""),
         started_ms=seen.number("bootTimestamp"),
-        sends=_second(table.get("putTps", "")),
-        reads=_second(table.get("getTransferredTps", "")),
+        sends=_minute_rate(table.get("putTps", "")),
+        reads=_minute_rate(table.get("getTransferredTps", "")),
         latency_ms=_number(table.get("putLatencyMillis", "0")),
     )
 
 
-def _second(rates: str) -> float:
+def _minute_rate(rates: str) -> float:
     """Return the one-minute rate, the second of the three rates that a replica reports."""
     parts = rates.split()
     return _number(parts[1]) if len(parts) > 1 else 0.0

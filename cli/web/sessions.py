@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from cli.web.cluster_poller import Viewer
+    from cli.web.cluster_poller import ClusterPoller
 
 IDLE_S: Final = 8 * 3600.0
 SESSIONS_MAX: Final = 1000
@@ -32,7 +32,7 @@ class Session:
 
     id: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     token: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
-    viewer: Viewer
+    viewer: ClusterPoller
     done: deque[str] = field(default_factory=lambda: deque(maxlen=DONE_MAX))
     flash: str = ""
     used_s: float = 0.0
@@ -53,7 +53,7 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, viewer: Viewer) -> Session:
+    def open(self, viewer: ClusterPoller) -> Session:
         """Create a session."""
         self._expire()
         while len(self._sessions) >= SESSIONS_MAX:
@@ -62,7 +62,7 @@ class Sessions:
         self._sessions[session.id] = session
         return session
 
-    def find(self, session_id: str, *, is_person: bool = True) -> Session | None:
+    def find(self, session_id: str, *, is_user_activity: bool = True) -> Session | None:
         """Return an unexpired session, or None.
 
         Args:
@@ -71,7 +71,7 @@ class Sessions:
         """
         self._expire()
         session = self._sessions.get(session_id)
-        if session is not None and is_person:
+        if session is not None and is_user_activity:
             session.used_s = self._monotonic()
         return session
 
@@ -79,13 +79,13 @@ class Sessions:
         """End a session."""
         self._sessions.pop(session.id, None)
 
-    def end_all(self, viewer: Viewer) -> None:
+    def end_all(self, viewer: ClusterPoller) -> None:
         """End all sessions that use `viewer`."""
         self._sessions = {
             key: each for key, each in self._sessions.items() if each.viewer is not viewer
         }
 
-    def viewers(self) -> set[Viewer]:
+    def viewers(self) -> set[ClusterPoller]:
         """Return the user connections that still have a session."""
         self._expire()
         return {session.viewer for session in self._sessions.values()}

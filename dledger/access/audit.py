@@ -97,11 +97,11 @@ class Audit:
             if left_out:
                 fields["repeated"] = str(left_out)
         named = " ".join(f"{name}={_word(value)}" for name, value in fields.items())
-        self._note("allowed", user, source, f"{named} needs={text}")
+        self._record("allowed", user, source, f"{named} needs={text}")
 
     def changed(self, user: str, source: str, what: str) -> None:
         """Record a committed change to users or permissions."""
-        self._note("changed", user, source, _shown(what, _TEXT_MAX))
+        self._record("changed", user, source, _shown(what, _TEXT_MAX))
 
     def _throttle(self, key: tuple[str, ...]) -> int | None:
         """Return None to suppress a line, otherwise the number suppressed since the last one."""
@@ -116,7 +116,7 @@ class Audit:
         return left_out
 
     @staticmethod
-    def _note(kind: str, user: str, source: str, text: str) -> None:
+    def _record(kind: str, user: str, source: str, text: str) -> None:
         logger.info("%s: user=%s from=%s %s", kind, _word(user), _word(source), text)
 
 

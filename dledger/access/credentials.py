@@ -19,7 +19,7 @@ from pathlib import Path
 
 from dledger.config import expand_path, read_toml, render_toml
 from dledger.errors import ConfigError
-from dledger.runtime.private_files import is_secret, write_whole
+from dledger.runtime.private_files import is_secret, write_atomic
 
 SEAL_KEY_BYTES = 32
 NAME = re.compile(r"[A-Za-z0-9_.@-]{1,64}")
@@ -114,4 +114,4 @@ def write_credentials(path: str | Path, credentials: Credentials) -> None:
     values = {"access_key": credentials.access_key, "secret_key": credentials.secret_key}
     if credentials.seal_key:
         values["seal_key"] = base64.b64encode(credentials.seal_key).decode()
-    write_whole(expand_path(path), render_toml(values).encode())
+    write_atomic(expand_path(path), render_toml(values).encode())

@@ -70,7 +70,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
         return text if self.allow else f"no {text}"
 
 
-class Need(NamedTuple):
+class RequiredPermission(NamedTuple):
     """Permission that a request requires: any one of `actions` on a resource."""
 
     kind: Kind
@@ -109,29 +109,35 @@ def make_rule(
         found.append(str(known_action))
     if not found:
         raise InvalidParameterError("a rule needs at least one action")
-    places = tuple(text for text in (source.strip() for source in sources) if text)
-    if len(places) > SOURCES_MAX:
+    patterns = tuple(text for text in (source.strip() for source in sources) if text)
+    if len(patterns) > SOURCES_MAX:
         raise InvalidParameterError(f"a rule takes at most {SOURCES_MAX} source addresses")
-    for place in places:
-        _check_source(place)
-    return Rule(resource.strip(), tuple(dict.fromkeys(found)), places, allow)
+    for pattern in patterns:
+        _check_source(pattern)
+    return Rule(resource.strip(), tuple(dict.fromkeys(found)), patterns, allow)
 
 
-def decide(rules: Collection[Rule], need: Need, source: str) -> bool:
+def decide(rules: Collection[Rule], required: RequiredPermission, source: str) -> bool:
     """Return whether a user's rules grant a permission for a request from address `source`."""
-    return any(_allows(rules, need, action, source) for action in need.actions)
+    return any(_allows(rules, required, action, source) for action in required.actions)
 
 
-def _allows(rules: Collection[Rule], need: Need, action: str, source: str) -> bool:
+def _allows(
+    rules: Collection[Rule], required: RequiredPermission, action: str, source: str
+) -> bool:
     """Return whether the most specific matching rule allows an action."""
     best: tuple[int, bool] | None = None
     for rule in rules:
-        exactness = _exactness(rule.resource, need)
-        if not rule.allow and need.name == "*" and rule.resource.startswith(f"{need.kind}:"):
+        exactness = _exactness(rule.resource, required)
+        if (
+            not rule.allow
+            and required.name == "*"
+            and rule.resource.startswith(f"{required.kind}:")
+        ):
             exactness = RESOURCE_MAX + 1  # a request for all names includes the denied ones
         if exactness < 0 or (_ALL not in rule.actions and action not in rule.actions):
             continue
-        if not holds_from(rule, source):
+        if not applies_to_source(rule, source):
             continue
         rank = (exactness, not rule.allow)
         if best is None or rank > best:
@@ -139,14 +145,14 @@ def _allows(rules: Collection[Rule], need: Need, action: str, source: str) -> bo
     return best is not None and not best[1]
 
 
-def holds_from(rule: Rule, source: str) -> bool:
+def applies_to_source(rule: Rule, source: str) -> bool:
     """Return whether a rule applies to requests from an address.
 
     If the address is unknown, denials apply and grants that are limited by address do not.
     """
     if not source and not rule.allow:
         return True
-    return not rule.sources or any(_is_from(place, source) for place in rule.sources)
+    return not rule.sources or any(_is_from(pattern, source) for pattern in rule.sources)
 
 
 def covers(held: Collection[Rule], granted: Rule) -> bool:
@@ -155,7 +161,9 @@ def covers(held: Collection[Rule], granted: Rule) -> bool:
     Any overlapping Deny rule makes the result False, even if a more specific rule allows.
     """
     if any(
-        not rule.allow and _meet(rule.resource, granted.resource) and _share_actions(rule, granted)
+        not rule.allow
+        and _overlap(rule.resource, granted.resource)
+        and _share_actions(rule, granted)
         for rule in held
     ):
         return False
@@ -175,7 +183,7 @@ def gains(before: Collection[Rule], after: Collection[Rule]) -> list[Rule]:
         rule
         for rule in after
         if rule.allow
-        and (rule not in before or any(_meet(rule.resource, gone.resource) for gone in lifted))
+        and (rule not in before or any(_overlap(rule.resource, gone.resource) for gone in lifted))
     ]
 
 
@@ -186,7 +194,7 @@ def _contains(wide: str, narrow: str) -> bool:
     return wide == narrow
 
 
-def _meet(one: str, other: str) -> bool:
+def _overlap(one: str, other: str) -> bool:
     """Return whether two resource patterns overlap."""
     return _contains(one, other) or _contains(other, one)
 
@@ -195,16 +203,16 @@ def _share_actions(one: Rule, other: Rule) -> bool:
     return _ALL in (*one.actions, *other.actions) or not {*one.actions}.isdisjoint(other.actions)
 
 
-def _exactness(resource: str, need: Need) -> int:
+def _exactness(resource: str, required: RequiredPermission) -> int:
     """Return how specifically a pattern matches a resource, or -1 if it does not match."""
     if resource == "*":
         return 0
     kind, _, name = resource.partition(":")
-    if kind != need.kind:
+    if kind != required.kind:
         return -1
     if name.endswith("*"):
-        return len(name) if need.name.startswith(name[:-1]) else -1
-    return RESOURCE_MAX + 1 if name == need.name else -1
+        return len(name) if required.name.startswith(name[:-1]) else -1
+    return RESOURCE_MAX + 1 if name == required.name else -1
 
 
 def _check_source(text: str) -> None:
@@ -219,10 +227,10 @@ def _check_source(text: str) -> None:
         ) from None
 
 
-def _is_from(place: str, source: str) -> bool:
-    if place.endswith("*"):
-        return source.startswith(place.rstrip("*"))
+def _is_from(pattern: str, source: str) -> bool:
+    if pattern.endswith("*"):
+        return source.startswith(pattern.rstrip("*"))
     try:
-        return ip_address(source) in ip_network(place, strict=False)
+        return ip_address(source) in ip_network(pattern, strict=False)
     except ValueError:
         return False

@@ -52,7 +52,7 @@ def sign_login(secret: str, nonce: str) -> str:
     return base64.b64encode(digest).decode()
 
 
-def answers_login(secret: str, nonce: str, signature: str) -> bool:
+def verify_login(secret: str, nonce: str, signature: str) -> bool:
     """Return whether a login signature is valid for a nonce."""
     return hmac.compare_digest(sign_login(secret, nonce).encode(), signature.encode())
 

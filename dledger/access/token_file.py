@@ -29,7 +29,7 @@ class TokenFile:
         self._seen = (0, 0, 0)
         self._token = self._read()
 
-    def is_shown(self, authorization: str) -> bool:
+    def accepts(self, authorization: str) -> bool:
         """Return whether an Authorization header, `Bearer TOKEN`, carries the token."""
         kind, _, shown = authorization.strip().partition(" ")
         self._renew()

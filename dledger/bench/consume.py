@@ -8,7 +8,7 @@ import time
 import uuid
 from typing import Any
 
-from dledger.bench.load import Load, together
+from dledger.bench.load import Load, run_all
 from dledger.bench.send import producer, ticks
 from dledger.bench.statistics import Figures
 from dledger.client.admin.client import AsyncAdmin
@@ -59,7 +59,7 @@ async def read_backlog(load: Load) -> Figures:
         started = time.perf_counter()
         committing = asyncio.create_task(commit())
         try:
-            await together(drain(queue) for queue in queues)
+            await run_all(drain(queue) for queue in queues)
         finally:
             committing.cancel()
         await consumer.commit()
@@ -93,7 +93,7 @@ async def read_raw(load: Load) -> Figures:
 
     try:
         started = time.perf_counter()
-        await together(drain(*place) for place in places)
+        await run_all(drain(*place) for place in places)
         seconds = time.perf_counter() - started
     finally:
         await client.close()

@@ -42,7 +42,7 @@ class Load:
                 raise ConfigError(f"bench.{name}", getattr(self, name), "must be greater than 0")
 
 
-async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def run_all(works: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run coroutines concurrently. The first error cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:

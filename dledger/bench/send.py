@@ -7,7 +7,7 @@ import functools
 import time
 from collections.abc import AsyncIterator
 
-from dledger.bench.load import Load, together
+from dledger.bench.load import Load, run_all
 from dledger.bench.statistics import Figures
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import ProducerConfig
@@ -63,7 +63,7 @@ async def _send_from_tasks(case: str, load: Load, tasks: int) -> Figures:
 
         share, more = divmod(load.messages, tasks)
         started = clock()
-        await together(work(share + (number < more)) for number in range(tasks))
+        await run_all(work(share + (number < more)) for number in range(tasks))
         seconds = clock() - started
     return _figures(case, load, len(latencies), seconds, latencies)
 
@@ -89,7 +89,7 @@ async def send_batches(load: Load) -> Figures:
                 sent += len(messages)
 
         started = clock()
-        await together(work() for _ in range(tasks))
+        await run_all(work() for _ in range(tasks))
         seconds = clock() - started
     return _figures("batch", load, sent, seconds, latencies)
 

@@ -17,11 +17,11 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from dledger.celery import shared_queues
 from dledger.celery.delayed_tasks import revoke
-from dledger.celery.naming import Binding, Place
+from dledger.celery.naming import Binding, Destination
 from dledger.celery.payload import PRIORITY_MAX, to_message
-from dledger.celery.prefetch import RETURNS_MAX, Supply
+from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
 from dledger.celery.shared_queues import CLOSE_S, SharedQueue
-from dledger.client.consumer.lease_renewal import Ending, Held
+from dledger.client.consumer.lease_renewal import Disposition, Lease
 from dledger.errors import ClientClosedError, DLedgerError
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class PublishBatch:
     def __init__(self, channel: Channel, max_size: int) -> None:
         self.channel = channel
         self._max_size = max_size
-        self._waiting: list[tuple[dict[str, Any], Place]] = []
+        self._waiting: list[tuple[dict[str, Any], Destination]] = []
 
     def publish(self, message: dict[str, Any], **kwargs: Any) -> None:
         """Add a message to the batch."""
@@ -65,8 +65,8 @@ class PublishBatch:
                 text = f"some of {len(waiting)} messages may not have been sent: {error}"
                 raise BatchPublishError(text) from error
 
-    async def _send(self, waiting: list[tuple[dict[str, Any], Place]]) -> None:
-        async def send(message: dict[str, Any], place: Place) -> None:
+    async def _send(self, waiting: list[tuple[dict[str, Any], Destination]]) -> None:
+        async def send(message: dict[str, Any], place: Destination) -> None:
             await self.channel.sending(message, place)  # an invalid message fails only this task
 
         sending = [send(message, place) for message, place in waiting]
@@ -106,9 +106,9 @@ class Channel(virtual.Channel):
         super().__init__(connection, **kwargs)
         self.link = connection.link
         self._names = connection.names
-        self._held: OrderedDict[str, Held | PutBack] = OrderedDict()
+        self._unacked: OrderedDict[str, Lease | PutBack] = OrderedDict()
         self._queues: dict[str, SharedQueue] = {}
-        self._supply = Supply(
+        self._prefetch = PrefetchBuffer(
             self.link,
             connection.arrivals,
             lease_s=connection.options.lease_s,
@@ -137,7 +137,7 @@ class Channel(virtual.Channel):
 
     def route(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
-    ) -> Place:
+    ) -> Destination:
         """Add the delivery information to a message and return its destination.
 
         A revoke command also recalls the delayed tasks that it names.
@@ -148,7 +148,7 @@ class Channel(virtual.Channel):
             revoke(self.link, message)
         return self._names.sent_to(exchange, kind, routing_key or "")
 
-    def sending(self, payload: dict[str, Any], place: Place) -> Coroutine[Any, Any, None]:
+    def sending(self, payload: dict[str, Any], place: Destination) -> Coroutine[Any, Any, None]:
         """Encode a message and return a coroutine that sends it.
 
         Raises:
@@ -164,7 +164,7 @@ class Channel(virtual.Channel):
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
         self._send(message, self._names.own(queue).place)
 
-    def _send(self, payload: dict[str, Any], place: Place) -> None:
+    def _send(self, payload: dict[str, Any], place: Destination) -> None:
         if payload["properties"].get("delivery_mode") == _TRANSIENT:
             self.link.begin(self.sending(payload, place), f"message to {place.topic}")
         elif self.connection.options.is_confirmed:
@@ -204,7 +204,7 @@ class Channel(virtual.Channel):
         limit = arguments.get("x-delivery-limit") or connection.options.delivery_limit
         if limit is not None:
             self.link.run(self.link.limit_deliveries(name, int(limit)))
-            self._supply.reads_ahead &= int(limit) > RETURNS_MAX + 1
+            self._prefetch.reads_ahead &= int(limit) > REQUEUES_MAX + 1
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         if self.connection.mailbox(queue) is not None:
@@ -270,7 +270,7 @@ class Channel(virtual.Channel):
         deliver = self.connection._callbacks[queue]
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
-            reader = partial(self._deliver_letter, mailbox, deliver, no_ack)
+            reader = partial(self._deliver_from_mailbox, mailbox, deliver, no_ack)
             mailbox.consume(reader, self.connection.arrivals, self.connection.fail)
         else:
             self._shared(queue).consume(partial(self._deliver, deliver, no_ack))
@@ -303,34 +303,34 @@ class Channel(virtual.Channel):
         """Return the next message of a queue, or `None` if it is empty."""
         message = super().basic_get(queue, no_ack=no_ack, **kwargs)
         if message is not None and no_ack:
-            self._end(message.delivery_tag, Ending.DONE)
+            self._end(message.delivery_tag, Disposition.ACK)
         return message
 
     def _shared(self, queue: str) -> SharedQueue:
         found = self._queues.get(queue)
         if found is None:
             group = self._names.queue(queue)
-            found = SharedQueue(self.link, group, self._topics(queue), self._supply)
+            found = SharedQueue(self.link, group, self._topics(queue), self._prefetch)
             self._queues[queue] = found
         return found
 
-    def _tagged(self, payload: dict[str, Any], held: Held | PutBack) -> dict[str, Any]:
-        tag = payload["properties"]["delivery_tag"] = self._supply.next_tag()
-        self._held[tag] = held
+    def _tagged(self, payload: dict[str, Any], lease: Lease | PutBack) -> dict[str, Any]:
+        tag = payload["properties"]["delivery_tag"] = self._prefetch.next_tag()
+        self._unacked[tag] = lease
         return payload
 
-    def _deliver(self, callback: Any, no_ack: bool, payload: dict[str, Any], held: Held) -> None:
-        self._tagged(payload, held)
+    def _deliver(self, callback: Any, no_ack: bool, payload: dict[str, Any], lease: Lease) -> None:
+        self._tagged(payload, lease)
         if no_ack:
-            self._end(payload["properties"]["delivery_tag"], Ending.DONE)
+            self._end(payload["properties"]["delivery_tag"], Disposition.ACK)
         callback(payload)
 
-    def _deliver_letter(
+    def _deliver_from_mailbox(
         self, mailbox: Mailbox, callback: Any, no_ack: bool, payload: dict[str, Any]
     ) -> None:
         self._tagged(payload, partial(mailbox.put_back, payload))
         if no_ack:
-            del self._held[payload["properties"]["delivery_tag"]]
+            del self._unacked[payload["properties"]["delivery_tag"]]
         callback(payload)
 
     # --- acknowledging --------------------------------------------------------------------------
@@ -339,16 +339,16 @@ class Channel(virtual.Channel):
         """Acknowledge a message and, with `multiple`, all earlier ones."""
         for tag in self._up_to(delivery_tag) if multiple else [delivery_tag]:
             self.qos.ack(tag)
-            self._end(tag, Ending.DONE)
+            self._end(tag, Disposition.ACK)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Requeue a message, or dead-letter it if `requeue` is false."""
         self.qos.ack(delivery_tag)
-        self._end(delivery_tag, Ending.AGAIN if requeue else Ending.DEAD)
+        self._end(delivery_tag, Disposition.REQUEUE if requeue else Disposition.DEAD_LETTER)
 
     def basic_recover(self, requeue: bool = False) -> None:
         """Requeue all unacknowledged messages."""
-        for tag in list(self._held):
+        for tag in list(self._unacked):
             self.basic_reject(tag, requeue=True)
 
     def basic_qos(
@@ -356,24 +356,24 @@ class Channel(virtual.Channel):
     ) -> None:
         """Set the maximum number of unacknowledged messages; 0 means no limit."""
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
-        self._supply.changed()
+        self._prefetch.changed()
 
     def _up_to(self, delivery_tag: str) -> list[str]:
-        tags = list(self._held)
-        return tags[: tags.index(delivery_tag) + 1] if delivery_tag in self._held else []
+        tags = list(self._unacked)
+        return tags[: tags.index(delivery_tag) + 1] if delivery_tag in self._unacked else []
 
-    def _end(self, delivery_tag: str, ending: Ending) -> None:
-        held = self._held.pop(delivery_tag, None)
+    def _end(self, delivery_tag: str, disposition: Disposition) -> None:
+        lease = self._unacked.pop(delivery_tag, None)
         try:
-            if isinstance(held, Held):
-                self._supply.end(held, ending)
+            if isinstance(lease, Lease):
+                self._prefetch.end(lease, disposition)
                 return
-            if held is not None and ending is Ending.AGAIN:
-                held()
-            self._supply.changed()
+            if lease is not None and disposition is Disposition.REQUEUE:
+                lease()
+            self._prefetch.changed()
         except ClientClosedError:
             text = "message not %s because its connection is closed; it will be redelivered"
-            logger.warning(text, ending.value)
+            logger.warning(text, disposition.value)
 
     def close(self) -> None:
         """Send the pending acknowledgements and requeue the unacknowledged messages."""
@@ -381,13 +381,13 @@ class Channel(virtual.Channel):
             return
         super().close()
         queues, self._queues = list(self._queues.values()), {}
-        self._held.clear()
+        self._unacked.clear()
         try:
             self.link.run(self._close(queues))
         except DLedgerError as error:
             logger.debug("channel not closed cleanly: %s", error)
 
     async def _close(self, queues: list[SharedQueue]) -> None:
-        await self._supply.close(CLOSE_S)
+        await self._prefetch.close(CLOSE_S)
         for queue in queues:
             await queue.close()

@@ -19,7 +19,7 @@ from dledger.celery.options import Cluster
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.sync.background_loop import BackgroundLoop
-from dledger.client.sync.primitives import Room
+from dledger.client.sync.primitives import Semaphore
 from dledger.client.tasks import TaskSet
 from dledger.errors import ClientClosedError, DLedgerError, RouteNotFoundError
 from dledger.message import Message
@@ -37,7 +37,7 @@ _UNCONFIRMED_MAX: Final = 5000
 _EXCHANGE_QUEUES: Final = 1  # keeps the messages of an exchange in order
 
 
-class Link:
+class ClusterClient:
     """The asyncio clients of one cluster, on a background loop shared by all threads."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -48,7 +48,7 @@ class Link:
         self._producer: AsyncProducer | None = None
         self._admin: AsyncAdmin | None = None
         self._tasks = TaskSet()
-        self._unconfirmed = Room(_UNCONFIRMED_MAX)
+        self._unconfirmed = Semaphore(_UNCONFIRMED_MAX)
         self._creating = asyncio.Lock()
         self._known: set[str] = set()  # topics, groups and settings known to exist
 
@@ -75,7 +75,7 @@ class Link:
 
     def start(self) -> None:
         """Start the loop and the clients. The brokers need not be running yet."""
-        forks.tell_in_child(self)
+        forks.register_fork_handler(self)
         self._loop.start()
         self._loop.run(self._start())
 
@@ -152,7 +152,7 @@ class Link:
             try:
                 await work
             finally:
-                self._unconfirmed.give_back()
+                self._unconfirmed.release()
 
         sending = send()
         try:
@@ -160,7 +160,7 @@ class Link:
         except ClientClosedError:
             sending.close()
             work.close()
-            self._unconfirmed.give_back()
+            self._unconfirmed.release()
             raise
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
@@ -237,12 +237,12 @@ class Link:
         self._known = {known for known in self._known if known.partition(" ")[0] != name}
 
 
-class Links:
+class ClusterClientPool:
     """The reference-counted cluster clients of this process."""
 
     def __init__(self) -> None:
         self._locks: dict[int, threading.Lock] = {}  # by process id
-        self._links: dict[Cluster, Link] = {}
+        self._links: dict[Cluster, ClusterClient] = {}
         self._pid = os.getpid()
 
     @property
@@ -250,20 +250,20 @@ class Links:
         """The pool's lock, created on first use because gevent may patch locks after import."""
         return self._locks.setdefault(self._pid, threading.Lock())
 
-    def take(self, cluster: Cluster) -> Link:
+    def take(self, cluster: Cluster) -> ClusterClient:
         """Return the client of a cluster, starting it if necessary, and count the reference."""
         if self._pid != os.getpid():  # after a fork, drop the parent's clients and lock
             self.__init__()  # type: ignore[misc]
         with self._lock:
             link = self._links.get(cluster)
             if link is None or not link.is_open:
-                link = Link(cluster)
+                link = ClusterClient(cluster)
                 link.start()
                 self._links[cluster] = link
             link.shares += 1
             return link
 
-    def give_back(self, link: Link) -> None:
+    def release(self, link: ClusterClient) -> None:
         """Release a reference, and close the client if it was the last."""
         if self._pid != os.getpid():
             return
@@ -286,5 +286,5 @@ class Links:
                 logger.debug("cluster client not closed cleanly link=%s error=%s", link, error)
 
 
-LINKS: Final = Links()
+LINKS: Final = ClusterClientPool()
 atexit.register(LINKS.close)

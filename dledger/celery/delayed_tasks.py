@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from dledger.celery.cluster_client import Link
+from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.naming import Names
 from dledger.celery.payload import encode_key
 from dledger.errors import DLedgerError, TooLateToRecallError
@@ -29,7 +29,9 @@ class WaitingTask(NamedTuple):
     due: datetime.datetime
 
 
-async def waiting_tasks(link: Link, names: Names, count_max: int) -> tuple[list[WaitingTask], bool]:
+async def waiting_tasks(
+    link: ClusterClient, names: Names, count_max: int
+) -> tuple[list[WaitingTask], bool]:
     """Return an application's delayed tasks, earliest first, and whether the list is complete."""
     parts = await link.admin.waiting().timers(count_max=COUNT_MAX)
     found = []
@@ -46,7 +48,7 @@ async def waiting_tasks(link: Link, names: Names, count_max: int) -> tuple[list[
     return found[:count_max], is_whole and len(found) <= count_max
 
 
-async def recall(link: Link, task_ids: Iterable[str]) -> list[str]:
+async def recall(link: ClusterClient, task_ids: Iterable[str]) -> list[str]:
     """Recall delayed tasks and return the ids of those that are now certain not to run."""
     recalled = []
     for task_id in task_ids:
@@ -77,7 +79,7 @@ def revoked_by(payload: Mapping[str, Any]) -> list[str]:
     return [each for each in task_ids if isinstance(each, str)] if task_ids else []
 
 
-def revoke(link: Link, payload: Mapping[str, Any]) -> None:
+def revoke(link: ClusterClient, payload: Mapping[str, Any]) -> None:
     """Remove the delayed tasks that a revoke command names from the broker.
 
     Workers forget revocations when they restart, and a task can be delayed for weeks.

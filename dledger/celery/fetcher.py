@@ -12,11 +12,11 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
-from dledger.celery.cluster_client import Link
+from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.naming import Binding, expression_of
 from dledger.client.config import SessionConfig, SimpleConsumerConfig
-from dledger.client.consumer.lease_renewal import Ending, Held, Holds
-from dledger.client.consumer.pop_requests import is_lasting
+from dledger.client.consumer.lease_renewal import Disposition, Lease, LeaseManager
+from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
 from dledger.client.retry import backoff_s
 from dledger.errors import DLedgerError
@@ -25,7 +25,7 @@ from dledger.message import ReceivedMessage
 logger = logging.getLogger(__name__)
 
 WAIT_S: Final = 20.0
-TAKEN_MAX: Final = 256  # messages per fetch
+FETCH_MAX: Final = 256  # messages per fetch
 _PAUSE_MAX_S: Final = 2.0
 _COMPLAINT_FAILURES: Final = 5
 
@@ -38,30 +38,30 @@ class Credit(Protocol):
         ...
 
 
-class Turns:
+class FetchScheduler:
     """Serializes the fetches of a channel's queues and wakes them when there is credit."""
 
     def __init__(self, credit: Credit) -> None:
         self.credit = credit
         self.taking = asyncio.Lock()
         self.is_waiting = False
-        self._room = asyncio.Event()
+        self._has_credit = asyncio.Event()
 
     def changed(self) -> None:
         """Wake the fetchers that wait for credit."""
         self.is_waiting = False
-        self._room.set()
+        self._has_credit.set()
 
-    async def wait_room(self) -> None:
+    async def wait_for_credit(self) -> None:
         """Wait until there is credit for another message."""
         while self.credit.left() <= 0:
-            self._room.clear()
+            self._has_credit.clear()
             self.is_waiting = True  # set before the check, to avoid a lost wake-up
             if self.credit.left() <= 0:
-                await self._room.wait()
+                await self._has_credit.wait()
 
 
-class GroupReader:
+class QueueReceiver:
     """The simple consumer of one shared queue.
 
     Args:
@@ -69,14 +69,16 @@ class GroupReader:
         bindings: The queue's bindings by topic. An empty list selects the whole topic.
     """
 
-    def __init__(self, link: Link, group: str, bindings: Mapping[str, list[Binding]]) -> None:
+    def __init__(
+        self, link: ClusterClient, group: str, bindings: Mapping[str, list[Binding]]
+    ) -> None:
         self._bindings = bindings
         subscriptions = {topic: expression_of(found) for topic, found in bindings.items()}
         session = SessionConfig(heartbeat_s=10.0)
         self.consumer = AsyncSimpleConsumer(
             group,
             subscriptions=subscriptions,
-            config=SimpleConsumerConfig(poll_s=WAIT_S, receive_max=TAKEN_MAX, session=session),
+            config=SimpleConsumerConfig(poll_s=WAIT_S, receive_max=FETCH_MAX, session=session),
             **link.identity,
         )
 
@@ -90,10 +92,10 @@ class GroupReader:
 
     async def take(self, count: int, lease_s: float) -> list[ReceivedMessage]:
         """Lease up to `count` messages without waiting."""
-        return await self.consumer.receive(min(count, TAKEN_MAX), invisible_s=lease_s, wait_s=0)
+        return await self.consumer.receive(min(count, FETCH_MAX), invisible_s=lease_s, wait_s=0)
 
 
-class Feeder:
+class Fetcher:
     """The task that fetches the messages of one queue. Use on the event loop only.
 
     Args:
@@ -105,17 +107,17 @@ class Feeder:
 
     def __init__(
         self,
-        reader: GroupReader,
-        turns: Turns,
-        holds: Holds,
+        reader: QueueReceiver,
+        scheduler: FetchScheduler,
+        leases: LeaseManager,
         *,
         lease_s: float,
-        deliver: Callable[[list[Held]], None],
+        deliver: Callable[[list[Lease]], None],
         failed: Callable[[DLedgerError], None],
     ) -> None:
         self._reader = reader
-        self._turns = turns
-        self._holds = holds
+        self._scheduler = scheduler
+        self._leases = leases
         self._lease_s = lease_s
         self._deliver = deliver
         self._failed = failed
@@ -146,7 +148,7 @@ class Feeder:
         failures = 0
         while True:
             try:
-                if not await self._feed():
+                if not await self._fetch():
                     await self._reader.consumer.wait_messages(WAIT_S)
                 if failures >= _COMPLAINT_FAILURES:
                     logger.warning("the broker is responding again: %r", self._reader.consumer)
@@ -154,7 +156,7 @@ class Feeder:
             except Exception as error:
                 if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
                     logger.exception("cannot fetch tasks, retrying")
-                elif is_lasting(error):
+                elif is_permanent(error):
                     self._failed(error)
                     return
                 failures += 1
@@ -162,25 +164,25 @@ class Feeder:
                     logger.warning("the broker is not responding, tasks are delayed: %s", error)
                 await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
 
-    async def _feed(self) -> bool:
+    async def _fetch(self) -> bool:
         """Fetch as many messages as the credit allows; return `False` if the queue was empty."""
-        turns = self._turns
-        await turns.wait_room()
-        async with turns.taking:
-            room = turns.credit.left()
-            if room <= 0:
+        scheduler = self._scheduler
+        await scheduler.wait_for_credit()
+        async with scheduler.taking:
+            credit = scheduler.credit.left()
+            if credit <= 0:
                 return True  # another queue used the credit: wait again
-            taking = asyncio.ensure_future(self._reader.take(room, self._lease_s))
+            taking = asyncio.ensure_future(self._reader.take(credit, self._lease_s))
             try:
                 messages = await asyncio.shield(taking)
             except asyncio.CancelledError:
                 # The messages may already be leased. Requeue them for other workers.
                 with contextlib.suppress(DLedgerError):
                     for message in await taking:
-                        held = self._holds.add(self._reader.consumer, message)
-                        if held is not None:
-                            self._holds.end(held, Ending.AGAIN)
+                        lease = self._leases.add(self._reader.consumer, message)
+                        if lease is not None:
+                            self._leases.end(lease, Disposition.REQUEUE)
                 raise
-            added = [self._holds.add(self._reader.consumer, message) for message in messages]
-            self._deliver([held for held in added if held is not None])
+            added = [self._leases.add(self._reader.consumer, message) for message in messages]
+            self._deliver([lease for lease in added if lease is not None])
         return bool(messages)

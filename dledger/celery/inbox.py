@@ -12,15 +12,15 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from dledger.client.sync.primitives import Gate
+from dledger.client.sync.primitives import OneShotEvent
 
 
-class Arrivals:
+class Inbox:
     """The callbacks to run on kombu's thread. A callback returns `False` if it had no work."""
 
     def __init__(self) -> None:
         self._calls: deque[Callable[[], object]] = deque()
-        self._gates: deque[Gate] = deque()
+        self._waiters: deque[OneShotEvent] = deque()
         self._pipe: tuple[int, int] | None = None
 
     def __len__(self) -> int:
@@ -34,12 +34,12 @@ class Arrivals:
     def wake(self) -> None:
         """Wake kombu's thread. Thread-safe."""
         with contextlib.suppress(IndexError):
-            self._gates.popleft().open()
+            self._waiters.popleft().open()
         if self._pipe is not None:
             with contextlib.suppress(OSError):  # full: a wake-up is pending; closed: no reader
                 os.write(self._pipe[1], b"\0")
 
-    def make_calls(self) -> int:
+    def run_callbacks(self) -> int:
         """Run the queued callbacks and return how many had work to do.
 
         If a callback raises, the remaining ones stay queued.
@@ -64,14 +64,14 @@ class Arrivals:
             left_s = None if deadline is None else deadline - time.monotonic()
             if left_s is not None and left_s <= 0:
                 return False
-            gate = Gate()
-            self._gates.append(gate)
+            waiter = OneShotEvent()
+            self._waiters.append(waiter)
             try:
                 if not self._calls:
-                    gate.wait(left_s)
+                    waiter.wait(left_s)
             finally:
                 with contextlib.suppress(ValueError):  # already removed by `wake`
-                    self._gates.remove(gate)
+                    self._waiters.remove(waiter)
         return True
 
     def descriptor(self) -> int:
@@ -84,7 +84,7 @@ class Arrivals:
                 self.wake()
         return self._pipe[0]
 
-    def hear(self) -> None:
+    def drain_pipe(self) -> None:
         """Read all pending wake-ups from the pipe."""
         if self._pipe is not None:
             with contextlib.suppress(BlockingIOError):

@@ -18,11 +18,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from dledger.celery.cluster_client import Link
-from dledger.celery.inbox import Arrivals
+from dledger.celery.cluster_client import ClusterClient
+from dledger.celery.inbox import Inbox
 from dledger.celery.naming import Binding, expression_of
 from dledger.celery.payload import has_expired, published, to_payload
-from dledger.client.consumer.pop_requests import is_lasting
+from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.retry import backoff_s
 from dledger.errors import DLedgerError, OffsetOutOfRangeError
@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 GROUP: Final = "celery%readers"  # shared by all mailboxes; never commits offsets
 _WAIT_S: Final = 20.0
 _PAUSE_MAX_S: Final = 2.0
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 class _Reader(AsyncPullConsumer):
@@ -48,7 +48,7 @@ class _Reader(AsyncPullConsumer):
         return []
 
 
-class Place:
+class TopicCursor:
     """A mailbox's bindings and read positions in one topic."""
 
     __slots__ = ("bindings", "positions")
@@ -58,13 +58,13 @@ class Place:
         self.positions = positions
 
 
-async def place_now(link: Link, topic: str) -> Place:
+async def cursor_at_end(link: ClusterClient, topic: str) -> TopicCursor:
     """Return a cursor at the current end of a topic, creating the topic if necessary."""
     await link.ensure_topic(topic, is_exchange=True)
-    return Place({found.queue: found.offset_max for found in await link.admin.bounds(topic)})
+    return TopicCursor({found.queue: found.offset_max for found in await link.admin.bounds(topic)})
 
 
-class Tail:
+class TopicTailer:
     """The pull tasks of one mailbox. Use on the event loop only.
 
     Args:
@@ -76,14 +76,14 @@ class Tail:
 
     def __init__(
         self,
-        link: Link,
-        places: dict[str, Place],
+        link: ClusterClient,
+        cursors: dict[str, TopicCursor],
         *,
         deliver: Callable[[ReceivedMessage, Sequence[Binding]], None],
         failed: Callable[[DLedgerError], None],
         is_full: Callable[[], bool],
     ) -> None:
-        self._places = places
+        self._cursors = cursors
         self._deliver = deliver
         self._failed = failed
         self._is_full = is_full
@@ -93,13 +93,13 @@ class Tail:
     async def start(self) -> None:
         """Start pulling all topics."""
         await self._puller.start()
-        for topic in self._places:
+        for topic in self._cursors:
             self.add(topic)
 
     async def read_once(self) -> None:
         """Deliver the messages that are available now. Use this instead of `start`."""
         await self._puller.start()
-        for cursor in self._places.values():
+        for cursor in self._cursors.values():
             for queue, position in list(cursor.positions.items()):
                 self._puller.seek(queue, position)
                 await self._take(queue, cursor, 0)
@@ -107,15 +107,15 @@ class Tail:
     def add(self, topic: str) -> None:
         """Start pulling another topic."""
         loop = asyncio.get_running_loop()
-        cursor = self._places[topic]
+        cursor = self._cursors[topic]
         for queue, position in cursor.positions.items():
             self._puller.seek(queue, position)
             name = f"celery-tail {queue.topic}/{queue.queue_id}"
             self._tasks.append(loop.create_task(self._run(queue, cursor), name=name))
 
-    def ask_again(self, topic: str) -> None:
+    def restart_pulls(self, topic: str) -> None:
         """Restart a topic's pulls in flight, after a new binding has widened the filter."""
-        for queue, position in self._places[topic].positions.items():
+        for queue, position in self._cursors[topic].positions.items():
             self._puller.seek(queue, position)
 
     async def close(self) -> None:
@@ -127,7 +127,7 @@ class Tail:
             await asyncio.wait(tasks)
         await self._puller.close()
 
-    async def _run(self, queue: MessageQueue, cursor: Place) -> None:
+    async def _run(self, queue: MessageQueue, cursor: TopicCursor) -> None:
         failures = 0
         while True:
             try:
@@ -139,16 +139,16 @@ class Tail:
             except Exception as error:
                 if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
                     logger.exception("cannot read messages, retrying: queue=%s", queue)
-                elif is_lasting(error):
+                elif is_permanent(error):
                     self._failed(error)
                     return
                 failures += 1
                 logger.debug("pull failed queue=%s error=%s", queue, error)
-                await asyncio.sleep(backoff_s(failures, _LOOK_S, _PAUSE_MAX_S))
+                await asyncio.sleep(backoff_s(failures, _POLL_S, _PAUSE_MAX_S))
             while self._is_full():  # noqa: ASYNC110 - another thread takes them
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
 
-    async def _take(self, queue: MessageQueue, cursor: Place, wait_s: float) -> None:
+    async def _take(self, queue: MessageQueue, cursor: TopicCursor, wait_s: float) -> None:
         expression = expression_of(cursor.bindings)
         for message in await self._puller.pull(queue, timeout_s=wait_s, expression=expression):
             self._deliver(message, cursor.bindings)
@@ -163,15 +163,15 @@ _WAITING_MAX: Final = 10_000
 class Mailbox:
     """A process-private queue: its buffered messages and its consumer."""
 
-    def __init__(self, link: Link, idle_max_s: float) -> None:
+    def __init__(self, link: ClusterClient, idle_max_s: float) -> None:
         self.idle_max_s = idle_max_s
         self.idle_since_s = time.monotonic()
         self._link = link
-        self._places: dict[str, Place] = {}
+        self._cursors: dict[str, TopicCursor] = {}
         self._binding = asyncio.Lock()
-        self._tail: Tail | None = None
+        self._tail: TopicTailer | None = None
         self._payloads: deque[dict[str, Any]] = deque()
-        self._arrivals: Arrivals | None = None
+        self._inbox: Inbox | None = None
         self._reader: Callable[[dict[str, Any]], None] | None = None
 
     def __len__(self) -> int:
@@ -194,28 +194,28 @@ class Mailbox:
     async def _bind(self, binding: Binding) -> None:
         topic = binding.place.topic
         async with self._binding:
-            cursor = self._places.get(topic)
+            cursor = self._cursors.get(topic)
             if cursor is None:
-                cursor = await place_now(self._link, topic)
+                cursor = await cursor_at_end(self._link, topic)
                 cursor.bindings.append(binding)
-                self._places[topic] = cursor
+                self._cursors[topic] = cursor
                 if self._tail is not None:
                     self._tail.add(topic)
             elif binding not in cursor.bindings:
                 cursor.bindings.append(binding)
                 if self._tail is not None:
-                    self._tail.ask_again(topic)
+                    self._tail.restart_pulls(topic)
 
     def consume(
         self,
         reader: Callable[[dict[str, Any]], None],
-        arrivals: Arrivals,
+        arrivals: Inbox,
         failed: Callable[[DLedgerError], None],
     ) -> None:
         """Deliver messages to `reader` on the thread that runs `arrivals`."""
-        self._arrivals, self._reader = arrivals, reader
+        self._inbox, self._reader = arrivals, reader
         for _ in range(len(self._payloads)):
-            arrivals.put(self._hand_over)
+            arrivals.put(self._deliver_buffered)
         self._link.run(self._open(failed))
 
     async def _open(self, failed: Callable[[DLedgerError], None]) -> None:
@@ -223,10 +223,10 @@ class Mailbox:
         self._tail = self._new_tail(failed)
         await self._tail.start()
 
-    def _new_tail(self, failed: Callable[[DLedgerError], None]) -> Tail:
-        return Tail(
+    def _new_tail(self, failed: Callable[[DLedgerError], None]) -> TopicTailer:
+        return TopicTailer(
             self._link,
-            self._places,
+            self._cursors,
             deliver=self._arrived,
             failed=failed,
             is_full=lambda: len(self._payloads) > _WAITING_MAX,
@@ -234,7 +234,7 @@ class Mailbox:
 
     def cancel(self) -> None:
         """Detach the consumer. The next one continues with the undelivered messages."""
-        self._reader = self._arrivals = None
+        self._reader = self._inbox = None
         self.idle_since_s = time.monotonic()
         self._link.run(self._close())
 
@@ -262,8 +262,8 @@ class Mailbox:
         """Requeue a message at the front and mark it as redelivered."""
         payload["properties"]["delivery_info"]["redelivered"] = True
         self._payloads.appendleft(payload)
-        if self._arrivals is not None:
-            self._arrivals.put(self._hand_over)
+        if self._inbox is not None:
+            self._inbox.put(self._deliver_buffered)
 
     def purge(self) -> int:
         """Discard the buffered messages and return their number."""
@@ -281,15 +281,15 @@ class Mailbox:
         if has_expired(payload, message) or not any(binding.wants(*how) for binding in bindings):
             return
         self._payloads.append(payload)
-        if self._arrivals is not None:
-            self._arrivals.put(self._hand_over)
+        if self._inbox is not None:
+            self._inbox.put(self._deliver_buffered)
 
-    def _hand_over(self) -> None:
+    def _deliver_buffered(self) -> None:
         if self._reader is not None and self._payloads:
             self._reader(self._payloads.popleft())
 
 
-def open_mailbox(link: Link, name: str, idle_max_s: float | None) -> Mailbox:
+def open_mailbox(link: ClusterClient, name: str, idle_max_s: float | None) -> Mailbox:
     """Return the named mailbox. Creating a new one first evicts those that are idle."""
     mailboxes = link.mailboxes
     found = mailboxes.get(name)

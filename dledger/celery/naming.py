@@ -25,12 +25,12 @@ from dledger.codes import GROUP_LENGTH_MAX
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]")
 _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _REPLIES: Final = re.compile(rf"(amq\.gen-)?{_UUID}")
-_LONELY: Final = re.compile(rf"(.*\.)?{_UUID}|amq\.gen-{_UUID}|.*\.pidbox")
+_PROCESS_PRIVATE: Final = re.compile(rf"(.*\.)?{_UUID}|amq\.gen-{_UUID}|.*\.pidbox")
 _HASH_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Destination:
     """The topic and tag under which messages are stored.
 
     Attributes:
@@ -52,7 +52,7 @@ class Binding:
         exchange: The exchange name; empty for messages addressed to the queue by name.
     """
 
-    place: Place
+    place: Destination
     kind: str
     routing_key: str
     exchange: str = ""
@@ -87,9 +87,9 @@ def is_for_replies(queue: str) -> bool:
     return _REPLIES.fullmatch(queue) is not None
 
 
-def is_lonely(queue: str) -> bool:
+def is_process_private(queue: str) -> bool:
     """Return whether a queue has the name of a control, reply or event queue of one process."""
-    return _LONELY.fullmatch(queue) is not None
+    return _PROCESS_PRIVATE.fullmatch(queue) is not None
 
 
 class Names:
@@ -115,25 +115,27 @@ class Names:
         """Return the topic of an exchange."""
         return self._name(f"{encode(exchange)}%exchange")
 
-    def sent_to(self, exchange: str, kind: str, routing_key: str) -> Place:
+    def sent_to(self, exchange: str, kind: str, routing_key: str) -> Destination:
         """Return the destination of a published message. `kind` is the exchange type."""
         if not exchange or (kind == "direct" and exchange == routing_key):
             if is_for_replies(routing_key):
-                return Place(self._name("celery%replies"), encode(routing_key), is_shared=True)
-            return Place(self.queue(routing_key))
+                return Destination(
+                    self._name("celery%replies"), encode(routing_key), is_shared=True
+                )
+            return Destination(self.queue(routing_key))
         if kind == "fanout":
-            return Place(self.exchange(exchange), is_shared=True)
-        return Place(self.exchange(exchange), _tag(routing_key), is_shared=True)
+            return Destination(self.exchange(exchange), is_shared=True)
+        return Destination(self.exchange(exchange), _tag(routing_key), is_shared=True)
 
     def bound(self, queue: str, exchange: str, kind: str, routing_key: str) -> Binding | None:
         """Return the binding, or `None` if it adds nothing to the queue's default binding."""
         if kind == "topic":
             has_wildcards = not {"*", "#"}.isdisjoint(routing_key.split("."))
             tag = "" if has_wildcards else _tag(routing_key)
-            place = Place(self.exchange(exchange), tag, is_shared=True)
+            place = Destination(self.exchange(exchange), tag, is_shared=True)
             return Binding(place, kind, routing_key, exchange)
         place = self.sent_to(exchange, kind, routing_key)
-        if not is_lonely(queue) and place == self.own(queue).place:
+        if not is_process_private(queue) and place == self.own(queue).place:
             return None
         return Binding(place, kind, routing_key, exchange)
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kombu.utils.json import JSONEncoder, loads
 
-from dledger.celery.naming import Place, encode
+from dledger.celery.naming import Destination, encode
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 
@@ -29,7 +29,7 @@ _encode: Final = JSONEncoder().encode  # `kombu.utils.json.dumps` creates an enc
 _MARK: Final = b'"__type__"'  # marks kombu's custom types, such as datetimes
 
 
-def to_message(payload: Mapping[str, Any], place: Place) -> tuple[Message, float | None]:
+def to_message(payload: Mapping[str, Any], place: Destination) -> tuple[Message, float | None]:
     """Convert a kombu payload to a message and its delivery time, which is `None` if due now.
 
     Raises:

@@ -17,10 +17,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
-from dledger.celery.cluster_client import Link
-from dledger.celery.fetcher import Turns
-from dledger.celery.inbox import Arrivals
-from dledger.client.consumer.lease_renewal import Ending, Held, Holds
+from dledger.celery.cluster_client import ClusterClient
+from dledger.celery.fetcher import FetchScheduler
+from dledger.celery.inbox import Inbox
+from dledger.client.consumer.lease_renewal import Disposition, Lease, LeaseManager
 from dledger.errors import ClientClosedError, DLedgerError
 
 AHEAD_MAX: Final = 128
@@ -28,7 +28,7 @@ AHEAD_S: Final = 0.25  # seconds of work to read ahead
 _WINDOW_S: Final = 0.2  # for measuring the rate; longer than filling an idle pool takes
 
 
-class Pace:
+class ReadAhead:
     """The read-ahead size, derived from the worker's recent completion rate. No I/O."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Pace:
         self._since_s = 0.0
         self._done = 0
 
-    def look(self, now_s: float, done: int) -> int:
+    def update(self, now_s: float, done: int) -> int:
         """Return the number of messages to read ahead, given the total completed so far."""
         elapsed_s = now_s - self._since_s
         if elapsed_s >= _WINDOW_S:
@@ -53,30 +53,30 @@ class Pace:
 # The buffer size if the worker sets no prefetch count.
 UNLIMITED: Final = 128
 # The minimum interval between batches of acknowledgements.
-GATHER_S: Final = 0.02
+ACK_INTERVAL_S: Final = 0.02
 # Read-ahead messages are requeued if the worker takes none for `STALL_TIMEOUT_S`. A message with
 # `REQUEUES_MAX` redeliveries stays, since each one counts towards its delivery limit.
-PATIENCE_S: Final = 1.0
-RETURNS_MAX: Final = 3
+STALL_TIMEOUT_S: Final = 1.0
+REQUEUES_MAX: Final = 3
 
 
 class Recipient(Protocol):
     """A receiver of messages on kombu's thread, such as a `SharedQueue`."""
 
-    def hand_over(self, payload: dict[str, Any], held: Held) -> None:
+    def deliver(self, payload: dict[str, Any], lease: Lease) -> None:
         """Deliver one message."""
         ...
 
 
-class Arrived(NamedTuple):
+class BufferedMessage(NamedTuple):
     """A message in the prefetch buffer."""
 
     recipient: Recipient
     payload: dict[str, Any]
-    held: Held
+    lease: Lease
 
 
-class Supply:
+class PrefetchBuffer:
     """The prefetch buffer and pending acknowledgements of one channel.
 
     Args:
@@ -88,8 +88,8 @@ class Supply:
 
     def __init__(
         self,
-        link: Link,
-        arrivals: Arrivals,
+        link: ClusterClient,
+        inbox: Inbox,
         *,
         lease_s: float,
         allowed: Callable[[], int | None],
@@ -99,21 +99,21 @@ class Supply:
         self.link = link
         self.lease_s = lease_s
         self.failed = failed
-        self.holds = Holds(lease_s)
-        self.turns = Turns(self)
-        self._arrivals = arrivals
+        self.leases = LeaseManager(lease_s)
+        self.scheduler = FetchScheduler(self)
+        self._inbox = inbox
         self._allowed = allowed
         self._now = now
         self._numbers = itertools.count(1)
-        self._line: deque[Arrived] = deque()
-        self._is_called = False  # delivery is scheduled or running on kombu's thread
-        self._handed = 0
-        self._pace = Pace()
+        self._buffer: deque[BufferedMessage] = deque()
+        self._is_delivery_scheduled = False  # delivery is scheduled or running on kombu's thread
+        self._delivered = 0
+        self._read_ahead = ReadAhead()
         self.reads_ahead = True  # off if a few requeues would dead-letter a task
         self._done = 0
-        self._endings: deque[tuple[Held, Ending]] = deque()
-        self._is_telling = False  # a flush is scheduled on the event loop
-        self._told_s = 0.0
+        self._dispositions: deque[tuple[Lease, Disposition]] = deque()
+        self._is_flush_scheduled = False  # a flush is scheduled on the event loop
+        self._flushed_s = 0.0
         self._watching: asyncio.Task[None] | None = None
 
     def next_tag(self) -> str:
@@ -126,143 +126,147 @@ class Supply:
         """Return how many messages may be fetched; 0 until a worthwhile batch fits."""
         allowed = self._allowed()
         if allowed is None:
-            return UNLIMITED - len(self._line)
-        ahead = self._pace.look(self._now(), self._done) if self.reads_ahead else 0
-        left = allowed + ahead - len(self._line)
+            return UNLIMITED - len(self._buffer)
+        ahead = self._read_ahead.update(self._now(), self._done) if self.reads_ahead else 0
+        left = allowed + ahead - len(self._buffer)
         return left if left > ahead // 2 else 0
 
-    def put(self, arrived: list[Arrived]) -> None:
+    def put(self, arrived: list[BufferedMessage]) -> None:
         """Add messages to the buffer. Call on the event loop."""
-        self._line.extend(arrived)
-        self._call()
-        if self._watching is None and self._line:
+        self._buffer.extend(arrived)
+        self._schedule_delivery()
+        if self._watching is None and self._buffer:
             self._watching = asyncio.get_running_loop().create_task(
                 self._watch(), name="celery-line"
             )
 
     async def _watch(self) -> None:
         """Requeue the read-ahead messages if the worker stalls."""
-        handed = -1
-        while self._line:
-            if handed == self._handed:
-                await self._give_back()
-            handed = self._handed
-            await asyncio.sleep(PATIENCE_S)
+        delivered = -1
+        while self._buffer:
+            if delivered == self._delivered:
+                await self._requeue_excess()
+            delivered = self._delivered
+            await asyncio.sleep(STALL_TIMEOUT_S)
         self._watching = None
 
-    async def _give_back(self) -> None:
+    async def _requeue_excess(self) -> None:
         allowed = self._allowed()
         if allowed is None:
             return
-        async with self.turns.taking:  # keeps later messages from being fetched first
-            self._pace.restart(self._now(), self._done)
-            kept: list[Arrived] = []
-            returned: list[Arrived] = []
-            for _ in range(len(self._line) - allowed):
+        async with self.scheduler.taking:  # keeps later messages from being fetched first
+            self._read_ahead.restart(self._now(), self._done)
+            kept: list[BufferedMessage] = []
+            returned: list[BufferedMessage] = []
+            for _ in range(len(self._buffer) - allowed):
                 try:
-                    arrived = self._line.pop()
+                    arrived = self._buffer.pop()
                 except IndexError:
                     break
-                is_old = arrived.held.message.reconsume_times >= RETURNS_MAX
+                is_old = arrived.lease.message.reconsume_times >= REQUEUES_MAX
                 (kept if is_old else returned).append(arrived)
-            self._line.extend(reversed(kept))
-            self._call()
+            self._buffer.extend(reversed(kept))
+            self._schedule_delivery()
             for arrived in reversed(returned):
-                self.holds.end(arrived.held, Ending.AGAIN)
+                self.leases.end(arrived.lease, Disposition.REQUEUE)
             for arrived in returned:
-                await arrived.held.ended.wait()
-        self.turns.changed()
+                await arrived.lease.ended.wait()
+        self.scheduler.changed()
 
     # --- delivering -----------------------------------------------------------------------------
 
-    def _call(self) -> None:
+    def _schedule_delivery(self) -> None:
         """Wake kombu's thread to process the prefetch buffer. Thread-safe."""
-        if self._line and not self._is_called and self._allowed() != 0:
-            self._is_called = True
-            self._arrivals.put(self._hand_over)
+        if self._buffer and not self._is_delivery_scheduled and self._allowed() != 0:
+            self._is_delivery_scheduled = True
+            self._inbox.put(self._deliver_buffered)
 
-    def _hand_over(self) -> bool:
+    def _deliver_buffered(self) -> bool:
         """Deliver as many messages as the worker accepts; return whether there were any."""
-        before = self._handed
+        before = self._delivered
         try:
             # Deliver only the messages buffered now: with the `solo` pool this call runs the tasks,
             # and the worker has other work too.
-            for _ in range(len(self._line)):
+            for _ in range(len(self._buffer)):
                 if self._allowed() == 0:
                     break
                 try:
-                    arrived = self._line.popleft()
+                    arrived = self._buffer.popleft()
                 except IndexError:
                     break
-                self._handed += 1
-                arrived.recipient.hand_over(arrived.payload, arrived.held)
+                self._delivered += 1
+                arrived.recipient.deliver(arrived.payload, arrived.lease)
         finally:
-            self._is_called = False
-            self._call()  # another thread may have just freed capacity
-            if self.turns.is_waiting and not (self._is_telling and self._line) and self.left() > 0:
-                self.link.call_soon(self.turns.changed)  # otherwise the next flush does
-        return self._handed > before
+            self._is_delivery_scheduled = False
+            self._schedule_delivery()  # another thread may have just freed capacity
+            if (
+                self.scheduler.is_waiting
+                and not (self._is_flush_scheduled and self._buffer)
+                and self.left() > 0
+            ):
+                self.link.call_soon(self.scheduler.changed)  # otherwise the next flush does
+        return self._delivered > before
 
     def withdraw(self, recipient: Recipient) -> None:
         """Requeue a recipient's buffered messages. Call on kombu's thread after fetching stops."""
-        for _ in range(len(self._line)):
+        for _ in range(len(self._buffer)):
             try:
-                arrived = self._line.popleft()
+                arrived = self._buffer.popleft()
             except IndexError:
                 break
             if arrived.recipient is recipient:
-                self.end(arrived.held, Ending.AGAIN)
+                self.end(arrived.lease, Disposition.REQUEUE)
             else:
-                self._line.append(arrived)
+                self._buffer.append(arrived)
 
     def changed(self) -> None:
         """Resume delivering and fetching after a change in capacity. Thread-safe."""
-        self._call()
-        self.link.call_soon(self.turns.changed)
+        self._schedule_delivery()
+        self.link.call_soon(self.scheduler.changed)
 
     # --- acknowledging --------------------------------------------------------------------------
 
-    def end(self, held: Held, ending: Ending) -> None:
+    def end(self, lease: Lease, disposition: Disposition) -> None:
         """Acknowledge, requeue or dead-letter a message in the background. Thread-safe."""
         self._done += 1
-        self._endings.append((held, ending))
-        self._call()
-        if ending is not Ending.DONE:
-            self.link.call_soon(self.tell)
-        elif not self._is_telling:
-            self._is_telling = True
+        self._dispositions.append((lease, disposition))
+        self._schedule_delivery()
+        if disposition is not Disposition.ACK:
+            self.link.call_soon(self.flush)
+        elif not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             try:
-                self.link.call_soon(self._tell_soon)
+                self.link.call_soon(self._schedule_flush)
             except ClientClosedError:
-                self._is_telling = False
+                self._is_flush_scheduled = False
                 raise
 
-    def _tell_soon(self) -> None:
+    def _schedule_flush(self) -> None:
         loop = asyncio.get_running_loop()
-        wait_s = self._told_s + GATHER_S - loop.time()
+        wait_s = self._flushed_s + ACK_INTERVAL_S - loop.time()
         if wait_s > 0:
-            loop.call_later(wait_s, self.tell)
+            loop.call_later(wait_s, self.flush)
         else:
-            self.tell()
+            self.flush()
 
-    def tell(self) -> None:
+    def flush(self) -> None:
         """Send the pending dispositions to the brokers. Call on the event loop."""
-        self._is_telling = False
-        self._told_s = asyncio.get_running_loop().time()
+        self._is_flush_scheduled = False
+        self._flushed_s = asyncio.get_running_loop().time()
         processed = []
-        while self._endings:
-            held, ending = self._endings.popleft()
-            if ending is Ending.DONE:
-                processed.append(held)
+        while self._dispositions:
+            lease, disposition = self._dispositions.popleft()
+            if disposition is Disposition.ACK:
+                processed.append(lease)
             else:
-                self.holds.end(held, ending)
-        self.holds.end_processed(processed)
-        self.turns.changed()
+                self.leases.end(lease, disposition)
+        self.leases.end_processed(processed)
+        self.scheduler.changed()
 
     async def close(self, timeout_s: float) -> None:
         """Send the pending dispositions and requeue all other messages. Call on the event loop."""
-        self.tell()
+        self.flush()
         if self._watching is not None:
             self._watching.cancel()
             self._watching = None
-        await self.holds.close(timeout_s)
+        await self.leases.close(timeout_s)

@@ -6,13 +6,13 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from dledger.celery.cluster_client import Link
-from dledger.celery.fetcher import Feeder, GroupReader
-from dledger.celery.naming import Binding, Place
+from dledger.celery.cluster_client import ClusterClient
+from dledger.celery.fetcher import Fetcher, QueueReceiver
+from dledger.celery.naming import Binding, Destination
 from dledger.celery.payload import has_expired, is_early, published, to_message, to_payload
-from dledger.celery.prefetch import Arrived, Supply
+from dledger.celery.prefetch import BufferedMessage, PrefetchBuffer
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.consumer.lease_renewal import Ending, Held
+from dledger.client.consumer.lease_renewal import Disposition, Lease
 from dledger.codes import ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 CLOSE_S: Final = 10.0
 
 # Called on kombu's thread with a payload and its lease.
-Reader = Callable[[dict[str, Any], Held], None]
+Reader = Callable[[dict[str, Any], Lease], None]
 
 
 class SharedQueue:
@@ -30,96 +30,100 @@ class SharedQueue:
 
     def __init__(
         self,
-        link: Link,
+        link: ClusterClient,
         group: str,
         bindings: Mapping[str, list[Binding]],
-        supply: Supply,
+        prefetch: PrefetchBuffer,
     ) -> None:
         self._link = link
         self._topic = group  # the queue's own topic has the name of its group
         self._bindings = [binding for found in bindings.values() for binding in found]
-        self._supply = supply
+        self._prefetch = prefetch
         self._reader: Reader | None = None
-        self._group_reader = GroupReader(link, group, bindings)
-        self._feeder = Feeder(
+        self._group_reader = QueueReceiver(link, group, bindings)
+        self._fetcher = Fetcher(
             self._group_reader,
-            supply.turns,
-            supply.holds,
-            lease_s=supply.lease_s,
+            prefetch.scheduler,
+            prefetch.leases,
+            lease_s=prefetch.lease_s,
             deliver=self._arrived,
-            failed=supply.failed,
+            failed=prefetch.failed,
         )
-        link.run(self._feeder.open())
+        link.run(self._fetcher.open())
 
     def consume(self, reader: Reader) -> None:
         """Start delivering messages to `reader`."""
         self._reader = reader
-        self._link.call_soon(self._feeder.begin)
+        self._link.call_soon(self._fetcher.begin)
 
     def cancel(self) -> None:
         """Stop fetching and requeue the undelivered messages."""
         self._reader = None
-        self._link.run(self._feeder.stop())
-        self._supply.withdraw(self)
+        self._link.run(self._fetcher.stop())
+        self._prefetch.withdraw(self)
 
-    def get(self) -> tuple[dict[str, Any], Held] | None:
+    def get(self) -> tuple[dict[str, Any], Lease] | None:
         """Return the next message and its lease, or `None` if the queue is empty."""
         return self._link.run(self._get())
 
-    async def _get(self) -> tuple[dict[str, Any], Held] | None:
-        self._supply.tell()
-        await self._supply.holds.settle()  # so that just-requeued messages are visible
+    async def _get(self) -> tuple[dict[str, Any], Lease] | None:
+        self._prefetch.flush()
+        await self._prefetch.leases.flush()  # so that just-requeued messages are visible
         while True:
-            found = await self._group_reader.take(1, self._supply.lease_s)
+            found = await self._group_reader.take(1, self._prefetch.lease_s)
             if not found:
                 return None
-            held = self._supply.holds.add(self._group_reader.consumer, found[0])
-            payload = None if held is None else self._open(held)
-            if held is not None and payload is not None:
-                return payload, held
+            lease = self._prefetch.leases.add(self._group_reader.consumer, found[0])
+            payload = None if lease is None else self._open(lease)
+            if lease is not None and payload is not None:
+                return payload, lease
 
-    def _arrived(self, found: list[Held]) -> None:
+    def _arrived(self, found: list[Lease]) -> None:
         """Decode fetched messages and add them to the prefetch buffer. Call on the event loop."""
-        opened = ((self._open(held), held) for held in found)
-        self._supply.put(
-            [Arrived(self, payload, held) for payload, held in opened if payload is not None]
+        opened = ((self._open(lease), lease) for lease in found)
+        self._prefetch.put(
+            [
+                BufferedMessage(self, payload, lease)
+                for payload, lease in opened
+                if payload is not None
+            ]
         )
 
-    def _open(self, held: Held) -> dict[str, Any] | None:
+    def _open(self, lease: Lease) -> dict[str, Any] | None:
         """Decode a message, or dispose of it and return `None`. Call on the event loop.
 
         A malformed message is dead-lettered, an expired or unmatched one is acknowledged, and an
         early one is rescheduled.
         """
-        message = held.message
+        message = lease.message
         try:
             payload = to_payload(message)
         except ValueError as error:
             text = "malformed message moved to the dead-letter queue: topic=%s id=%s error=%s"
             logger.error(text, message.topic, message.message_id, error)
-            self._supply.holds.end(held, Ending.DEAD)
+            self._prefetch.leases.end(lease, Disposition.DEAD_LETTER)
             return None
         if has_expired(payload, message) or not self._wants(message.topic, payload):
-            self._supply.holds.end(held, Ending.DONE)
+            self._prefetch.leases.end(lease, Disposition.ACK)
             return None
         if is_early(payload):
-            self._link.spawn(self._send_on(held, payload), "reschedule task")
+            self._link.spawn(self._reschedule(lease, payload), "reschedule task")
             return None
         return payload
 
-    async def _send_on(self, held: Held, payload: dict[str, Any]) -> None:
+    async def _reschedule(self, lease: Lease, payload: dict[str, Any]) -> None:
         """Send a task again whose ETA is beyond the broker's maximum delay."""
-        topic = held.message.topic
-        message, deliver_at = to_message(payload, Place(topic, held.message.tags))
+        topic = lease.message.topic
+        message, deliver_at = to_message(payload, Destination(topic, lease.message.tags))
         try:
             await self._link.send(message, deliver_at)
         except DLedgerError as error:
             logger.warning(
                 "cannot reschedule an early task, requeuing it: id=%s error=%s", message.keys, error
             )
-            self._supply.holds.end(held, Ending.AGAIN)
+            self._prefetch.leases.end(lease, Disposition.REQUEUE)
         else:
-            self._supply.holds.end(held, Ending.DONE)
+            self._prefetch.leases.end(lease, Disposition.ACK)
 
     def _wants(self, topic: str, payload: dict[str, Any]) -> bool:
         if topic == self._topic:
@@ -129,19 +133,19 @@ class SharedQueue:
             binding.place.topic == topic and binding.wants(*how) for binding in self._bindings
         )
 
-    def hand_over(self, payload: dict[str, Any], held: Held) -> None:
+    def deliver(self, payload: dict[str, Any], lease: Lease) -> None:
         """Pass a message to the consumer, or requeue it if the consumer was cancelled."""
         if self._reader is None:
-            self._supply.end(held, Ending.AGAIN)
+            self._prefetch.end(lease, Disposition.REQUEUE)
         else:
-            self._reader(payload, held)
+            self._reader(payload, lease)
 
     async def close(self) -> None:
         """Leave the consumer group. Call on the event loop."""
-        await self._feeder.close()
+        await self._fetcher.close()
 
 
-async def size(link: Link, group: str, topics: list[str]) -> int:
+async def size(link: ClusterClient, group: str, topics: list[str]) -> int:
     """Return a group's backlog in `topics`, including the messages that are leased."""
     return sum([await _size(link.admin, group, topic) for topic in topics])
 
@@ -167,7 +171,7 @@ async def _committed(admin: AsyncAdmin, group: str, queue: MessageQueue) -> int 
         raise
 
 
-async def purge(link: Link, group: str, topics: list[str]) -> int:
+async def purge(link: ClusterClient, group: str, topics: list[str]) -> int:
     """Skip a group's backlog and return its size."""
     count = await size(link, group, topics)
     if count:
@@ -177,7 +181,7 @@ async def purge(link: Link, group: str, topics: list[str]) -> int:
     return count
 
 
-async def begin(link: Link, group: str, topic: str) -> None:
+async def begin(link: ClusterClient, group: str, topic: str) -> None:
     """Start a group at the end of an exchange's topic, unless it already has offsets there."""
     await link.ensure_topic(topic, is_exchange=True)
     await _ensure_group(link, group)
@@ -186,14 +190,14 @@ async def begin(link: Link, group: str, topic: str) -> None:
             await link.admin.set_committed(group, queue, await link.admin.offset_max(queue))
 
 
-async def delete(link: Link, group: str) -> None:
+async def delete(link: ClusterClient, group: str) -> None:
     """Delete a queue's topic, with all its messages, and its consumer group."""
     link.forget(group)
     await link.admin.delete_topic(group)
     await link.admin.delete_group(group)
 
 
-async def _ensure_group(link: Link, group: str) -> None:
+async def _ensure_group(link: ClusterClient, group: str) -> None:
     name = f"{group} group"
     if not link.knows(name):
         if group not in {config.name for config in await link.admin.groups()}:

@@ -11,10 +11,10 @@ from kombu.transport import virtual
 from kombu.utils.url import parse_url
 
 from dledger.celery.channel import Channel
-from dledger.celery.cluster_client import LINKS, Link
-from dledger.celery.inbox import Arrivals
+from dledger.celery.cluster_client import LINKS, ClusterClient
+from dledger.celery.inbox import Inbox
 from dledger.celery.mailboxes import Mailbox, open_mailbox
-from dledger.celery.naming import Binding, Names, is_for_replies, is_lonely
+from dledger.celery.naming import Binding, Names, is_for_replies, is_process_private
 from dledger.celery.options import PORT, Cluster, Options, nameservers, read_options, read_tls
 from dledger.errors import ClientError, ConfigError, DLedgerError, ReplicationError, RequestError
 from dledger.version import VERSION
@@ -40,13 +40,13 @@ class Transport(virtual.Transport):
         exchange_type=frozenset({"direct", "topic", "fanout"}),
     )
 
-    link: Link
+    link: ClusterClient
     names: Names
     options: Options
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self.arrivals = Arrivals()
+        self.arrivals = Inbox()
         self.bindings: dict[str, list[Binding]] = {}
         self._is_open = False
         self._hub: Any = None
@@ -61,14 +61,14 @@ class Transport(virtual.Transport):
         self.link = LINKS.take(_cluster(client))
         self._is_open = True
         try:
-            self.link.run(self._ask(client.connect_timeout or _CONNECT_S))
+            self.link.run(self._check_reachable(client.connect_timeout or _CONNECT_S))
             super().establish_connection()
         except BaseException:
             self.close_connection(self)
             raise
         return self
 
-    async def _ask(self, timeout_s: float) -> None:
+    async def _check_reachable(self, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
                 await self.link.admin.cluster()
@@ -95,7 +95,7 @@ class Transport(virtual.Transport):
             logger.debug("connection not closed cleanly: %s", error)
             self.arrivals.close()
         finally:
-            LINKS.give_back(self.link)
+            LINKS.release(self.link)
 
     async def _close(self) -> None:
         """Close the inbox's pipe on the thread that writes to it."""
@@ -109,13 +109,15 @@ class Transport(virtual.Transport):
 
     def declare_mailbox(self, queue: str, declared: dict[str, Any]) -> bool:
         """Create a mailbox if the queue is private to this process; return whether it is."""
-        is_for_one = declared.get("exclusive") or (is_lonely(queue) and declared.get("auto_delete"))
+        is_for_one = declared.get("exclusive") or (
+            is_process_private(queue) and declared.get("auto_delete")
+        )
         if not is_for_one and not is_for_replies(queue):
             return self.mailbox(queue) is not None
         expires_ms = (declared.get("arguments") or {}).get("x-expires")
         idle_max_s = None if expires_ms is None else expires_ms / 1000
         mailbox = open_mailbox(self.link, self.names.queue(queue), idle_max_s)
-        if is_for_replies(queue) or not is_lonely(queue):
+        if is_for_replies(queue) or not is_process_private(queue):
             mailbox.bind(self.names.own(queue))  # also reachable by name, without an exchange
         return True
 
@@ -140,7 +142,7 @@ class Transport(virtual.Transport):
         while not made:
             if not self.arrivals.wait(None if deadline is None else deadline - time.monotonic()):
                 raise TimeoutError
-            made = self.arrivals.make_calls()
+            made = self.arrivals.run_callbacks()
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
         """Deliver messages from the worker's event loop."""
@@ -148,8 +150,8 @@ class Transport(virtual.Transport):
         loop.add_reader(self.arrivals.descriptor(), self._on_readable)
 
     def _on_readable(self) -> None:
-        self.arrivals.hear()
-        self.arrivals.make_calls()
+        self.arrivals.drain_pipe()
+        self.arrivals.run_callbacks()
 
     # --- metadata -------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 C = TypeVar("C", bound=AsyncLifetime)
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-MOMENT_S: Final = 1.0  # grace period for handlers to exit after the drain timeout
+EXIT_GRACE_S: Final = 1.0  # grace period for handlers to exit after the drain timeout
 
 
 class AsyncApplication:
@@ -125,11 +125,11 @@ class AsyncApplication:
         closing = [consumer.close() for consumer in self._consumers]
         results = await asyncio.gather(*closing, return_exceptions=True)
         if self._runs:
-            _, late = await asyncio.wait(self._runs, timeout=MOMENT_S)
+            _, late = await asyncio.wait(self._runs, timeout=EXIT_GRACE_S)
             for run in late:  # the drain timeout has expired
                 run.cancel()
             if late:
-                await asyncio.wait(late, timeout=MOMENT_S)
+                await asyncio.wait(late, timeout=EXIT_GRACE_S)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
@@ -142,7 +142,7 @@ class AsyncApplication:
         before = {number: signal.getsignal(number) for number in SIGNALS}
         is_interrupted = False
 
-        def told(number: signal.Signals) -> None:
+        def on_signal(number: signal.Signals) -> None:
             nonlocal is_interrupted
             if number == signal.SIGINT and self._stopping.is_set() and me is not None:
                 is_interrupted = True
@@ -154,7 +154,7 @@ class AsyncApplication:
         try:
             for number in SIGNALS:
                 with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
-                    loop.add_signal_handler(number, told, number)
+                    loop.add_signal_handler(number, on_signal, number)
                     caught.append(number)
             yield
         except asyncio.CancelledError:

@@ -71,7 +71,7 @@ class FailureLog:
     def __init__(self, group: str) -> None:
         self._group = group
         self._left = _TRACES
-        self._silent = 0
+        self._suppressed = 0
         self._due = 0.0
 
     def note(
@@ -84,10 +84,10 @@ class FailureLog:
             self._left = _TRACES
             self._due = now + _PAUSE_S
         if self._left <= 0:
-            self._silent += 1
+            self._suppressed += 1
             return
         self._left -= 1
-        silent, self._silent = self._silent, 0
+        silent, self._suppressed = self._suppressed, 0
         count = 1 if isinstance(given, ReceivedMessage) else len(given)
         text = "".join(traceback.format_exception(error))
         readable = text.encode(errors="backslashreplace").decode()

@@ -33,10 +33,10 @@ NOT_IN_CURRENT_UNIT = 205
 GO_AWAY = 1500
 
 # Number of attempts made without a pause during a leader change. Later attempts back off.
-AT_ONCE_MAX = 3
+IMMEDIATE_RETRIES_MAX = 3
 
 # Rejections by a serving broker that another queue or broker might not repeat.
-REFUSED_HERE = frozenset(
+RETRY_ELSEWHERE_CODES = frozenset(
     {
         ResponseCode.TOPIC_NOT_EXIST,
         ResponseCode.NO_PERMISSION,
@@ -59,7 +59,7 @@ class Step(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RetryDecision:
     """Classification of a failed attempt.
 
     Attributes:
@@ -71,27 +71,27 @@ class Verdict:
     definite: bool
 
 
-def judge(error: DLedgerError) -> Verdict:
+def classify_error(error: DLedgerError) -> RetryDecision:
     """Classify the error of a failed attempt. The caller enforces deadlines."""
     match error:
         case NotAdmittedError():
-            return Verdict(Step.GIVE_UP, definite=True)
+            return RetryDecision(Step.GIVE_UP, definite=True)
         case ConnectFailedError() | NotLeaderError():
-            return Verdict(Step.FIND_LEADER, definite=True)
+            return RetryDecision(Step.FIND_LEADER, definite=True)
         case ConnectionLostError() | RequestTimeoutError():
-            return Verdict(Step.FIND_LEADER, definite=False)
+            return RetryDecision(Step.FIND_LEADER, definite=False)
         case BrokerResponseError(code=ResponseCode.SERVICE_NOT_AVAILABLE):
-            return Verdict(Step.FIND_LEADER, error.definite)
+            return RetryDecision(Step.FIND_LEADER, error.definite)
         case BrokerResponseError(definite=False):
-            return Verdict(Step.FIND_LEADER, definite=False)
+            return RetryDecision(Step.FIND_LEADER, definite=False)
         case FlowControlError():  # raised locally: too many requests in flight
-            return Verdict(Step.WAIT, definite=True)
+            return RetryDecision(Step.WAIT, definite=True)
         case BrokerResponseError() if error.code in BUSY:
-            return Verdict(Step.WAIT, definite=True)
-        case BrokerResponseError() if error.code in REFUSED_HERE:
-            return Verdict(Step.ELSEWHERE, definite=True)
+            return RetryDecision(Step.WAIT, definite=True)
+        case BrokerResponseError() if error.code in RETRY_ELSEWHERE_CODES:
+            return RetryDecision(Step.ELSEWHERE, definite=True)
         case _:
-            return Verdict(Step.GIVE_UP, error.definite)
+            return RetryDecision(Step.GIVE_UP, error.definite)
 
 
 def backoff_s(failures: int, first_s: float = 0.01, most_s: float = 0.5) -> float:

@@ -12,12 +12,12 @@ from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 
-SIDE_BY_SIDE_MAX: Final = 256
-_IMPATIENT_S: Final = 1.0
+CONCURRENT_CALLS_MAX: Final = 256
+_CLOSE_GRACE_S: Final = 1.0
 _T = TypeVar("_T")
 
 
-async def side_by_side(
+async def run_concurrently(
     calls: Sequence[Callable[[], Awaitable[_T]]],
 ) -> list[_T | DLedgerError]:
     """Run calls concurrently, in chunks of bounded size, and wait for all of them.
@@ -29,8 +29,8 @@ async def side_by_side(
         BaseException: The first exception that is not a `DLedgerError`.
     """
     results: list[_T | DLedgerError] = []
-    for start in range(0, len(calls), SIDE_BY_SIDE_MAX):
-        chunk = calls[start : start + SIDE_BY_SIDE_MAX]
+    for start in range(0, len(calls), CONCURRENT_CALLS_MAX):
+        chunk = calls[start : start + CONCURRENT_CALLS_MAX]
         for result in await asyncio.gather(*(call() for call in chunk), return_exceptions=True):
             if isinstance(result, BaseException) and not isinstance(result, DLedgerError):
                 raise result
@@ -38,12 +38,14 @@ async def side_by_side(
     return results
 
 
-async def hurry(closing: asyncio.Task[None], disconnect: Callable[[], Awaitable[None]]) -> None:
+async def finish_closing(
+    closing: asyncio.Task[None], disconnect: Callable[[], Awaitable[None]]
+) -> None:
     """Wait briefly for a client to close, then disconnect it to abort the remaining work.
 
     Used when the event loop is shutting down and the caller of `close` no longer waits.
     """
-    await asyncio.wait({closing}, timeout=_IMPATIENT_S)
+    await asyncio.wait({closing}, timeout=_CLOSE_GRACE_S)
     if not closing.done():
         await disconnect()
         await closing

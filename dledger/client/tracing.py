@@ -45,7 +45,7 @@ _KEYS_LENGTH_MAX: Final = 8000
 _GROUP: Final = "_INNER_TRACE_PRODUCER"
 
 
-class Handed(NamedTuple):
+class DeliveryTrace(NamedTuple):
     """Trace id and start time of a delivery in progress."""
 
     request_id: str
@@ -61,7 +61,7 @@ class Tracer:
         self._records: deque[Record] = deque()
         self._prefix = ""
         self._numbers = itertools.count()
-        self._turn = 0
+        self._send_count = 0
         self._task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self.dropped = 0
@@ -118,9 +118,9 @@ class Tracer:
         if message.topic != TRACE_TOPIC:
             future.add_done_callback(decided)
 
-    def handed(self, message: ReceivedMessage) -> Handed:
+    def handed(self, message: ReceivedMessage) -> DeliveryTrace:
         """Record that a message is being passed to a handler."""
-        handed = Handed(f"{self._prefix}{next(self._numbers):016X}", self._session.now_ms())
+        handed = DeliveryTrace(f"{self._prefix}{next(self._numbers):016X}", self._session.now_ms())
         self._add(
             Delivering(
                 time_ms=self._session.wall_ms(),
@@ -133,7 +133,7 @@ class Tracer:
         )
         return handed
 
-    def finished(self, handed: Handed, message: ReceivedMessage, *, success: bool) -> None:
+    def finished(self, handed: DeliveryTrace, message: ReceivedMessage, *, success: bool) -> None:
         """Record that a handler has finished with a message."""
         self._add(
             Delivered(
@@ -181,7 +181,7 @@ class Tracer:
         names = sorted({queue.broker_name for queue in route.publish_queues})
         if not names:
             raise RouteNotFoundError(f"topic {TRACE_TOPIC} has no writable queue")
-        self._turn += 1
+        self._send_count += 1
         header = SendMessageHeaderV2(
             producer_group=f"{_GROUP}-{self._group}"[:120],
             topic=TRACE_TOPIC,
@@ -190,7 +190,10 @@ class Tracer:
             properties=encode_properties({Property.KEYS: _keys(batch)}).decode(),
         )
         await self._session.call_leader(
-            names[self._turn % len(names)], RequestCode.SEND_MESSAGE_V2, header, encode_trace(batch)
+            names[self._send_count % len(names)],
+            RequestCode.SEND_MESSAGE_V2,
+            header,
+            encode_trace(batch),
         )
 
 

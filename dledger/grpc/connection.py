@@ -68,7 +68,7 @@ class Stream:
     """An HTTP/2 stream with its send buffer and message decoder."""
 
     decoder: MessageDecoder | None = None
-    has_heard_all = False  # the peer has sent END_STREAM
+    is_remote_closed = False  # the peer has sent END_STREAM
     is_over = False  # nothing more can be sent
     received_bytes = 0  # since the last WINDOW_UPDATE
     unwritten_bytes = 0  # buffered for flow control or until the end of the loop iteration
@@ -103,7 +103,7 @@ class Stream:
         self._ends_with_data = self.is_over = True
         return True
 
-    def drain(self, out: list[bytes | memoryview], room: int) -> int:
+    def drain(self, out: list[bytes | memoryview], available: int) -> int:
         """Move buffered data into one DATA frame.
 
         Args:
@@ -114,17 +114,17 @@ class Stream:
             The number of data bytes moved. 0 if nothing is buffered or a window is exhausted.
         """
         waiting = self._waiting
-        room = min(room, self.window, FRAME_BYTES_MAX)
-        if not waiting or room <= 0:
+        available = min(available, self.window, FRAME_BYTES_MAX)
+        if not waiting or available <= 0:
             return 0
         head_at, size = len(out), 0
         out.append(b"")
-        while waiting and size < room:
+        while waiting and size < available:
             piece = waiting[0]
-            if len(piece) > room - size:
+            if len(piece) > available - size:
                 piece = memoryview(piece)
-                waiting[0] = piece[room - size :]
-                piece = piece[: room - size]
+                waiting[0] = piece[available - size :]
+                piece = piece[: available - size]
             else:
                 waiting.popleft()
             out.append(piece)
@@ -171,7 +171,7 @@ class Connection(asyncio.Protocol, Generic[S]):
         self._transport: asyncio.Transport | None = None
         self._fields = HeaderDecoder()
         self._rest = b""  # unprocessed input
-        self._is_greeted = False
+        self._has_preface = False
         # partial header block: id, flags, data
         self._block: tuple[int, int, bytearray] | None = None
         self._continuations = 0
@@ -183,7 +183,7 @@ class Connection(asyncio.Protocol, Generic[S]):
         self._out: list[bytes | memoryview] = []
         self._is_write_paused = False
         self._block_prefix = b""  # prepended to the next outgoing header block
-        self._was_heard = True
+        self._has_received = True
         self._idle_frames = 0
 
     # --- public interface ---
@@ -209,7 +209,7 @@ class Connection(asyncio.Protocol, Generic[S]):
         transport = self._transport
         if self.is_closing or transport is None:
             return
-        if self._is_greeted:
+        if self._has_preface:
             last_id = self._last_id if self._last_taken is None else self._last_taken
             self._write(encode_goaway(last_id, code, text))
         self.flush()
@@ -232,11 +232,11 @@ class Connection(asyncio.Protocol, Generic[S]):
 
     # --- hooks for subclasses ---
 
-    def _greet(self, data: bytes) -> bytes | None:
+    def _read_preface(self, data: bytes) -> bytes | None:
         """Consume the connection preface. Return the remaining bytes, or None if incomplete."""
         raise NotImplementedError
 
-    def _may_go_on(self) -> bool:
+    def _may_continue(self) -> bool:
         """Return whether to process the next frame now. If not, the subclass must resume later."""
         return True
 
@@ -282,12 +282,12 @@ class Connection(asyncio.Protocol, Generic[S]):
         """Process received bytes. A protocol error closes the connection."""
         if self.is_closing:
             return
-        self._was_heard = True
+        self._has_received = True
         if self._rest:
             data = self._rest + data
         try:
-            if not self._is_greeted:
-                greeted = self._greet(data)
+            if not self._has_preface:
+                greeted = self._read_preface(data)
                 if greeted is None:
                     self._rest = data
                     return
@@ -336,7 +336,7 @@ class Connection(asyncio.Protocol, Generic[S]):
                 return data[start - HEAD_BYTES :]
             if self._block is not None and kind != _CONTINUATION:
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, "a header block was interrupted")
-            if not self._may_go_on():
+            if not self._may_continue():
                 return data[start - HEAD_BYTES :]
             if kind == _DATA:
                 self._take_data(stream_id & WINDOW_MAX, flags, data[start:at])
@@ -364,7 +364,7 @@ class Connection(asyncio.Protocol, Generic[S]):
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"data on stream {stream_id}, not open")
             self._count_idle()
             return  # closed locally before the peer learned of it
-        if stream.has_heard_all:
+        if stream.is_remote_closed:
             raise Http2Error(ErrorCode.STREAM_CLOSED, f"data after the end of stream {stream_id}")
         size = len(data)
         if flags & PADDED:
@@ -558,7 +558,7 @@ class Connection(asyncio.Protocol, Generic[S]):
 
     def _on_finished(self, stream: S) -> None:
         """Handle the sending of a stream's final frame."""
-        if stream.has_heard_all:
+        if stream.is_remote_closed:
             self._forget(stream)
 
 

@@ -109,10 +109,10 @@ class HeaderDecoder:
 
     def _keep(self, field: Field) -> None:
         size = len(field[0]) + len(field[1]) + _ENTRY_BYTES
-        room = self._capacity - size
-        if self._size > room:
-            self._shrink(room)
-        if room >= 0:  # an oversized entry empties the table and is not added
+        available = self._capacity - size
+        if self._size > available:
+            self._shrink(available)
+        if available >= 0:  # an oversized entry empties the table and is not added
             self._table.insert(_STATIC_COUNT, field)
             self._size += size
 

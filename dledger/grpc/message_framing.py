@@ -44,7 +44,7 @@ class MessageDecoder:
         return len(self._message)
 
     @property
-    def is_between(self) -> bool:
+    def is_at_boundary(self) -> bool:
         """Whether the data received so far ends at a message boundary."""
         return not self._head and not self._missing
 

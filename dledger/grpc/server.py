@@ -24,23 +24,25 @@ from dledger.grpc.server_connection import ServerConnection
 from dledger.net.addresses import join_address, plain_host
 from dledger.net.descriptors import is_reserved
 from dledger.net.sockets import ACCEPTED_SILENT_S, close_listener, keep_alive
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.stream import MakeProtocol
 
 logger = logging.getLogger(__name__)
 
-FRAMES_PER_TURN: Final = 256  # a unary call has two frames
+FRAMES_PER_ITERATION: Final = 256  # a unary call has two frames
 # Time limit per iteration: on a busy machine the frame limit alone can exceed the election timeout.
-TURN_S: Final = 0.01
-_FRAMES_PER_LOOK: Final = 16  # frames between clock readings
+ITERATION_S: Final = 0.01
+_FRAMES_PER_CLOCK_CHECK: Final = 16  # frames between clock readings
 
 
-class Turns:
+class FrameBudget:
     """Budget of frames per loop iteration, shared by all connections. Use on the event loop."""
 
-    def __init__(self, frames_max: int = FRAMES_PER_TURN, turn_s: float = TURN_S) -> None:
+    def __init__(
+        self, frames_max: int = FRAMES_PER_ITERATION, iteration_s: float = ITERATION_S
+    ) -> None:
         self._frames_max = frames_max
-        self._turn_s = turn_s
+        self._iteration_s = iteration_s
         self._left = frames_max
         self._ends_at = 0.0
         self._is_counting = False
@@ -50,18 +52,18 @@ class Turns:
         """Charge one frame to the budget. Return False if the budget is spent."""
         if not self._is_counting:
             self._is_counting = True
-            self._ends_at = time.monotonic() + self._turn_s
+            self._ends_at = time.monotonic() + self._iteration_s
             asyncio.get_running_loop().call_soon(self._begin)
         if not self._left:
             return False
         self._left -= 1
-        if not self._left % _FRAMES_PER_LOOK and time.monotonic() > self._ends_at:
+        if not self._left % _FRAMES_PER_CLOCK_CHECK and time.monotonic() > self._ends_at:
             self._left = 0
         return True
 
-    def wait(self, go_on: Callable[[], None]) -> None:
+    def wait(self, resume: Callable[[], None]) -> None:
         """Queue a callback for a later loop iteration, in FIFO order."""
-        self._waiting.append(go_on)
+        self._waiting.append(resume)
 
     def _begin(self) -> None:
         self._left = self._frames_max
@@ -73,7 +75,7 @@ class Turns:
 
 
 TLS_ONLY: Final = "this server requires TLS: enable it in the client's configuration"
-_LOOK_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 1.0
 _REFUSED_MAX: Final = 64  # rejected connections kept open so that they can read the reason
 _CLOSE_S: Final = 1.0  # time for clients to read their last responses
 
@@ -112,7 +114,7 @@ class GrpcServer:
         load: Callable[[], Awaitable[Service]],
         limits: GrpcLimits | None = None,
         *,
-        entrance: Entrance | None = None,
+        acceptor: Acceptor | None = None,
         remoting_port: int = 0,
     ) -> None:
         """Create a server.
@@ -129,9 +131,9 @@ class GrpcServer:
         self.remoting_port = remoting_port
         self.service: Service | None = None
         self.inflight_bytes = 0
-        self.turns = Turns()
+        self.frame_budget = FrameBudget()
         self._load = load
-        self._entrance = entrance
+        self._acceptor = acceptor
         self._loading: asyncio.Task[None] | None = None
         self._connections: dict[ServerConnection, None] = {}
         self._refused: dict[ServerConnection, None] = {}
@@ -160,10 +162,10 @@ class GrpcServer:
             ConfigError: The address cannot be bound.
         """
         make: MakeProtocol = partial(ServerConnection, self)
-        if self._entrance is not None:
-            make_refusal = partial(ServerConnection, self, TLS_ONLY)
-            make = self._entrance.protect(
-                make, "grpc", protocols=("h2",), make_refusal=make_refusal
+        if self._acceptor is not None:
+            make_rejection = partial(ServerConnection, self, TLS_ONLY)
+            make = self._acceptor.protect(
+                make, "grpc", protocols=("h2",), make_rejection=make_rejection
             )
         loop = asyncio.get_running_loop()
         try:
@@ -185,11 +187,11 @@ class GrpcServer:
         self._is_stopping = True
         if self._listener is not None:
             await close_listener(self._listener)
-        if self._entrance is not None:
-            await self._entrance.send_away("grpc")
+        if self._acceptor is not None:
+            await self._acceptor.close_pending("grpc")
         for connection in self.connections:
             connection.leave("the server is stopping")
-        await self._wait_until(lambda: not self._owes_answers, drain_s)
+        await self._wait_until(lambda: not self._has_unary_calls, drain_s)
         for connection in self.connections:
             for call in list(connection.streams.values()):
                 call.end(GrpcStatus.UNAVAILABLE, "the server is stopping")
@@ -211,7 +213,7 @@ class GrpcServer:
         return self.inflight_bytes > self.limits.inflight_bytes_max
 
     @property
-    def why_full(self) -> str:
+    def overload_message(self) -> str:
         """Error message for calls rejected because the server is full."""
         return f"{self.inflight_bytes} bytes of requests are in flight"
 
@@ -236,9 +238,9 @@ class GrpcServer:
         """Register or reject a new connection."""
         sock: Any = transport.get_extra_info("socket")
         if self._is_stopping:
-            self._turn_away(connection, "the server is stopping")
+            self._reject_quietly(connection, "the server is stopping")
         elif connection.refusal:
-            self._turn_away(connection, connection.refusal)
+            self._reject_quietly(connection, connection.refusal)
         elif len(self._connections) >= self.limits.connections_max:
             self._refuse(connection, f"connections_max = {self.limits.connections_max} is reached")
         elif sock is not None and is_reserved(sock.fileno()):
@@ -247,13 +249,15 @@ class GrpcServer:
             keep_alive(sock, ACCEPTED_SILENT_S)
             self._connections[connection] = None
             if self._sweep is None:
-                self._sweep = asyncio.get_running_loop().call_later(_LOOK_S, self._look)
+                self._sweep = asyncio.get_running_loop().call_later(
+                    _CHECK_INTERVAL_S, self._check_connections
+                )
 
     def _refuse(self, connection: ServerConnection, why: str) -> None:
         logger.warning("connection refused: %s peer=%s", why, connection.peer)
-        self._turn_away(connection, why)
+        self._reject_quietly(connection, why)
 
-    def _turn_away(self, connection: ServerConnection, why: str) -> None:
+    def _reject_quietly(self, connection: ServerConnection, why: str) -> None:
         connection.refuse(why)
         if len(self._refused) >= _REFUSED_MAX:
             connection.abort()
@@ -282,7 +286,7 @@ class GrpcServer:
             self._changed.set()
 
     @property
-    def _owes_answers(self) -> bool:
+    def _has_unary_calls(self) -> bool:
         # Client-streaming calls stay open indefinitely, so draining does not wait for them.
         calls = (call for each in self._connections for call in each.streams.values())
         return any(call.sink is None for call in calls)
@@ -295,11 +299,11 @@ class GrpcServer:
                     changed.clear()
                     await changed.wait()
 
-    def _look(self) -> None:
+    def _check_connections(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
         for connection in self.connections:
-            connection.look(now, self.limits.idle_timeout_s)
+            connection.check_timeouts(now, self.limits.idle_timeout_s)
         unread = sum(connection.waiting_bytes for connection in self._connections)
         if unread > self.limits.unread_bytes_total_max:
             most = max(self._connections, key=lambda connection: connection.waiting_bytes)
@@ -311,4 +315,8 @@ class GrpcServer:
             )
             most.abort()
         # The periodic check runs only while there are connections.
-        self._sweep = loop.call_later(_LOOK_S, self._look) if self._connections else None
+        self._sweep = (
+            loop.call_later(_CHECK_INTERVAL_S, self._check_connections)
+            if self._connections
+            else None
+        )

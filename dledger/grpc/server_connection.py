@@ -70,9 +70,9 @@ def parse_metadata(fields: list[Field]) -> dict[str, str]:
     """
     metadata = dict(fields)
     if len(metadata) == len(fields):
-        flaw = _flaw_of(tuple(metadata))  # cached: clients send the same names in every call
+        flaw = _header_error(tuple(metadata))  # cached: clients send the same names in every call
     else:
-        flaw = _flaw_of(tuple([name for name, _ in fields]))
+        flaw = _header_error(tuple([name for name, _ in fields]))
     if flaw:
         raise ValueError(flaw)
     return metadata if len(metadata) == len(fields) else _joined(fields)
@@ -90,7 +90,7 @@ def _joined(fields: list[Field]) -> dict[str, str]:
 
 
 @lru_cache(maxsize=128)
-def _flaw_of(names: tuple[str, ...]) -> str:
+def _header_error(names: tuple[str, ...]) -> str:
     """Return why these header names are invalid for a request, or an empty string."""
     pseudo = [name for name in names if name.startswith(":")]
     if not _REQUIRED <= set(pseudo) <= _PSEUDO or len(set(pseudo)) != len(pseudo):
@@ -120,7 +120,7 @@ def parse_timeout(text: str | None) -> float:
     return int(digits) * unit
 
 
-def describe_stranger(data: bytes, remoting_port: int) -> str:
+def describe_wrong_protocol(data: bytes, remoting_port: int) -> str:
     """Guess a non-HTTP/2 client's protocol from its first bytes, and return a hint for the log."""
     if data[:1] in (b"\x00", b"\x01"):  # length prefix of a remoting frame, at most 16 MiB
         return f"a remoting client connected to the gRPC port; the remoting port is {remoting_port}"
@@ -133,7 +133,7 @@ def describe_stranger(data: bytes, remoting_port: int) -> str:
 
 GREETING_TIMEOUT_S: Final = 10.0
 REQUEST_TIMEOUT_S: Final = 60.0  # from a unary call's headers to the end of its message
-ANSWERED_S: Final = 1.0  # how long after a response a cancellation still triggers `on_closed`
+LATE_CANCEL_S: Final = 1.0  # how long after a response a cancellation still triggers `on_closed`
 
 # Response headers and OK trailers are constant, so they are encoded once. `:status 200` and the
 # name `content-type` come from the HPACK static table.
@@ -144,8 +144,8 @@ _HEADERS_START = encode_frame(FrameType.HEADERS, END_HEADERS, 0, _HEADERS_BLOCK)
 _OK_START = encode_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, 0, _OK_BLOCK)[:5]
 
 # A unary response up to its message: HEADERS frame, DATA frame header, message prefix.
-_ANSWER = struct.Struct(f">5sL{len(_HEADERS_BLOCK)}sBHHLBL")
-_ANSWER_OK = struct.Struct(f">5sL{len(_OK_BLOCK)}s")
+_RESPONSE_HEAD = struct.Struct(f">5sL{len(_HEADERS_BLOCK)}sBHHLBL")
+_OK_TRAILERS = struct.Struct(f">5sL{len(_OK_BLOCK)}s")
 
 
 class ServerCall(Stream):
@@ -157,7 +157,7 @@ class ServerCall(Stream):
     message: bytes | None = None  # unary request, buffered until END_STREAM
     request_bytes = 0  # this call's share of the server's `inflight_bytes`
     is_taken = False  # dispatched to the service
-    answered_at = 0.0
+    responded_at = 0.0
     _has_headers = False
 
     def __init__(
@@ -197,10 +197,10 @@ class ServerCall(Stream):
             return
         self.is_over = True
         number = self.id
-        head = _ANSWER.pack(
+        head = _RESPONSE_HEAD.pack(
             _HEADERS_START, number, _HEADERS_BLOCK, 0, size, 0, number, 0, size - PREFIX_BYTES
         )
-        connection.write_answer(head, message, _ANSWER_OK.pack(_OK_START, number, _OK_BLOCK))
+        connection.write_response(head, message, _OK_TRAILERS.pack(_OK_START, number, _OK_BLOCK))
         connection.finished(self)
 
     def flush(self) -> None:
@@ -215,7 +215,7 @@ class ServerCall(Stream):
             self._has_headers = True
             self.connection.write_headers(self.id, 0, _HEADERS_BLOCK)
         self.send(encode_message(message))
-        self.connection.look_unread(self)
+        self.connection.check_unread(self)
 
     def end(self, status: int = GrpcStatus.OK, text: str = "") -> None:
         """See `calls.Call.end`."""
@@ -241,23 +241,23 @@ class ServerConnection(Connection[ServerCall]):
         self._server = server
         self._limits = server.limits
         self._service: calls.Service | None = None
-        self._silent_looks = 0
+        self._idle_checks = 0
         self._is_waiting = False  # paused until the frame budget is renewed
         # Completed calls that still have `on_closed` set, in case the client cancels late.
-        self._answered: dict[int, ServerCall] = {}
+        self._responded: dict[int, ServerCall] = {}
 
     def __repr__(self) -> str:
         return f"<ServerConnection {self.peer} calls={len(self.streams)}>"
 
     def refuse(self, why: str) -> None:
         """Reject the connection with GOAWAY and close it."""
-        self._is_greeted = True
+        self._has_preface = True
         self._write(encode_settings({}))
         self.close(ErrorCode.ENHANCE_YOUR_CALM, why)
 
     def leave(self, why: str) -> None:
         """Send GOAWAY. Open calls continue, and new calls are ignored."""
-        if self._is_greeted and self._last_taken is None and not self.is_closing:
+        if self._has_preface and self._last_taken is None and not self.is_closing:
             self._last_taken = self._last_id
             self._write(encode_goaway(self._last_id, ErrorCode.NO_ERROR, why))
 
@@ -274,14 +274,14 @@ class ServerConnection(Connection[ServerCall]):
         """Send a header block."""
         self._write(self._encode_headers(stream_id, flags, block))
 
-    def write_answer(self, head: bytes, message: bytes, end: bytes) -> None:
+    def write_response(self, head: bytes, message: bytes, end: bytes) -> None:
         """Buffer a pre-framed unary response."""
         out = self._out
         if not out:
             self._loop.call_soon(self.flush)
         out += (head, message, end)
 
-    def look_unread(self, call: ServerCall) -> None:
+    def check_unread(self, call: ServerCall) -> None:
         """Reset a call if the connection's unread data exceeds the limit."""
         if self.waiting_bytes > self._limits.unread_bytes_max:
             limit = self._limits.unread_bytes_max
@@ -292,16 +292,16 @@ class ServerConnection(Connection[ServerCall]):
                 self.peer,
             )
             self.reset(call, ErrorCode.ENHANCE_YOUR_CALM)
-            _tell_closed(call)
+            _notify_closed(call)
 
     def finished(self, call: ServerCall) -> None:
         """Close a call whose response has been sent."""
-        if not call.has_heard_all:  # tell the client to stop sending
+        if not call.is_remote_closed:  # tell the client to stop sending
             self._write(encode_reset(call.id, ErrorCode.NO_ERROR))
         self._forget(call)
         if call.on_closed is not None:
-            call.answered_at = self._loop.time()
-            self._answered[call.id] = call
+            call.responded_at = self._loop.time()
+            self._responded[call.id] = call
 
     def _on_finished(self, stream: ServerCall) -> None:
         self.finished(stream)
@@ -324,19 +324,19 @@ class ServerConnection(Connection[ServerCall]):
         for stream in list(self.streams.values()):
             stream.cut()
             self._forget(stream)
-            _tell_closed(stream)
-        self._answered.clear()  # a client that got its response may continue on another connection
+            _notify_closed(stream)
+        self._responded.clear()  # a client that got its response may continue on another connection
         self._server.left(self, self._service)
         self._service = None
 
-    def _greet(self, data: bytes) -> bytes | None:
+    def _read_preface(self, data: bytes) -> bytes | None:
         if not data.startswith(PREFACE):
             if PREFACE.startswith(data):
                 return None
             self._rest = b""
             logger.warning(
                 "connection closed: %s peer=%s",
-                describe_stranger(data, self._server.remoting_port),
+                describe_wrong_protocol(data, self._server.remoting_port),
                 self.peer,
             )
             self.close()
@@ -349,7 +349,7 @@ class ServerConnection(Connection[ServerCall]):
             self._server.load_service()
             return None
         self._service = service
-        self._is_greeted = True
+        self._has_preface = True
         settings = {
             Setting.MAX_CONCURRENT_STREAMS: self._limits.calls_per_connection_max,
             Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW,
@@ -361,22 +361,22 @@ class ServerConnection(Connection[ServerCall]):
 
     def service_loaded(self) -> None:
         """Process the input that arrived while the service was loading."""
-        if self._transport is not None and not self.is_closing and not self._is_greeted:
+        if self._transport is not None and not self.is_closing and not self._has_preface:
             self._transport.resume_reading()
             if self._rest:
                 self.data_received(b"")
 
-    def _may_go_on(self) -> bool:
-        turns = self._server.turns
-        if turns.take():
+    def _may_continue(self) -> bool:
+        frame_budget = self._server.frame_budget
+        if frame_budget.take():
             return True
         if not self._is_waiting and self._transport is not None:
             self._is_waiting = True
             self._transport.pause_reading()
-            turns.wait(self._go_on)
+            frame_budget.wait(self._resume)
         return False
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Process the input that exceeded an earlier iteration's frame budget."""
         self._is_waiting = False
         if self._transport is None or self.is_closing:
@@ -424,7 +424,7 @@ class ServerConnection(Connection[ServerCall]):
             call.is_taken = True
             self._run(call, self._open_stream, service, call)
         elif not is_own:
-            call.has_heard_all = is_last
+            call.is_remote_closed = is_last
             call.end(GrpcStatus.UNIMPLEMENTED, f"there is no {path}; the service is {prefix}")
             return
         if is_last:
@@ -457,13 +457,13 @@ class ServerConnection(Connection[ServerCall]):
         if stream is None:
             self._count_idle()
             return
-        if not is_last or stream.has_heard_all:
+        if not is_last or stream.is_remote_closed:
             raise Http2Error(ErrorCode.PROTOCOL_ERROR, "header fields in the middle of a stream")
         self._on_data(stream, b"", is_last=True)
 
     def _on_data(self, stream: ServerCall, data: bytes, is_last: bool) -> None:
         if is_last:
-            stream.has_heard_all = True
+            stream.is_remote_closed = True
         if stream.is_over:
             return
         if is_last and len(data) >= PREFIX_BYTES and stream.decoder is None and not stream.sink:
@@ -498,14 +498,14 @@ class ServerConnection(Connection[ServerCall]):
         if not call.is_over:
             self._server.inflight_bytes += held - call.request_bytes
             call.request_bytes = held
-            self._check_room()
+            self._check_capacity()
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         if self._server.is_full:
-            raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, self._server.why_full)
+            raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, self._server.overload_message)
 
     def _on_request_end(self, call: ServerCall) -> None:
-        if call.decoder is not None and not call.decoder.is_between:
+        if call.decoder is not None and not call.decoder.is_at_boundary:
             call.end(GrpcStatus.INVALID_ARGUMENT, "the request ends within a message")
         elif call.sink is not None:
             self._run(call, call.sink.on_half_closed)
@@ -521,7 +521,7 @@ class ServerConnection(Connection[ServerCall]):
         server.inflight_bytes += size - call.request_bytes
         call.request_bytes = size
         if server.inflight_bytes > self._limits.inflight_bytes_max:
-            call.end(GrpcStatus.RESOURCE_EXHAUSTED, server.why_full)
+            call.end(GrpcStatus.RESOURCE_EXHAUSTED, server.overload_message)
             return
         call.is_taken = True
         service = self._service
@@ -541,37 +541,37 @@ class ServerConnection(Connection[ServerCall]):
             call.end(GrpcStatus.INTERNAL, "internal server error; see the server's log")
 
     def _on_reset(self, stream: ServerCall, code: int) -> None:
-        _tell_closed(stream)
+        _notify_closed(stream)
 
     def _on_late_reset(self, stream_id: int, code: int) -> None:
-        call = self._answered.pop(stream_id, None)
+        call = self._responded.pop(stream_id, None)
         if call is not None and code == ErrorCode.CANCEL:
-            _tell_closed(call)
+            _notify_closed(call)
 
     # --- periodic checks ---
 
-    def look(self, now: float, idle_timeout_s: float) -> None:
+    def check_timeouts(self, now: float, idle_timeout_s: float) -> None:
         """Expire overdue calls, and ping or close an idle connection. Called every second."""
         self._idle_frames = 0
-        for number, call in list(self._answered.items()):
-            if call.answered_at < now - ANSWERED_S:
-                del self._answered[number]
+        for number, call in list(self._responded.items()):
+            if call.responded_at < now - LATE_CANCEL_S:
+                del self._responded[number]
         for stream in list(self.streams.values()):
             if stream.deadline <= now:
                 self._expire(stream, "its deadline has passed")
             elif not stream.is_taken and now - stream.began > REQUEST_TIMEOUT_S:
                 self._expire(stream, f"no whole request within {REQUEST_TIMEOUT_S:g} s")
-        if self._was_heard:
-            self._was_heard = False
-            self._silent_looks = 0
+        if self._has_received:
+            self._has_received = False
+            self._idle_checks = 0
             return
-        self._silent_looks += 1
-        if not self._is_greeted:
-            if self._silent_looks > GREETING_TIMEOUT_S:
+        self._idle_checks += 1
+        if not self._has_preface:
+            if self._idle_checks > GREETING_TIMEOUT_S:
                 self.close()
-        elif self._silent_looks > idle_timeout_s:
+        elif self._idle_checks > idle_timeout_s:
             self.close(ErrorCode.NO_ERROR, f"nothing received for {idle_timeout_s:g} s")
-        elif self.streams and self._silent_looks == idle_timeout_s // 2:
+        elif self.streams and self._idle_checks == idle_timeout_s // 2:
             self._write(encode_frame(FrameType.PING, 0, 0, b"dledger?"))
 
     def _expire(self, call: ServerCall, why: str) -> None:
@@ -579,7 +579,7 @@ class ServerConnection(Connection[ServerCall]):
             self.reset(call, ErrorCode.CANCEL)
         else:
             call.end(GrpcStatus.DEADLINE_EXCEEDED, why)
-        _tell_closed(call)
+        _notify_closed(call)
 
 
 def encode_status(status: int, text: str) -> bytes:
@@ -588,7 +588,7 @@ def encode_status(status: int, text: str) -> bytes:
     return block + encode_field("grpc-message", encode_status_text(text)) if text else block
 
 
-def _tell_closed(call: ServerCall) -> None:
+def _notify_closed(call: ServerCall) -> None:
     """Invoke a call's `on_closed` callback, at most once."""
     callback, call.on_closed = call.on_closed, None
     if callback is None:

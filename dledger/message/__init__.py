@@ -14,7 +14,7 @@ from dledger.message.batch import (
     encode_batch_element,
     iter_batch,
 )
-from dledger.message.batch_decoder import decode_run
+from dledger.message.batch_decoder import decode_stored_batch
 from dledger.message.compression import compress_body, decompress_body
 from dledger.message.ids import (
     UniqueKeyGenerator,
@@ -75,7 +75,7 @@ from dledger.message.records import (
     with_reconsume_times,
     with_store_host,
 )
-from dledger.message.uniform_batch import SimilarBatch, StoredRun, similar_batch
+from dledger.message.uniform_batch import StoredBatch, UniformBatch, decode_uniform_batch
 
 __all__ = [
     "NORMAL_MARK",
@@ -95,9 +95,9 @@ __all__ = [
     "ReceiptHandle",
     "ReceivedMessage",
     "Rejection",
-    "SimilarBatch",
-    "StoredRun",
+    "StoredBatch",
     "StoredTemplate",
+    "UniformBatch",
     "UniqueKeyGenerator",
     "add_to_batch",
     "compress_body",
@@ -105,9 +105,10 @@ __all__ = [
     "decode_handle",
     "decode_properties",
     "decode_receipt",
-    "decode_run",
     "decode_start_offsets",
     "decode_stored",
+    "decode_stored_batch",
+    "decode_uniform_batch",
     "decompress_body",
     "encode_batch",
     "encode_batch_element",
@@ -128,7 +129,6 @@ __all__ = [
     "pack_host",
     "parse_offset_message_id",
     "retry_mark",
-    "similar_batch",
     "split_keys",
     "stored_properties",
     "stored_reconsume_times",

@@ -15,7 +15,7 @@ import struct
 
 from dledger.codes import MessageFlag
 from dledger.message.ids import format_host
-from dledger.message.properties import KEY_BYTES, KEY_MARK, Property, SimilarProperties
+from dledger.message.properties import KEY_BYTES, KEY_MARK, PropertiesCache, Property
 from dledger.message.records import (
     MAGIC_V1,
     STORED_HEAD,
@@ -30,10 +30,10 @@ _LENGTH = struct.Struct(">H").unpack_from
 # Like `STORED_HEAD`, but with shared fields as raw bytes: magic; queue id and flag; sys flag; store
 # host through prepared offset.
 _FRONT = struct.Struct(">I4sI8sqq4sq8sq20si").unpack_from
-_FRUITLESS_MAX = 8  # failed attempts per response before `_decode_uniform` is no longer tried
+_MISSES_MAX = 8  # failed attempts per response before `_decode_uniform` is no longer tried
 
 
-def decode_run(
+def decode_stored_batch(
     buffer: bytes, *, broker_name: str = "", packed: list[ReceivedMessage] | None = None
 ) -> list[ReceivedMessage]:
     """Decode the messages of a pull or query body. A faster equivalent of `iter_stored`.
@@ -52,14 +52,14 @@ def decode_run(
     messages: list[ReceivedMessage] = []
     add = messages.append
     unpack = STORED_HEAD.unpack_from
-    similar = SimilarProperties()
-    decode_properties = similar.decode
+    cache = PropertiesCache()
+    decode_properties = cache.decode
     # Raw and decoded values of the previous message.
     topic_raw = born_raw = store_raw = b""
     topic = born_host = store_host = ""
     at = 0
     end = len(buffer)
-    fruitless = 0
+    misses = 0
     while at < end:
         if end - at >= STORED_SIZE_MIN:
             (
@@ -115,9 +115,9 @@ def decode_run(
                             broker_name,
                         )
                     )
-                    if stop < end and fruitless < _FRUITLESS_MAX:
-                        at = _decode_alike(buffer, at, raw_at, messages, similar)
-                        fruitless += at == stop
+                    if stop < end and misses < _MISSES_MAX:
+                        at = _decode_uniform(buffer, at, raw_at, messages, cache)
+                        misses += at == stop
                     else:
                         at = stop
                     continue
@@ -129,12 +129,12 @@ def decode_run(
     return messages
 
 
-def _decode_alike(
+def _decode_uniform(
     buffer: bytes,
     at: int,
     raw_at: int,
     messages: list[ReceivedMessage],
-    similar: SimilarProperties,
+    cache: PropertiesCache,
 ) -> int:
     """Decode the following messages for as long as they resemble `messages[-1]`.
 
@@ -158,12 +158,12 @@ def _decode_alike(
     if rest_length < 1:
         return stop
     back = _back(raw_at - topic_at + len(KEY_MARK), rest_length)
-    _, magic, _, place, _, _, flags, _, born_raw, _, ids, _ = _FRONT(buffer, at)
+    _, magic, _, queue_and_flag, _, _, flags, _, born_raw, _, ids, _ = _FRONT(buffer, at)
     named, _, rest = back.unpack_from(buffer, topic_at)
-    others = similar.beside_key(rest[1:])
+    others = cache.for_suffix(rest[1:])
     if not named.endswith(KEY_MARK) or rest[:1] != b"\x02" or not others:
         return stop
-    same = (magic, place, flags, ids, named)
+    same = (magic, queue_and_flag, flags, ids, named)
     rest_before = rest
     front_of, back_of = _FRONT, back.unpack_from
     beside_body = _HEAD_SIZE + back.size
@@ -179,7 +179,7 @@ def _decode_alike(
             size,
             magic,
             checksum,
-            place,
+            queue_and_flag,
             queue_offset,
             physical_offset,
             flags,
@@ -195,10 +195,10 @@ def _decode_alike(
         body_at = at + _HEAD_SIZE
         topic_at = body_at + body_length
         named, key, rest = back_of(buffer, topic_at)
-        if (magic, place, flags, ids, named) != same or not key.isalnum():
+        if (magic, queue_and_flag, flags, ids, named) != same or not key.isalnum():
             break
         if rest != rest_before:
-            others = similar.beside_key(rest[1:])
+            others = cache.for_suffix(rest[1:])
             if rest[:1] != b"\x02" or not others:
                 break
             rest_before = rest

@@ -17,7 +17,7 @@ KEY_BYTES = 32
 _KEY_AT = len(KEY_MARK)
 _KEY_STOP = _KEY_AT + KEY_BYTES
 _REST_AT = _KEY_STOP + 1
-_SIMILAR_MAX = 64
+_CACHED_MAX = 64
 
 
 class Property:
@@ -138,7 +138,7 @@ def decode_properties(raw: bytes) -> dict[str, str]:
     return properties
 
 
-class SimilarProperties:
+class PropertiesCache:
     """Caching decoder for properties strings that differ only in a leading unique key.
 
     dledger's producers write such strings. The part after the key is decoded once and copied for
@@ -156,14 +156,14 @@ class SimilarProperties:
         key = raw[_KEY_AT:_KEY_STOP]
         # An alphanumeric key cannot contain a separator.
         if raw.startswith(KEY_MARK) and raw[_KEY_STOP:_REST_AT] == b"\x02" and key.isalnum():
-            known = self.beside_key(raw[_REST_AT:])
+            known = self.for_suffix(raw[_REST_AT:])
             if known:
                 properties = known.copy()
                 properties[Property.UNIQUE_KEY] = key.decode()
                 return properties
         return decode_properties(raw)
 
-    def beside_key(self, rest: bytes) -> dict[str, str]:
+    def for_suffix(self, rest: bytes) -> dict[str, str]:
         """Return the cached properties, with an empty unique key first. Do not modify the result.
 
         Args:
@@ -178,7 +178,7 @@ class SimilarProperties:
     def _learn(self, rest: bytes) -> dict[str, str]:
         others = decode_properties(rest)
         known = {Property.UNIQUE_KEY: "", **others} if Property.UNIQUE_KEY not in others else {}
-        if len(self._known) < _SIMILAR_MAX:
+        if len(self._known) < _CACHED_MAX:
             self._known[rest] = known
         return known
 

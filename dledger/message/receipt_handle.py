@@ -62,8 +62,8 @@ def decode_receipt(text: str, offset: int | None = None) -> ReceiptHandle:
         InvalidParameterError: The handle is malformed.
     """
     found = _HANDLE.fullmatch(text)
-    place = None if found is None else found[8] or offset
-    if found is None or place is None:
+    queue_offset = None if found is None else found[8] or offset
+    if found is None or queue_offset is None:
         raise InvalidParameterError(f"receipt handle {text[:128]!r} is invalid")
     start, pop_ms, invisible_ms, revive, mark, broker_name, queue_id, _ = found.groups()
     return ReceiptHandle(
@@ -74,7 +74,7 @@ def decode_receipt(text: str, offset: int | None = None) -> ReceiptHandle:
         mark,
         broker_name,
         int(queue_id),
-        int(place),
+        int(queue_offset),
     )
 
 

@@ -397,13 +397,15 @@ def stored_size(buffer: _Buffer, start: int = 0) -> int:
     Raises:
         RemoteProtocolError: The message is truncated, or its size is below the minimum.
     """
-    room = len(buffer) - start
-    if start < 0 or room < STORED_SIZE_MIN:
-        raise RemoteProtocolError(f"stored message at byte {start} is truncated: {room} bytes left")
-    size: int = _U32.unpack_from(buffer, start)[0]
-    if not STORED_SIZE_MIN <= size <= room:
+    available = len(buffer) - start
+    if start < 0 or available < STORED_SIZE_MIN:
         raise RemoteProtocolError(
-            f"stored message at byte {start} announces {size} bytes where {room} are left"
+            f"stored message at byte {start} is truncated: {available} bytes left"
+        )
+    size: int = _U32.unpack_from(buffer, start)[0]
+    if not STORED_SIZE_MIN <= size <= available:
+        raise RemoteProtocolError(
+            f"stored message at byte {start} announces {size} bytes where {available} are left"
         )
     return size
 

@@ -25,7 +25,7 @@ _I64 = Struct(">q")
 _CHECKSUM_BITS = 0x7FFFFFFF
 
 
-class SimilarBatch(NamedTuple):
+class UniformBatch(NamedTuple):
     """A uniform batch in columnar form.
 
     Attributes:
@@ -48,7 +48,7 @@ class SimilarBatch(NamedTuple):
         return self.before[: -len(UNIQUE_KEY_MARK)] + self.after[1:]
 
 
-def similar_batch(buffer: bytes) -> SimilarBatch | None:
+def decode_uniform_batch(buffer: bytes) -> UniformBatch | None:
     """Decode a batch body into columns, or return None if it is not clearly uniform.
 
     None does not mean that the batch is invalid. `iter_batch` decodes any batch and reports errors.
@@ -79,7 +79,7 @@ def similar_batch(buffer: bytes) -> SimilarBatch | None:
         return None
     if not b"".join(keys).isalnum():
         return None
-    return SimilarBatch(flag, bodies, before, keys, after)
+    return UniformBatch(flag, bodies, before, keys, after)
 
 
 def _equally_long(
@@ -130,7 +130,7 @@ def _by_one(
     return bodies, keys
 
 
-class StoredRun:
+class StoredBatch:
     """A uniform batch in stored form, except for the offsets and store time that `pieces` adds.
 
     Attributes:
@@ -155,7 +155,7 @@ class StoredRun:
         born_timestamp_ms: int,
         born_host: bytes,
         queue_id: int,
-        batch: SimilarBatch,
+        batch: UniformBatch,
         *,
         suffix: bytes,
     ) -> None:

@@ -21,17 +21,17 @@ def split_address(text: str) -> tuple[str, int] | None:
         return None
     if int(port) > 0xFFFF or not host.isprintable() or not _NOT_IN_HOSTS.isdisjoint(host):
         return None
-    if is_misspelt_ipv4(host):
+    if is_invalid_ipv4(host):
         return None
     return host, int(port)
 
 
-def is_misspelt_ipv4(host: str) -> bool:
+def is_invalid_ipv4(host: str) -> bool:
     """Return whether a host looks like an IPv4 address but is invalid, such as 10.0.0.256."""
     return _LIKE_IPV4.fullmatch(plain_host(host)) is not None and numeric_address(host) is None
 
 
-def same_address(text: str) -> str:
+def canonical_address(text: str) -> str:
     """Return the canonical form of an address, for comparison."""
     address = split_address(text)
     if address is None:

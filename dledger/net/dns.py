@@ -26,8 +26,8 @@ P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 FRESH_S: Final = 1.0
 # Timeout for refreshing a cached result, and for connecting to any address but the last.
-PATIENCE_S: Final = 0.3
-MEET_S: Final = 12.0  # long enough for the system resolver to try two servers
+FALLBACK_TIMEOUT_S: Final = 0.3
+WARM_UP_TIMEOUT_S: Final = 12.0  # long enough for the system resolver to try two servers
 THREADS_MAX: Final = 32  # an unresponsive server can block each thread for 30 s
 NAMES_MAX: Final = 1024
 
@@ -35,12 +35,12 @@ NAMES_MAX: Final = 1024
 _NO_ADDRESS: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)}
 
 
-class _Answer(NamedTuple):
+class _CacheEntry(NamedTuple):
     addresses: Sequence[str]
     at: float
 
 
-class Lookups:
+class Resolver:
     """Caching resolver. It uses daemon threads, so lookups never delay process exit.
 
     Concurrency:
@@ -59,14 +59,14 @@ class Lookups:
         """
         self._resolve = resolve or system_addresses
         self._clock = clock or SystemClock()
-        self._answers: dict[str, _Answer] = {}  # oldest first
+        self._answers: dict[str, _CacheEntry] = {}  # oldest first
         self.forked()
-        forks.tell_in_child(self)
+        forks.register_fork_handler(self)
 
     def forked(self) -> None:
         """Reset the thread state in a forked child."""
         self._lock = threading.Lock()
-        self._under_way: dict[str, Future[Sequence[str]]] = {}
+        self._in_flight: dict[str, Future[Sequence[str]]] = {}
         self._queue: deque[str] = deque()
         self._thread_count = 0
 
@@ -76,29 +76,29 @@ class Lookups:
         Raises:
             OSError: The name does not exist, or resolution failed.
         """
-        known, asked = self._look(host)
-        if asked is None:
+        known, lookup = self._lookup(host)
+        if lookup is None:
             return known
-        answer = asyncio.wrap_future(asked)  # already running, so cancellation does not stop it
+        future = asyncio.wrap_future(lookup)  # already running, so cancellation does not stop it
         if not known:
-            return await answer
+            return await future
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                return await answer
+            async with asyncio.timeout(FALLBACK_TIMEOUT_S):
+                return await future
         except TimeoutError:
             return known
 
     def find_blocking(self, host: str) -> Sequence[str]:
         """Resolve a host like `find`, but block the calling thread."""
-        known, asked = self._look(host)
-        if asked is None:
+        known, lookup = self._lookup(host)
+        if lookup is None:
             return known
         try:
-            return asked.result(PATIENCE_S if known else None)
+            return lookup.result(FALLBACK_TIMEOUT_S if known else None)
         except TimeoutError:
             return known
 
-    async def meet(self, addresses: Iterable[str]) -> None:
+    async def warm_up(self, addresses: Iterable[str]) -> None:
         """Resolve the uncached host names in `addresses`, waiting at most `WARM_UP_TIMEOUT_S`.
 
         Errors are ignored here. They surface when connecting.
@@ -107,16 +107,16 @@ class Lookups:
         hosts = {host for host, _ in filter(None, places) if numeric_address(host) is None}
         if hosts := hosts - self._answers.keys():
             finding = [asyncio.ensure_future(self.find(host)) for host in hosts]
-            await asyncio.wait(finding, timeout=MEET_S)
+            await asyncio.wait(finding, timeout=WARM_UP_TIMEOUT_S)
             for each in finding:
                 each.cancel()
             await asyncio.gather(*finding, return_exceptions=True)
 
     def is_awaited(self, host: str) -> bool:
         """Return whether a lookup of a host is in flight and no result is cached."""
-        return host in self._under_way and host not in self._answers
+        return host in self._in_flight and host not in self._answers
 
-    def _look(self, host: str) -> tuple[Sequence[str], Future[Sequence[str]] | None]:
+    def _lookup(self, host: str) -> tuple[Sequence[str], Future[Sequence[str]] | None]:
         """Return the cached addresses, and a future for the lookup if they are missing or stale."""
         if numeric_address(host) is not None:
             return [plain_host(host)], None
@@ -124,16 +124,16 @@ class Lookups:
             known = self._answers.get(host)
             if known is not None and self._clock.monotonic() - known.at < FRESH_S:
                 return known.addresses, None
-            asked, needs_thread = self._under_way.get(host), False
-            if asked is None:
-                asked = self._under_way[host] = Future()
-                asked.set_running_or_notify_cancel()
+            lookup, needs_thread = self._in_flight.get(host), False
+            if lookup is None:
+                lookup = self._in_flight[host] = Future()
+                lookup.set_running_or_notify_cancel()
                 self._queue.append(host)
                 needs_thread = self._thread_count < THREADS_MAX
                 self._thread_count += needs_thread
         if needs_thread:
             self._start_thread()
-        return () if known is None else known.addresses, asked
+        return () if known is None else known.addresses, lookup
 
     def _start_thread(self) -> None:
         """Start a worker. Call unlocked: green threads switch here, and the lock may be native."""
@@ -144,9 +144,9 @@ class Lookups:
             with self._lock:
                 self._thread_count -= 1
                 while self._queue and not self._thread_count:
-                    failed.append(self._under_way.pop(self._queue.pop()))
-            for asked in failed:
-                asked.set_exception(
+                    failed.append(self._in_flight.pop(self._queue.pop()))
+            for lookup in failed:
+                lookup.set_exception(
                     OSError(errno.EAGAIN, (f"cannot start a thread for a DNS lookup: {error}"))
                 )
 
@@ -164,18 +164,18 @@ class Lookups:
             except Exception as error:
                 failure = error
             with self._lock:
-                asked = self._under_way.pop(host)
+                lookup = self._in_flight.pop(host)
                 known = self._answers.pop(host, None)
                 if not found and known is not None and not _has_no_address(failure):
                     found = known.addresses
                 if found:
-                    self._answers[host] = _Answer(found, self._clock.monotonic())
+                    self._answers[host] = _CacheEntry(found, self._clock.monotonic())
                 if len(self._answers) > NAMES_MAX:
                     del self._answers[next(iter(self._answers))]
             if found:
-                asked.set_result(found)
+                lookup.set_result(found)
             else:
-                asked.set_exception(failure or OSError(f"{host} has no address"))
+                lookup.set_exception(failure or OSError(f"{host} has no address"))
 
 
 def system_addresses(host: str) -> list[str]:
@@ -199,7 +199,7 @@ def _has_no_address(failure: Exception | None) -> bool:
     return isinstance(failure, socket.gaierror) and failure.errno in _NO_ADDRESS
 
 
-NAMES: Final = Lookups()
+NAMES: Final = Resolver()
 
 
 async def connect_to(
@@ -219,14 +219,14 @@ async def connect_to(
     *first, last = await NAMES.find(host)
     for address in first:
         try:
-            async with asyncio.timeout(PATIENCE_S):  # a dead machine never responds
+            async with asyncio.timeout(FALLBACK_TIMEOUT_S):  # a dead machine never responds
                 return await loop.create_connection(make, address, port, **settings)
         except OSError:
             continue
     return await loop.create_connection(make, last, port, **settings)
 
 
-def unanswered(address: str) -> str:
+def dns_timeout_reason(address: str) -> str:
     """Return the reason for a connect timeout if DNS is the cause, otherwise an empty string."""
     place = split_address(address)
     if place is None or not NAMES.is_awaited(place[0]):

@@ -20,7 +20,7 @@ HOME = _HERE if (_HERE / "cli").is_dir() else _HERE.parents[1]
 def main() -> None:
     """Run the `dledger` command, with dledger's packages first on the import path."""
     sys.path.insert(0, str(HOME))
-    import_module("cli.main").main()
+    import_module("cli.__main__").main()
 
 
 def find(name: str) -> ModuleSpec | None:

@@ -73,7 +73,7 @@ from dledger.raft.pysyncobj_adapter import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
-    Moment,
+    FrozenClock,
     Peer,
     SyncObjAdapter,
     engine_clock,
@@ -81,14 +81,14 @@ from dledger.raft.pysyncobj_adapter import (
 from dledger.raft.replication import (
     PIECE_BYTES,
     ROUNDS_PER_TERM,
+    DeferredFollowers,
     IncomingSnapshot,
     OutgoingSnapshot,
     Progress,
-    Refusal,
-    Spares,
+    RejectedAppend,
     check_sequence,
-    entries_not_held,
-    first_doubtful,
+    entries_to_append,
+    first_conflict_index,
 )
 
 logger = logging.getLogger(__name__)
@@ -129,14 +129,14 @@ class Engine(SyncObjAdapter):
         self._log = log
         self._host = host
         self._clock = clock
-        self._time = Moment(clock.monotonic())
+        self._time = FrozenClock(clock.monotonic())
         self._random = random
         self._progress: dict[str, Progress] = {}
         self._matched_index = 0  # the log matches the leader of `_matched_term` up to here
         self._matched_term = 0
         self._ack: dict[str, Any] | None = None  # the last accepted append, to acknowledge
         self._last_ack = 0.0
-        self._rejected: Refusal | None = None  # the append that did not fit on disk
+        self._rejected: RejectedAppend | None = None  # the append that did not fit on disk
         self._last_leader_contact = float("-inf")
         self._round = 0
         self._pre_votes: set[str] | None = None
@@ -147,7 +147,7 @@ class Engine(SyncObjAdapter):
         self._peers: dict[str, Peer] = {}  # members of any configuration that may take effect
         self._targets: dict[str, Peer] = {}  # peers in the current configuration
         self._incarnations: dict[str, int] = {}
-        self._deferred = Spares(config, self._voters_outside_quorum)
+        self._deferred = DeferredFollowers(config, self._voters_outside_quorum)
         self._announced_commit_index = 0
         self._commit_broadcast_at = float("inf")
         self._outgoing: dict[str, OutgoingSnapshot] = {}
@@ -294,9 +294,9 @@ class Engine(SyncObjAdapter):
         self._freeze_time()
         self._last_leader_contact = min(self._last_leader_contact + seconds, self._time.now)
         self.election_deadline += seconds
-        heard = self.last_response_time
-        for peer in heard:
-            heard[peer] = min(heard[peer] + seconds, self._time.now)
+        response_times = self.last_response_time
+        for peer in response_times:
+            response_times[peer] = min(response_times[peer] + seconds, self._time.now)
 
     def next_deadline(self) -> float:
         """Return the monotonic time at which the next timeout is due."""
@@ -368,14 +368,14 @@ class Engine(SyncObjAdapter):
         index = outgoing.reader.applied_index
         return {"snapshot_index": index, "snapshot_bytes": outgoing.confirmed}
 
-    def reached_followers(self) -> list[Progress]:
+    def responsive_followers(self) -> list[Progress]:
         """Return the progress of the connected followers that responded recently. Leader only."""
-        heard = self.last_response_time
+        response_times = self.last_response_time
         since = self._time.now - self._config.election_timeout_max_ms / 1000
         return [
             self._progress[name]
             for name, peer in self._targets.items()
-            if peer in self.connected_peers and heard[peer] > since
+            if peer in self.connected_peers and response_times[peer] > since
         ]
 
     def full_replicas(self) -> list[str]:
@@ -498,7 +498,7 @@ class Engine(SyncObjAdapter):
         self._host.state_changed()
 
     def _request_votes(self, type_: str, term: int, **more: int) -> None:
-        question = {
+        request = {
             "type": type_,
             "term": term,
             "last_log_index": self._log.last_index,
@@ -506,12 +506,12 @@ class Engine(SyncObjAdapter):
             **more,
         }
         for peer_id in self.voter_ids():
-            self._host.send(peer_id, question)
+            self._host.send(peer_id, request)
 
     def _become_leader(self) -> None:
         try:
             self._log.reserve(NO_OP_BYTES)
-            self._membership.store_owed()
+            self._membership.save_if_dirty()
         except DiskFullError as error:
             # A leader that cannot write the no-op of its term could never commit anything.
             logger.warning("cannot become leader: %s", error)
@@ -523,7 +523,7 @@ class Engine(SyncObjAdapter):
             progress.last_progress = now
         self._ack = None
         self._drop_outgoing()
-        self._deferred = Spares(self._config, self._voters_outside_quorum)
+        self._deferred = DeferredFollowers(self._config, self._voters_outside_quorum)
         self._announced_commit_index = self._apply_barrier_index = 0
         self._round = self.current_term * ROUNDS_PER_TERM
         self._start_leader_term()
@@ -571,9 +571,11 @@ class Engine(SyncObjAdapter):
         A partitioned leader may already have been replaced. Stepping down sends its clients to look
         for the new leader (dissertation, section 6.2).
         """
-        heard = self.last_response_time
+        response_times = self.last_response_time
         deadline = self._time.now - self._config.check_quorum_ms / 1000
-        if not self._is_majority(sum(heard[peer] > deadline for peer in self.other_voters)):
+        if not self._is_majority(
+            sum(response_times[peer] > deadline for peer in self.other_voters)
+        ):
             logger.info(
                 "stepping down: no response from a majority for %d ms", self._config.check_quorum_ms
             )
@@ -835,14 +837,14 @@ class Engine(SyncObjAdapter):
         previous = message.get("prevLogIdx")
         if previous is None:
             return False
-        refusal = self._rejected
-        if refusal is not None and self._has_space_for(refusal):
+        rejection = self._rejected
+        if rejection is not None and self._has_space_for(rejection):
             self._rejected = None
             # Space is available again, so request the dropped entries, unless a snapshot has
             # covered them or a new leader, which may not have them, has taken over.
-            if refusal.term == message["term"] and refusal.first > log.first_index:
+            if rejection.term == message["term"] and rejection.first > log.first_index:
                 self._send_append_response(
-                    node, message, next_index=refusal.first, success=False, reset=True
+                    node, message, next_index=rejection.first, success=False, reset=True
                 )
                 return False
         if previous > log.last_index or log.term_at(previous) != message["prevLogTerm"]:
@@ -867,18 +869,18 @@ class Engine(SyncObjAdapter):
                     self._truncate_log(fresh[0].index)
                     self._truncate_configurations(fresh[0].index)
                 # Save membership changes before the entries: start-up does not scan the log.
-                self._membership.store_owed()
+                self._membership.save_if_dirty()
                 self._append_configurations(fresh)
             except DiskFullError as error:
                 # Do not acknowledge. The leader resends later, and the other replicas can still
                 # commit.
                 logger.warning("entries from the leader not stored: %s", error)
-                self._rejected = Refusal(
+                self._rejected = RejectedAppend(
                     term=message["term"],
                     session=message["session"],
                     first=fresh[0].index,
                     size_bytes=size_bytes,
-                    look_at=self._next_space_check(),
+                    next_check_at=self._next_space_check(),
                 )
                 return False
             self._rejected = None
@@ -888,13 +890,13 @@ class Engine(SyncObjAdapter):
         self._matched_index = max(self._matched_index, previous + len(entries))
         return True
 
-    def _has_space_for(self, refusal: Refusal) -> bool:
+    def _has_space_for(self, rejection: RejectedAppend) -> bool:
         """Return whether the rejected entries now fit. Check at most once per heartbeat."""
-        if self._time.now < refusal.look_at:
+        if self._time.now < rejection.next_check_at:
             return False
-        refusal.look_at = self._next_space_check()
+        rejection.next_check_at = self._next_space_check()
         try:
-            self._log.reserve(refusal.size_bytes)
+            self._log.reserve(rejection.size_bytes)
         except DiskFullError:
             return False
         return True
@@ -904,7 +906,7 @@ class Engine(SyncObjAdapter):
 
     def _entries_to_write(self, entries: Sequence[Any]) -> Sequence[Any]:
         """Return the entries starting at the first one that the log lacks (rule b)."""
-        return entries_not_held(self._log, entries)
+        return entries_to_append(self._log, entries)
 
     def _truncate_log(self, index: int) -> None:
         """Delete the entries from `index` on, which conflict with the leader's log.
@@ -927,7 +929,7 @@ class Engine(SyncObjAdapter):
 
     def _mismatch_hint(self, previous: int) -> int:
         """Return the index from which the leader should resend (rule d)."""
-        return first_doubtful(self._log, previous, self.commit_index)
+        return first_conflict_index(self._log, previous, self.commit_index)
 
     def _clamped_commit(self, message: dict[str, Any]) -> int:
         """Return the leader's commit index, limited to the matched prefix of the log (rule c).
@@ -964,7 +966,7 @@ class Engine(SyncObjAdapter):
         success: bool,
         reset: bool = False,
     ) -> None:
-        answer: dict[str, Any] = {
+        response: dict[str, Any] = {
             "type": "next_node_idx",
             "term": self.current_term,
             "next_node_idx": next_index,
@@ -974,10 +976,10 @@ class Engine(SyncObjAdapter):
             "round": self._echoed_round(message),
         }
         if self._rejected is not None or self._log.is_nearly_full:
-            answer["full"] = True
+            response["full"] = True
         if self._apply_barrier_index:
-            answer["applied"] = self.last_applied
-        self._host.send(node.id, answer)
+            response["applied"] = self.last_applied
+        self._host.send(node.id, response)
 
     def _echoed_round(self, message: dict[str, Any]) -> int:
         """Return the heartbeat round to put in a response, or 0 for a request of an earlier term.
@@ -986,8 +988,8 @@ class Engine(SyncObjAdapter):
         Old releases restart their rounds at 0 with each process, so they could mistake a round from
         an earlier term for a current one and serve a stale read.
         """
-        is_of_now = message["term"] == self.current_term
-        return int(message["round"]) if is_of_now else 0
+        is_current_term = message["term"] == self.current_term
+        return int(message["round"]) if is_current_term else 0
 
     # --- Commitment (section 5.4.2) ---------------------------------------------------------------
 
@@ -1059,10 +1061,10 @@ class Engine(SyncObjAdapter):
 
         If so, no later leader had been elected when the round began.
         """
-        answers = sum(self._progress[voter].round >= number for voter in self.voter_ids())
-        return self._is_majority(answers)
+        responses = sum(self._progress[voter].round >= number for voter in self.voter_ids())
+        return self._is_majority(responses)
 
-    def hurry_followers(self, index: int) -> None:
+    def request_follower_apply(self, index: int) -> None:
         """Tell the followers to apply up to a committed index now, for an apply barrier."""
         if index > self._apply_barrier_index:
             self._apply_barrier_index = index
@@ -1435,7 +1437,7 @@ class Engine(SyncObjAdapter):
         self._freeze_time()
         index, term = self._log.last_index + 1, self.current_term
         try:
-            self._membership.append(configuration.placed(index, term))
+            self._membership.append(configuration.with_index(index, term))
         except DiskFullError as error:
             raise ChangeRefusedError(f"the group was not changed: {error}") from error
         # Update the peers first: a removed replica must not receive this entry.
@@ -1467,9 +1469,9 @@ class Engine(SyncObjAdapter):
 
     def connected_voters(self, configuration: Configuration) -> int:
         """Return the number of connected voters in a configuration, including this replica."""
-        return len(configuration.voters) - len(self.unreached_voters(configuration))
+        return len(configuration.voters) - len(self.unreachable_voters(configuration))
 
-    def unreached_voters(self, configuration: Configuration) -> list[str]:
+    def unreachable_voters(self, configuration: Configuration) -> list[str]:
         """Return the IDs of the disconnected voters in a configuration."""
         reached = {self._own_id(), *(peer.id for peer in self.connected_peers)}
         return [voter for voter in configuration.voters if voter not in reached]

@@ -161,7 +161,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         ordered = tuple(sorted(members, key=lambda member: member.number))
         return Configuration(members=ordered, next_incarnation=next_incarnation)
 
-    def placed(self, index: int, term: int) -> Configuration:
+    def with_index(self, index: int, term: int) -> Configuration:
         """Return a copy with the index and term of its log entry."""
         return msgspec.structs.replace(self, index=index, term=term)
 

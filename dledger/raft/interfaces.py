@@ -219,7 +219,7 @@ class Identity(NamedTuple):
     address: str = ""
 
 
-class PeerPlace(NamedTuple):
+class PeerEndpoint(NamedTuple):
     """The addresses of a peer and the incarnation expected there.
 
     Attributes:
@@ -273,11 +273,11 @@ class TransportReceiver(Protocol):
 class RaftTransport(Protocol):
     """Ordered, at-most-once message delivery between the replicas of a group."""
 
-    async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerPlace]) -> None:
+    async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerEndpoint]) -> None:
         """Start listening and connecting to the peers."""
         ...
 
-    def set_peers(self, peers: Mapping[str, PeerPlace]) -> None:
+    def set_peers(self, peers: Mapping[str, PeerEndpoint]) -> None:
         """Replace the set of peers to connect to."""
         ...
 

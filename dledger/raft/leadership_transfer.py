@@ -35,7 +35,7 @@ class TransferEngine(Protocol):
         ...
 
 
-class Transfer:
+class LeadershipTransfer:
     """A transfer in progress. `result` resolves to the new leader's ID, or None if unknown."""
 
     def __init__(self, candidates: Sequence[str], term: int, deadline: float) -> None:
@@ -43,7 +43,7 @@ class Transfer:
         self._candidates = candidates
         self._term = term
         self._deadline = deadline
-        self._asked: str | None = None
+        self._target: str | None = None
 
     def advance(self, engine: TransferEngine, own_id: str, now: float, *, is_settled: bool) -> bool:
         """Take the next step. Return True once the transfer has succeeded or failed.
@@ -62,17 +62,17 @@ class Transfer:
                 self.result.set_result(leader)
             return True
         if now >= self._deadline:
-            if self._asked is None:
+            if self._target is None:
                 text = "no follower had the whole log in time; the leader goes on"
                 self._fail(TransferFailedError(text))
             else:
-                text = f"{self._asked} did not take over in time; it still may"
+                text = f"{self._target} did not take over in time; it still may"
                 self._fail(CommitTimeoutError(text))
             return True
-        if is_settled and self._asked is None:
+        if is_settled and self._target is None:
             for candidate in self._candidates:
                 if engine.is_caught_up(candidate) and engine.send_timeout_now(candidate):
-                    self._asked = candidate
+                    self._target = candidate
                     break
         return False
 

@@ -33,8 +33,8 @@ from dledger.raft.group_configuration import (
     Member,
     decode_entry,
 )
-from dledger.raft.interfaces import Identity, LogStorage, PeerPlace
-from dledger.raft.peer_addresses import Places
+from dledger.raft.interfaces import Identity, LogStorage, PeerEndpoint
+from dledger.raft.peer_addresses import PeerAddresses
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ class Membership:
         *,
         incarnation: int = 0,
         directory_id: str,
-        told: Configuration | None = None,
+        configured: Configuration | None = None,
     ) -> None:
         """Load the stored membership state, or create it durably for a new data directory.
 
@@ -85,8 +85,10 @@ class Membership:
             ReplicaRemovedError: This replica was removed from its group.
         """
         self._log = log
-        self._guests: dict[str, Member] = {}  # peers from configurations not received yet
-        self._is_owed = False  # a truncation has not been saved yet
+        self._unconfigured_peers: dict[
+            str, Member
+        ] = {}  # peers from configurations not received yet
+        self._is_dirty = False  # a truncation has not been saved yet
         data = log.members
         if data is None:
             self._stored = _Stored(
@@ -106,10 +108,10 @@ class Membership:
         if self._stored.removed:
             raise ReplicaRemovedError(self._stored.removed)
         self._level = 0
-        self._where = Places(
+        self._addresses = PeerAddresses(
             replica_id,
             self._stored.incarnation,
-            Configuration(members=()) if told is None else told,
+            Configuration(members=()) if configured is None else configured,
         )
 
     def _drop_unwritten(self) -> None:
@@ -133,7 +135,7 @@ class Membership:
         """This replica's identity."""
         stored = self._stored
         me = self.current.member(stored.replica_id)
-        address, raft_address = self._where.word(stored.replica_id)
+        address, raft_address = self._addresses.advertised(stored.replica_id)
         return Identity(
             stored.replica_id,
             stored.incarnation,
@@ -178,25 +180,27 @@ class Membership:
             for member in configuration.members:
                 if member.id != self._stored.replica_id:
                     found[member.id] = member
-        for guest in self._guests.values():
+        for guest in self._unconfigured_peers.values():
             if guest.incarnation >= self.current.next_incarnation:
                 found[guest.id] = guest
         return dict(sorted(found.items()))
 
-    def places(self) -> dict[str, PeerPlace]:
+    def endpoints(self) -> dict[str, PeerEndpoint]:
         """Return the addresses of each peer."""
         return {
-            peer_id: PeerPlace(member.incarnation, member.raft_address, self._where.others(member))
+            peer_id: PeerEndpoint(
+                member.incarnation, member.raft_address, self._addresses.others(member)
+            )
             for peer_id, member in self.peers().items()
         }
 
     def reached(self, replica_id: str, raft_address: str) -> None:
         """Record the address at which a peer, or this replica, was reached."""
-        self._where.reached(replica_id, raft_address)
+        self._addresses.reached(replica_id, raft_address)
 
     def moved(self) -> Member | None:
         """Return a member that has moved, with its new addresses, or None."""
-        return self._where.moved(self.current)
+        return self._addresses.moved(self.current)
 
     def _all(self) -> Iterator[Configuration]:
         yield self._stored.committed
@@ -242,18 +246,18 @@ class Membership:
         changed = len(kept) < len(self._stored.pending)
         if changed:
             self._stored.pending = kept
-            self._is_owed = True
+            self._is_dirty = True
             self._save()
         return changed
 
-    def store_owed(self) -> None:
+    def save_if_dirty(self) -> None:
         """Retry the save if `truncated` failed on a full disk.
 
         Raises:
             DiskFullError: The disk is still full. The caller must not write to the log.
             DiskFailureError: The log has failed.
         """
-        if self._is_owed:
+        if self._is_dirty:
             self._save()
 
     def settle(self, commit_index: int) -> bool:
@@ -290,7 +294,7 @@ class Membership:
         self._stored.removed = reason
         self._save()
 
-    def reach(self, level: int) -> None:
+    def set_feature_level(self, level: int) -> None:
         """Record the group's feature level. Releases that do not support it are then rejected.
 
         Raises:
@@ -305,7 +309,7 @@ class Membership:
         content = _encode(self._stored)
         if content != self._log.members:
             self._log.save_members(content)
-        self._is_owed = False
+        self._is_dirty = False
 
     # --- Peer admission -------------------------------------------------------------------------
 
@@ -330,7 +334,7 @@ class Membership:
                     f"replica {peer.replica_id} (incarnation {peer.incarnation}) was removed "
                     f"from its group: to bring it back, {HOW_TO_REBUILD}"
                 )
-            self._welcome(peer)
+            self._admit_unconfigured(peer)
         if peer.level is not None and peer.level < self._level:
             raise PeerRefusedError(
                 f"replica {peer.replica_id} runs a program that is older than its group's entries: "
@@ -355,22 +359,24 @@ class Membership:
             )
         if not is_met:
             self._remember(peer)
-        has_moved = self._where.hear(peer, {self._stored.replica_id, *self.peers()})
+        has_moved = self._addresses.record_advertised(
+            peer, {self._stored.replica_id, *self.peers()}
+        )
         return has_moved or known is None or known.incarnation != peer.incarnation
 
-    def _welcome(self, peer: Identity) -> None:
+    def _admit_unconfigured(self, peer: Identity) -> None:
         """Admit a replica whose incarnation is newer than the current configuration."""
-        self._guests = {
+        self._unconfigured_peers = {
             name: guest
-            for name, guest in self._guests.items()
+            for name, guest in self._unconfigured_peers.items()
             if guest.incarnation >= self.current.next_incarnation and name != peer.replica_id
         }
         is_later = peer.incarnation >= self.current.next_incarnation and peer.raft_address
-        if not is_later or len(self._guests) >= MEMBERS_MAX:
+        if not is_later or len(self._unconfigured_peers) >= MEMBERS_MAX:
             raise PeerRefusedError(
                 f"unknown replica {peer.replica_id!r} (incarnation {peer.incarnation})"
             )
-        self._guests[peer.replica_id] = Member(
+        self._unconfigured_peers[peer.replica_id] = Member(
             id=peer.replica_id,
             number=0,
             incarnation=peer.incarnation,
@@ -428,26 +434,26 @@ def _founders(configuration: Configuration) -> tuple[str, ...]:
     return () if configuration.index else tuple(sorted(m.id for m in configuration.members))
 
 
-def _with_configured_addresses(known: Configuration, told: Configuration) -> Configuration:
+def _with_configured_addresses(known: Configuration, configured: Configuration) -> Configuration:
     """Return the stored configuration with the addresses from the local settings.
 
     Raises:
         StoreError: The settings name different replicas. Membership may change only through the
             log, because majorities of the old and new sets need not overlap.
     """
-    if _founders(known) != _founders(told):
+    if _founders(known) != _founders(configured):
         raise StoreError(
             f"this replica's group began with {', '.join(_founders(known))}, and "
-            f"[[replicas]] now names {', '.join(_founders(told))}: put the names "
-            "back. Use `dledger group add-replica` and `remove-replica` to change a "
+            f"[[replicas]] now names {', '.join(_founders(configured))}: put the names "
+            "back. Use `dledger broker-group add-replica` and `remove-replica` to change a "
             "group; offline replicas learn of the change from their peers"
         )
-    places = {member.id: member for member in told.members}
+    endpoints = {member.id: member for member in configured.members}
     members = tuple(
         replace(
             member,
-            address=places[member.id].address,
-            raft_address=places[member.id].raft_address,
+            address=endpoints[member.id].address,
+            raft_address=endpoints[member.id].raft_address,
         )
         for member in known.members
     )

@@ -92,7 +92,7 @@ class _Round:
         self.began = began
 
 
-class Changes:
+class MembershipChanges:
     """The leader's coordinator of single-member configuration changes."""
 
     def __init__(
@@ -183,8 +183,10 @@ class Changes:
         configuration = self._engine.configuration()
         moved = self._engine.moved_member()
         if moved is not None and self._clock.monotonic() >= self._pause_until:
-            what = f"{moved.id} has moved to {moved.address}, {moved.raft_address} for replicas"
-            self._change(configuration.with_changed(moved), what)
+            description = (
+                f"{moved.id} has moved to {moved.address}, {moved.raft_address} for replicas"
+            )
+            self._change(configuration.with_changed(moved), description)
             return
         if not configuration.learners:
             self._rounds.clear()
@@ -206,19 +208,19 @@ class Changes:
         self._rounds[key] = _Round(self._engine.last_index(), now)
         return now - round_.began < self._round_s
 
-    def _change(self, changed: Configuration, what: str) -> None:
+    def _change(self, changed: Configuration, description: str) -> None:
         self._pause_until = self._clock.monotonic() + _PAUSE_S
 
         def done(_result: object, error: DLedgerError | None) -> None:
             if error is None:
-                logger.info("the group has changed: %s", what)
+                logger.info("the group has changed: %s", description)
 
         try:
             self._check_possible()
-            self._check_reachable(changed, f"as {what}")
+            self._check_reachable(changed, f"as {description}")
             self._node.propose_configuration(changed, done)
         except DLedgerError as error:
-            logger.info("not possible yet: %s: %s", what, error)
+            logger.info("not possible yet: %s: %s", description, error)
 
     def _check_possible(self) -> None:
         if not self._node.is_serving:
@@ -226,17 +228,17 @@ class Changes:
         if not self._engine.is_settled():
             raise ChangeRefusedError("another change of the group is in progress; try again")
 
-    def _check_reachable(self, changed: Configuration, what: str) -> None:
+    def _check_reachable(self, changed: Configuration, description: str) -> None:
         """Reject a configuration in which no majority is currently connected."""
         reached = self._engine.connected_voters(changed)
         if reached < changed.majority:
             raise ChangeRefusedError(
-                f"the group would lose its majority: {what} it needs {changed.majority} of "
+                f"the group would lose its majority: {description} it needs {changed.majority} of "
                 f"{len(changed.voters)} voters, and {reached} can be reached"
             )
 
-    async def _propose(self, changed: Configuration, what: str) -> Configuration:
-        logger.info("changing the group: %s", what)
+    async def _propose(self, changed: Configuration, description: str) -> Configuration:
+        logger.info("changing the group: %s", description)
 
         def propose(callback: ProposalCallback) -> None:
             nonlocal changed

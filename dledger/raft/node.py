@@ -52,17 +52,17 @@ from dledger.raft.interfaces import (
     StampedCommand,
     StateMachine,
 )
-from dledger.raft.leadership_transfer import Transfer
+from dledger.raft.leadership_transfer import LeadershipTransfer
 from dledger.raft.membership import Membership
-from dledger.raft.membership_changes import Changes
+from dledger.raft.membership_changes import MembershipChanges
 from dledger.raft.pysyncobj_adapter import CANDIDATE, LEADER
-from dledger.raft.quorum_monitor import MajorityWatch
+from dledger.raft.quorum_monitor import QuorumMonitor
 
 logger = logging.getLogger(__name__)
 
 # Limits on completed but unapplied entries. Larger batches save little and stall the loop.
-PUT_OFF_COUNT_MAX: Final = 16
-PUT_OFF_BYTES_MAX: Final = 64 * 1024
+DEFERRED_APPLY_COUNT_MAX: Final = 16
+DEFERRED_APPLY_BYTES_MAX: Final = 64 * 1024
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -92,8 +92,8 @@ class Proposals:
         self._waiting: deque[Proposal] = deque()
         self._on_raised = on_raised
         self.size_bytes = 0
-        self.told_index = 0  # the last entry whose `on_committed` was called
-        self._told_bytes = 0  # size of the notified but unapplied entries
+        self.notified_index = 0  # the last entry whose `on_committed` was called
+        self._notified_bytes = 0  # size of the notified but unapplied entries
         self._may_wait = True  # every notified entry allows deferred applying
 
     def __len__(self) -> int:
@@ -116,17 +116,23 @@ class Proposals:
         Returns:
             Whether applying the entries up to `ready` may be deferred.
         """
-        if self.told_index <= applied:
-            self.told_index, self._told_bytes, self._may_wait = applied, 0, True
+        if self.notified_index <= applied:
+            self.notified_index, self._notified_bytes, self._may_wait = applied, 0, True
         waiting = self._waiting
-        while self._may_wait and self.told_index < ready:
-            place = self.told_index + 1 - waiting[0].index if waiting else -1
-            if not 0 <= place < len(waiting) or (tell := waiting[place].on_committed) is None:
+        while self._may_wait and self.notified_index < ready:
+            position = self.notified_index + 1 - waiting[0].index if waiting else -1
+            if (
+                not 0 <= position < len(waiting)
+                or (notify := waiting[position].on_committed) is None
+            ):
                 return False
-            self.told_index += 1
-            self._told_bytes += waiting[place].size_bytes
-            self._may_wait = bool(self._call(tell))
-        is_little = ready - applied < PUT_OFF_COUNT_MAX and self._told_bytes < PUT_OFF_BYTES_MAX
+            self.notified_index += 1
+            self._notified_bytes += waiting[position].size_bytes
+            self._may_wait = bool(self._call(notify))
+        is_little = (
+            ready - applied < DEFERRED_APPLY_COUNT_MAX
+            and self._notified_bytes < DEFERRED_APPLY_BYTES_MAX
+        )
         return self._may_wait and is_little
 
     def applied(self, entries: Sequence[Any], results: Sequence[object]) -> None:
@@ -138,22 +144,22 @@ class Proposals:
             while waiting and waiting[0].index <= entry.index:
                 proposal = waiting.popleft()
                 if proposal.index == entry.index and proposal.term == entry.term:
-                    self._answer(proposal, result, None)
+                    self._complete(proposal, result, None)
                 else:
                     text = "not stored: the entry was replaced by another leader's entry"
-                    self._answer(proposal, None, ProposalRejectedError(text))
+                    self._complete(proposal, None, ProposalRejectedError(text))
 
     def expire(self, now: float, error: Callable[[], DLedgerError]) -> None:
         """Fail the proposals whose deadline has passed."""
         while self._waiting and self._waiting[0].deadline <= now:
-            self._answer(self._waiting.popleft(), None, error())
+            self._complete(self._waiting.popleft(), None, error())
 
     def fail(self, error: DLedgerError) -> None:
         """Fail all proposals."""
         while self._waiting:
-            self._answer(self._waiting.popleft(), None, error)
+            self._complete(self._waiting.popleft(), None, error)
 
-    def _answer(self, proposal: Proposal, result: object, error: DLedgerError | None) -> None:
+    def _complete(self, proposal: Proposal, result: object, error: DLedgerError | None) -> None:
         self.size_bytes -= proposal.size_bytes
         self._call(partial(proposal.callback, result, error))
 
@@ -166,7 +172,7 @@ class Proposals:
             return None
 
 
-class Barriers:
+class ReadBarriers:
     """Linearizable reads waiting for a heartbeat quorum and for their read index to be applied."""
 
     def __init__(self) -> None:
@@ -278,7 +284,7 @@ class RaftNode(SnapshotHost):
         snapshots: SnapshotExchange | None = None,
         incarnation: int = 0,
         level: int = 0,
-        told: Configuration | None = None,
+        configured: Configuration | None = None,
     ) -> None:
         """Create a node. Call `start` to join the group.
 
@@ -316,9 +322,9 @@ class RaftNode(SnapshotHost):
         self._snapshots = snapshots
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
-        self._barriers = Barriers()
+        self._barriers = ReadBarriers()
         self._apply_barriers = ApplyBarriers()
-        self._transfer: Transfer | None = None
+        self._transfer: LeadershipTransfer | None = None
         self._level = level
         self._levels: dict[str, int] = {}  # feature levels reported by peers
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -330,7 +336,7 @@ class RaftNode(SnapshotHost):
         self._tick_scheduled = False
         self._stopped = False
         self._serving_term: int | None = None
-        self._told_leader: tuple[str | None, int] = (None, 0)
+        self._notified_leader: tuple[str | None, int] = (None, 0)
         self._apply_blocked_until = 0.0
         self._apply_error: DiskFullError | None = None  # why applying is blocked
         self._membership = Membership(
@@ -339,11 +345,11 @@ class RaftNode(SnapshotHost):
             bootstrap,
             incarnation=incarnation,
             directory_id=f"{random.getrandbits(64):016x}",
-            told=told,
+            configured=configured,
         )
         self._engine = engine_class(replica_id, self._membership, config, log, self, clock, random)
-        self._majority = MajorityWatch(self._engine)
-        self.changes = Changes(self, self._engine, config, clock, self._wait)
+        self._quorum_monitor = QuorumMonitor(self._engine)
+        self.changes = MembershipChanges(self, self._engine, config, clock, self._wait)
         catch_up_index = 0 if snapshots is None else snapshots.catch_up_index
         self._engine.restore(machine.applied_index, catch_up_index)
 
@@ -355,13 +361,13 @@ class RaftNode(SnapshotHost):
         self._log.subscribe_durable(self._on_durable)
         self._log.subscribe_failure(self._fatal)
         self._log.request_sync()
-        await self._transport.start(self, self._membership.places())
+        await self._transport.start(self, self._membership.endpoints())
         self._arm_timer()
 
     async def stop(self) -> None:
         """Stop the node. Proposals in flight fail with an unknown outcome."""
         try:
-            self.apply_answered()
+            self.apply_deferred()
             if not self._stopped:
                 self._halt(LeadershipLostError("the replica was stopped; the outcome is unknown"))
         finally:
@@ -588,9 +594,9 @@ class RaftNode(SnapshotHost):
         propose(done)
         return await future
 
-    def apply_answered(self) -> None:
+    def apply_deferred(self) -> None:
         """Apply the entries that `on_committed` allowed to be deferred. See `propose`."""
-        index = self._pending.told_index
+        index = self._pending.notified_index
         if index > self._machine.applied_index and not self._stopped:
             try:
                 self._engine.apply_up_to(index)
@@ -628,7 +634,7 @@ class RaftNode(SnapshotHost):
         self._notice_pause()
         deadline = self._clock.monotonic() + self._config.check_quorum_ms / 1000
         passed = self._apply_barriers.add(index, deadline)
-        self._engine.hurry_followers(index)
+        self._engine.request_follower_apply(index)
         self.wake()
         await passed
 
@@ -662,7 +668,7 @@ class RaftNode(SnapshotHost):
             raise InvalidParameterError(f"{target} is not a voting replica of this group")
         candidates = peers if target is None else [target]
         deadline = self._clock.monotonic() + timeout_s
-        transfer = self._transfer = Transfer(candidates, self.term, deadline)
+        transfer = self._transfer = LeadershipTransfer(candidates, self.term, deadline)
         logger.info("handing the leadership over: term=%d target=%s", self.term, target or "any")
         self._engine.begin_round()  # flush entries to deferred followers
         self.wake()
@@ -714,7 +720,7 @@ class RaftNode(SnapshotHost):
     def members_changed(self) -> None:
         """Pass the current peers to the transport."""
         if self._loop is not None and not self._stopped:
-            self._transport.set_peers(self._membership.places())
+            self._transport.set_peers(self._membership.endpoints())
 
     def awaits_followers(self) -> bool:
         """Return whether a barrier, a transfer or a promotion awaits follower responses."""
@@ -749,9 +755,9 @@ class RaftNode(SnapshotHost):
         if peer.level is not None:
             self._levels[peer.replica_id] = peer.level
 
-    def reach(self, level: int) -> None:
+    def set_feature_level(self, level: int) -> None:
         """Record the group's feature level. See `Membership.set_feature_level`."""
-        self._membership.reach(level)
+        self._membership.set_feature_level(level)
 
     def on_reached(self, replica_id: str, raft_address: str) -> None:
         """Record the address at which a replica was reached. The leader replicates changes."""
@@ -803,12 +809,12 @@ class RaftNode(SnapshotHost):
         """Handle a lost connection to a peer."""
         self._peer_changed(partial(self._engine.peer_down, peer_id, reset=reset))
 
-    def _peer_changed(self, tell_engine: Callable[[], None]) -> None:
+    def _peer_changed(self, notify_engine: Callable[[], None]) -> None:
         if self._stopped:
             return
         try:
             self._notice_pause()
-            tell_engine()
+            notify_engine()
         except Exception as error:
             self._fatal(error)
         self.wake()
@@ -836,13 +842,13 @@ class RaftNode(SnapshotHost):
             self._notice_pause()
             self._engine.tick()
             if not self._stopped:  # a callback may have hit a fatal disk error
-                self._follow_leadership()
+                self._notify_leadership()
                 now = self._clock.monotonic()
-                self._majority.look(now)
-                self._pending.expire(now, self._too_late)
+                self._quorum_monitor.check(now)
+                self._pending.expire(now, self._commit_timeout_error)
                 self._barriers.release(self._engine.round_confirmed, self.applied_index)
                 if self._apply_barriers:
-                    self._apply_barriers.release(self._engine.reached_followers(), now)
+                    self._apply_barriers.release(self._engine.responsive_followers(), now)
                 self._advance_transfer()
                 self.changes.advance()
         except Exception as error:  # any unexpected error in consensus is fatal
@@ -872,7 +878,7 @@ class RaftNode(SnapshotHost):
         else:
             self._tick()
 
-    def _follow_leadership(self) -> None:
+    def _notify_leadership(self) -> None:
         """Notify the listeners of leadership changes, and fail pending work if deposed."""
         engine = self._engine
         term = engine.current_term
@@ -887,8 +893,8 @@ class RaftNode(SnapshotHost):
             for listener in self._listeners:
                 listener.on_stopped_serving()
         leader = (engine.raft_leader_id(), term)
-        if leader != self._told_leader:
-            self._told_leader = leader
+        if leader != self._notified_leader:
+            self._notified_leader = leader
             logger.info("leader changed: term=%d leader=%s", term, leader[0])
             for listener in self._listeners:
                 listener.on_leader_changed(*leader)
@@ -907,6 +913,6 @@ class RaftNode(SnapshotHost):
         if transfer.advance(self._engine, self.replica_id, now, is_settled=is_settled):
             self._transfer = None
 
-    def _too_late(self) -> DLedgerError:
+    def _commit_timeout_error(self) -> DLedgerError:
         waited = self._config.proposal_timeout_ms
         return CommitTimeoutError(f"no majority within {waited} ms; the outcome is unknown")

@@ -19,30 +19,32 @@ from dledger.raft.group_configuration import Configuration, Member
 from dledger.raft.interfaces import Identity
 
 
-class _Word(NamedTuple):
+class _Advertised(NamedTuple):
     incarnation: int
     address: str
     raft_address: str
 
 
-class Places:
+class PeerAddresses:
     """The advertised, locally configured and last reached addresses of the replicas."""
 
-    def __init__(self, replica_id: str, incarnation: int, told: Configuration) -> None:
-        self._told = {member.id: member.raft_address for member in told.members}
-        self._words: dict[str, _Word] = {}  # by replica ID
+    def __init__(self, replica_id: str, incarnation: int, configured: Configuration) -> None:
+        self._configured = {member.id: member.raft_address for member in configured.members}
+        self._advertised: dict[str, _Advertised] = {}  # by replica ID
         self._reached: dict[str, str] = {}  # the address at which each replica was last reached
-        self._all_known_by: Configuration | None = None  # cache: no member of it has moved
-        me = told.member(replica_id)
+        self._up_to_date_configuration: Configuration | None = (
+            None  # cache: no member of it has moved
+        )
+        me = configured.member(replica_id)
         if me is not None and me.address:
-            self._words[replica_id] = _Word(incarnation, me.address, me.raft_address)
+            self._advertised[replica_id] = _Advertised(incarnation, me.address, me.raft_address)
 
-    def word(self, replica_id: str) -> tuple[str, str]:
+    def advertised(self, replica_id: str) -> tuple[str, str]:
         """Return a replica's advertised client and Raft addresses; empty strings if unknown."""
-        found = self._words.get(replica_id)
+        found = self._advertised.get(replica_id)
         return ("", "") if found is None else found[1:]
 
-    def hear(self, peer: Identity, known: Container[str]) -> bool:
+    def record_advertised(self, peer: Identity, known: Container[str]) -> bool:
         """Record a peer's advertised addresses. Return whether they changed.
 
         Args:
@@ -51,37 +53,39 @@ class Places:
         """
         if not peer.address:
             return False
-        word = _Word(peer.incarnation, peer.address, peer.raft_address)
-        if self._words.get(peer.replica_id) == word:
+        advertised = _Advertised(peer.incarnation, peer.address, peer.raft_address)
+        if self._advertised.get(peer.replica_id) == advertised:
             return False
-        self._words = {name: said for name, said in self._words.items() if name in known}
+        self._advertised = {name: said for name, said in self._advertised.items() if name in known}
         self._reached = {name: at for name, at in self._reached.items() if name in known}
-        self._words[peer.replica_id] = word
-        self._all_known_by = None
+        self._advertised[peer.replica_id] = advertised
+        self._up_to_date_configuration = None
         return True
 
     def reached(self, replica_id: str, raft_address: str) -> None:
         """Record the address at which a replica was reached."""
         if self._reached.get(replica_id) != raft_address:
             self._reached[replica_id] = raft_address
-            self._all_known_by = None
+            self._up_to_date_configuration = None
 
     def others(self, member: Member) -> tuple[str, ...]:
         """Return the fallback Raft addresses of a member."""
-        found = (self.word(member.id)[1], self._told.get(member.id, ""))
+        found = (self.advertised(member.id)[1], self._configured.get(member.id, ""))
         return tuple(dict.fromkeys(at for at in found if at not in ("", member.raft_address)))
 
     def moved(self, configuration: Configuration) -> Member | None:
         """Return a member that has moved, with its new addresses, or None."""
-        if configuration is self._all_known_by:
+        if configuration is self._up_to_date_configuration:
             return None
         for member in configuration.members:
-            word = self._words.get(member.id)
-            if word is None or word.incarnation != member.incarnation:
+            advertised = self._advertised.get(member.id)
+            if advertised is None or advertised.incarnation != member.incarnation:
                 continue
-            if self._reached.get(member.id) != word.raft_address:
+            if self._reached.get(member.id) != advertised.raft_address:
                 continue
-            if (member.address, member.raft_address) != word[1:]:
-                return replace(member, address=word.address, raft_address=word.raft_address)
-        self._all_known_by = configuration
+            if (member.address, member.raft_address) != advertised[1:]:
+                return replace(
+                    member, address=advertised.address, raft_address=advertised.raft_address
+                )
+        self._up_to_date_configuration = configuration
         return None

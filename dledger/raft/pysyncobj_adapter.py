@@ -116,10 +116,12 @@ LIBRARY_FIELDS = {
 
 # The clock of the running engine. pysyncobj calls a module-level time function, but the simulation
 # runs several engines with separate clocks in one process.
-engine_clock: ContextVar[Clock | Moment | None] = ContextVar("dledgerengine_clock", default=None)
+engine_clock: ContextVar[Clock | FrozenClock | None] = ContextVar(
+    "dledgerengine_clock", default=None
+)
 
 
-class Moment:
+class FrozenClock:
     """A clock that stays fixed for the duration of one call into the engine."""
 
     def __init__(self, now: float) -> None:

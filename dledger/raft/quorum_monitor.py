@@ -9,10 +9,10 @@ from dledger.raft.group_configuration import Configuration
 
 logger = logging.getLogger(__name__)
 
-PATIENCE_S = 2.0  # longer than a normal leader change
+GRACE_PERIOD_S = 2.0  # longer than a normal leader change
 
 
-class WatchedEngine(Protocol):
+class MonitoredEngine(Protocol):
     """The part of the engine that the monitor uses."""
 
     def has_leader(self) -> bool:
@@ -27,34 +27,34 @@ class WatchedEngine(Protocol):
         """Return the configuration in effect."""
         ...
 
-    def unreached_voters(self, configuration: Configuration) -> list[str]:
+    def unreachable_voters(self, configuration: Configuration) -> list[str]:
         """Return the IDs of the disconnected voters."""
         ...
 
 
-class MajorityWatch:
+class QuorumMonitor:
     """A monitor that logs once when the group stays leaderless, and again when it recovers."""
 
-    def __init__(self, engine: WatchedEngine) -> None:
+    def __init__(self, engine: MonitoredEngine) -> None:
         self._engine = engine
         self._since: float | None = None
-        self._is_told = False
+        self._has_warned = False
 
-    def look(self, now: float) -> None:
+    def check(self, now: float) -> None:
         """Check for a leader and log any change. Called on every tick."""
         if self._engine.has_leader():
-            if self._is_told and self._since is not None:
+            if self._has_warned and self._since is not None:
                 leader, gone_s = self._engine.raft_leader_id(), now - self._since
                 logger.info(
                     "the group has a majority again after %.1f s: leader=%s", gone_s, leader
                 )
-            self._since, self._is_told = None, False
+            self._since, self._has_warned = None, False
         elif self._since is None:
             self._since = now
-        elif not self._is_told and now - self._since >= PATIENCE_S:
-            self._is_told = True
+        elif not self._has_warned and now - self._since >= GRACE_PERIOD_S:
+            self._has_warned = True
             configuration = self._engine.configuration()
-            unreached = self._engine.unreached_voters(configuration)
+            unreached = self._engine.unreachable_voters(configuration)
             logger.warning(
                 "the group has no majority, nothing can be stored: no leader for %.1f s, "
                 "%d of %d voters can be reached, %d are needed%s",

@@ -12,10 +12,10 @@ from dledger.raft.config import RaftConfig
 from dledger.raft.group_configuration import Configuration
 from dledger.raft.interfaces import LogEntry, LogStorage, SnapshotReader, SnapshotWriter
 
-HELD_BYTES_MAX: Final = 64 * 1024  # beyond this, batching saves little
+DEFERRED_BYTES_MAX: Final = 64 * 1024  # beyond this, batching saves little
 
 
-class Spares:
+class DeferredFollowers:
     """The followers that receive entries late and in batches, during one leader term.
 
     In a group of three, the leader and one follower form a quorum. Sending each entry to the other
@@ -31,14 +31,16 @@ class Spares:
     Deferral only delays messages, as a slow network would. It does not affect the commit rule.
     """
 
-    def __init__(self, config: RaftConfig, last_to_confirm: Callable[[], Collection[str]]) -> None:
+    def __init__(
+        self, config: RaftConfig, voters_outside_quorum: Callable[[], Collection[str]]
+    ) -> None:
         self._delay_s = config.spare_delay_ms / 1000
-        self._patience_s = config.spare_patience_ms / 1000
-        self._last_to_confirm = last_to_confirm
+        self._commit_timeout_s = config.spare_patience_ms / 1000
+        self._voters_outside_quorum = voters_outside_quorum
         self._names: Collection[str] = ()
         self._released = 0  # deferred followers may receive entries up to this index
         self._release_at = 0.0
-        self._held_bytes = 0
+        self._deferred_bytes = 0
         self._uncommitted: deque[tuple[int, float]] = deque()  # (index, commit deadline)
 
     def limit(self, peer_id: str, last_index: int) -> int:
@@ -47,16 +49,16 @@ class Spares:
 
     def proposed(self, index: int, size_bytes: int, now: float) -> None:
         """Record a new entry before it is sent."""
-        self._uncommitted.append((index, now + self._patience_s))
-        self._held_bytes += size_bytes
-        if now >= self._release_at or self._held_bytes >= HELD_BYTES_MAX or not self._names:
+        self._uncommitted.append((index, now + self._commit_timeout_s))
+        self._deferred_bytes += size_bytes
+        if now >= self._release_at or self._deferred_bytes >= DEFERRED_BYTES_MAX or not self._names:
             self.release(index, now)
 
     def release(self, last_index: int, now: float) -> None:
         """Allow all entries up to `last_index` to be sent to the deferred followers."""
         self._released = last_index
         self._release_at = now + self._delay_s
-        self._held_bytes = 0
+        self._deferred_bytes = 0
 
     def dismiss(self) -> None:
         """Stop deferring until the followers are selected again."""
@@ -75,7 +77,7 @@ class Spares:
         if now >= late_at or not self._delay_s:
             self._names = ()
         elif index <= min(commit_index, self._released):  # the entry was sent to all
-            self._names = self._last_to_confirm()
+            self._names = self._voters_outside_quorum()
         while uncommitted and uncommitted[0][0] <= commit_index:
             uncommitted.popleft()
         return self._names != names
@@ -141,7 +143,7 @@ class Progress:
 CONFLICT_SCAN_MAX = 4096
 
 
-def entries_not_held(log: LogStorage, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
+def entries_to_append(log: LogStorage, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
     """Return the entries starting at the first one that the log lacks or that conflicts.
 
     By the Log Matching Property, entries with equal index and term are identical. They must not be
@@ -154,7 +156,7 @@ def entries_not_held(log: LogStorage, entries: Sequence[LogEntry]) -> Sequence[L
     return ()
 
 
-def first_doubtful(log: LogStorage, previous: int, commit_index: int) -> int:
+def first_conflict_index(log: LogStorage, previous: int, commit_index: int) -> int:
     """Return the index from which the leader should resend after a mismatch at `previous`.
 
     If `previous` is beyond the log, this is the next index. Otherwise it is the first index of the
@@ -186,7 +188,7 @@ def check_sequence(entries: Sequence[LogEntry], previous: int, term: int) -> Non
 
 
 @dataclass(slots=True)
-class Refusal:
+class RejectedAppend:
     """An append that a follower dropped because its disk was full.
 
     Attributes:
@@ -201,7 +203,7 @@ class Refusal:
     session: int
     first: int
     size_bytes: int
-    look_at: float
+    next_check_at: float
 
     def covers(self, message: Mapping[str, Any]) -> bool:
         """Return whether an append is of the same session, and so will be resent with this one."""

@@ -37,15 +37,15 @@ from dledger.errors import (
     invariant,
 )
 from dledger.net.addresses import plain_host, split_address
-from dledger.net.dns import unanswered
+from dledger.net.dns import dns_timeout_reason
 from dledger.net.sockets import close_listener, keep_alive
-from dledger.raft.interfaces import Identity, PeerPlace, TransportReceiver
+from dledger.raft.interfaces import Identity, PeerEndpoint, TransportReceiver
 from dledger.raft.messages import MessageDecoder, decode_message, encode_message
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
 from dledger.tls.connector import Dialer
 from dledger.tls.diagnostics import NO_TLS_YET, Cause, HandshakeError
-from dledger.tls.hostnames import is_for
+from dledger.tls.hostnames import matches_host
 
 logger = logging.getLogger(__name__)
 
@@ -122,10 +122,10 @@ def decode_hello(payload: bytes) -> Hello:
 _decode = msgspec.msgpack.Decoder(Hello).decode
 
 
-UNREACHED_S = 5.0  # no warning for a peer that merely starts a little later
+UNREACHABLE_WARNING_S = 5.0  # no warning for a peer that merely starts a little later
 
 # The first word of a rejection, and the error that it raises on the dialling side.
-_REFUSALS: dict[str, type[ReplicationError]] = {
+_REJECTIONS: dict[str, type[ReplicationError]] = {
     "refused": PeerRefusedError,
     "removed": ReplicaRemovedError,
     "replaced": ReplicaReplacedError,
@@ -171,17 +171,17 @@ class TcpTransport:
         self._config = config
         self._random = random
         self._receiver: TransportReceiver | None = None
-        self._entrance = Entrance(config.tls)
+        self._acceptor = Acceptor(config.tls)
         self._server: asyncio.Server | None = None
-        self._peers: dict[str, PeerPlace] = {}
+        self._peers: dict[str, PeerEndpoint] = {}
         self._dialers: dict[str, asyncio.Task[None]] = {}
-        self._complaints: dict[str, str] = {}  # last logged connection error per peer
+        self._logged_errors: dict[str, str] = {}  # last logged connection error per peer
         self._missing: dict[str, float] = {}  # when each peer became unreachable
         self._outgoing: dict[str, _Outgoing] = {}
         self._incoming: dict[str, _Incoming] = {}
         self._accepted: dict[_Incoming, None] = {}
-        self._strangers: dict[_Incoming, asyncio.TimerHandle] = {}  # oldest first
-        self._refused_last = ""
+        self._pending_connections: dict[_Incoming, asyncio.TimerHandle] = {}  # oldest first
+        self._last_rejection = ""
         self._dialer = Dialer()
         self._stopped = False
 
@@ -202,7 +202,7 @@ class TcpTransport:
             return self._config.listen_port
         return int(self._server.sockets[0].getsockname()[1])
 
-    async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerPlace]) -> None:
+    async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerEndpoint]) -> None:
         """Start listening and dialling the peers.
 
         Raises:
@@ -215,13 +215,13 @@ class TcpTransport:
         self._dialer = Dialer(
             tls.for_dialing(mode), plain_after=NO_TLS_YET if mode == "permissive" else ()
         )
-        make = self._entrance.protect_raft(lambda: _Incoming(self))
+        make = self._acceptor.protect_raft(lambda: _Incoming(self))
         self._server = await asyncio.get_running_loop().create_server(
             make, plain_host(config.listen_host), config.listen_port
         )
         self.set_peers(peers)
 
-    def set_peers(self, peers: Mapping[str, PeerPlace]) -> None:
+    def set_peers(self, peers: Mapping[str, PeerEndpoint]) -> None:
         """Replace the set of peers, closing the connections to removed ones.
 
         A peer with a new incarnation or address is reported as down and redialled, unless it is
@@ -229,9 +229,11 @@ class TcpTransport:
         """
         loop = asyncio.get_running_loop()
         gone: list[tuple[str, _Outgoing]] = []
-        for peer_id in [name for name in self._peers if not self._is_there(name, peers.get(name))]:
+        for peer_id in [
+            name for name in self._peers if not self._is_same_endpoint(name, peers.get(name))
+        ]:
             self._dialers.pop(peer_id).cancel()
-            self._complaints.pop(peer_id, None)
+            self._logged_errors.pop(peer_id, None)
             incoming = self._incoming.pop(peer_id, None)
             if incoming is not None:
                 incoming.abort()
@@ -247,7 +249,7 @@ class TcpTransport:
         for peer_id, outgoing in gone:
             self._down(peer_id, outgoing, reset=False)
 
-    def _is_there(self, peer_id: str, endpoint: PeerPlace | None) -> bool:
+    def _is_same_endpoint(self, peer_id: str, endpoint: PeerEndpoint | None) -> bool:
         """Return whether the existing connection is still valid for a peer's new endpoint."""
         before, outgoing = self._peers[peer_id], self._outgoing.get(peer_id)
         if endpoint is None or endpoint.incarnation != before.incarnation:
@@ -260,7 +262,7 @@ class TcpTransport:
         self._stopped = True
         if self._server is not None:
             await close_listener(self._server)
-            await self._entrance.send_away("raft")
+            await self._acceptor.close_pending("raft")
         dialers = list(self._dialers.values())
         for dialer in dialers:
             dialer.cancel()
@@ -301,8 +303,10 @@ class TcpTransport:
                     await self._dialer.connect(partial(_same, outgoing), *address)
                     _tune_socket(outgoing.transport, self._config.user_timeout_ms)
                     directory_id = await outgoing.accepted
-                self._require().admit(Identity(peer_id, endpoint.incarnation, directory_id))
-                self._require().on_reached(peer_id, text)
+                self._require_receiver().admit(
+                    Identity(peer_id, endpoint.incarnation, directory_id)
+                )
+                self._require_receiver().on_reached(peer_id, text)
                 self._outgoing[peer_id] = outgoing
                 self._missing.pop(peer_id, None)
                 failures = 0
@@ -310,37 +314,37 @@ class TcpTransport:
                 reset = await outgoing.lost
                 self._down(peer_id, outgoing, reset=reset)
             except ReplicationError as error:
-                self._complain(peer_id, error)
-                if outgoing.refusal is not None:
-                    self._require().on_refused(peer_id, outgoing.refusal)
+                self._log_error_once(peer_id, error)
+                if outgoing.rejection is not None:
+                    self._require_receiver().on_refused(peer_id, outgoing.rejection)
             except (OSError, ProtocolError, StoreError) as error:  # a timeout is an OSError
                 if isinstance(error, HandshakeError) and error.cause is not Cause.CLOSED:
-                    self._complain(peer_id, error)
+                    self._log_error_once(peer_id, error)
                 logger.debug("connection to %s failed: %s", peer_id, error)
-                self._miss(peer_id, known, str(error) or unanswered(text))
+                self._warn_if_unreachable(peer_id, known, str(error) or dns_timeout_reason(text))
             except Exception as error:  # only cancellation may end the dial loop
-                self._complain(peer_id, error)
+                self._log_error_once(peer_id, error)
             finally:
                 outgoing.abort()
                 self._down(peer_id, outgoing, reset=False)  # no effect if already reported
             await asyncio.sleep(self._random.uniform(0.02, self._config.retry_max_s))
 
-    def _require(self) -> TransportReceiver:
+    def _require_receiver(self) -> TransportReceiver:
         invariant(self._receiver is not None, "the transport has no receiver")
         return self._receiver  # type: ignore[return-value]
 
-    def _complain(self, peer_id: str, error: Exception) -> None:
+    def _log_error_once(self, peer_id: str, error: Exception) -> None:
         """Log a connection error, unless it repeats the previous one for this peer."""
-        if self._complaints.get(peer_id) != str(error):
-            self._complaints[peer_id] = str(error)
+        if self._logged_errors.get(peer_id) != str(error):
+            self._logged_errors[peer_id] = str(error)
             text = f"it {error}" if isinstance(error, HandshakeError) else error
             logger.warning("no connection with replica %s: %s", peer_id, text)
 
-    def _miss(self, peer_id: str, known: Sequence[str], why: str) -> None:
-        """Warn once when a peer has been unreachable for `UNREACHED_S`."""
+    def _warn_if_unreachable(self, peer_id: str, known: Sequence[str], why: str) -> None:
+        """Warn once when a peer has been unreachable for `UNREACHABLE_WARNING_S`."""
         now = asyncio.get_running_loop().time()
         since = self._missing.setdefault(peer_id, now)
-        if now - since >= UNREACHED_S:
+        if now - since >= UNREACHABLE_WARNING_S:
             self._missing[peer_id] = math.inf  # already warned
             logger.warning(
                 "replica %s cannot be reached at %s: %s. Does it run, does it listen there "
@@ -351,7 +355,7 @@ class TcpTransport:
             )
 
     def _hello(self, peer_id: str, incarnation: int, dialled: str) -> bytes:
-        config, own = self._config, self._require().identity
+        config, own = self._config, self._require_receiver().identity
         hello = Hello(
             cluster=config.cluster_name,
             group=config.group_name,
@@ -385,31 +389,31 @@ class TcpTransport:
         if certificate is not None:
             # The CA may also sign client certificates, so require one for the sender's Raft host.
             endpoint = split_address(hello.raft_address)
-            if endpoint is None or not is_for(certificate, endpoint[0]):
+            if endpoint is None or not matches_host(certificate, endpoint[0]):
                 text = f"{hello.sender} shows no certificate for {hello.raft_address}, its address"
                 raise ProtocolError(text)
-        self._require().admit(hello.identity())
-        own = self._require().identity
+        self._require_receiver().admit(hello.identity())
+        own = self._require_receiver().identity
         if hello.to_incarnation != own.incarnation:
             raise PeerRefusedError(
                 f"replica {own.replica_id} is incarnation {own.incarnation}, but the peer "
                 f"expected incarnation {hello.to_incarnation}"
             )
         if hello.dialled:
-            self._require().on_reached(own.replica_id, hello.dialled)
+            self._require_receiver().on_reached(own.replica_id, hello.dialled)
         return hello.sender
 
-    def answer(self) -> bytes:
+    def hello_response(self) -> bytes:
         """Return the response to an accepted hello."""
-        return f"ok {self._require().identity.directory_id}\n".encode()
+        return f"ok {self._require_receiver().identity.directory_id}\n".encode()
 
-    def refuse(self, error: DLedgerError) -> bytes:
+    def reject(self, error: DLedgerError) -> bytes:
         """Log a rejected hello and return the response to it."""
-        word = next((word for word, kind in _REFUSALS.items() if type(error) is kind), "refused")
+        word = next((word for word, kind in _REJECTIONS.items() if type(error) is kind), "refused")
         text = f"{word}: {error}"
         # Rejected peers keep retrying, so do not log the same reason twice in a row.
-        if text != self._refused_last:
-            self._refused_last = text
+        if text != self._last_rejection:
+            self._last_rejection = text
             logger.warning("Raft connection refused: %s", error)
         return text.encode()[: HELLO_BYTES_MAX - 1] + b"\n"
 
@@ -419,23 +423,23 @@ class TcpTransport:
             incoming.abort()
             return
         self._accepted[incoming] = None
-        if len(self._strangers) >= self._config.strangers_max:
-            oldest = next(iter(self._strangers))
-            self._introduced(oldest)
+        if len(self._pending_connections) >= self._config.strangers_max:
+            oldest = next(iter(self._pending_connections))
+            self._cancel_hello_timeout(oldest)
             oldest.abort()
         loop = asyncio.get_running_loop()
         timeout_s = self._config.connect_timeout_s
-        self._strangers[incoming] = loop.call_later(timeout_s, incoming.abort)
+        self._pending_connections[incoming] = loop.call_later(timeout_s, incoming.abort)
 
-    def _introduced(self, incoming: _Incoming) -> None:
+    def _cancel_hello_timeout(self, incoming: _Incoming) -> None:
         """Cancel a connection's hello timeout."""
-        timer = self._strangers.pop(incoming, None)
+        timer = self._pending_connections.pop(incoming, None)
         if timer is not None:
             timer.cancel()
 
     def replace(self, peer_id: str, incoming: _Incoming) -> None:
         """Make this the peer's incoming connection, and close the previous one."""
-        self._introduced(incoming)
+        self._cancel_hello_timeout(incoming)
         older = self._incoming.get(peer_id)
         self._incoming[peer_id] = incoming
         if older is not None:
@@ -444,7 +448,7 @@ class TcpTransport:
     def detach(self, incoming: _Incoming) -> None:
         """Unregister a closed connection. The peer's process may have died."""
         self._accepted.pop(incoming, None)
-        self._introduced(incoming)
+        self._cancel_hello_timeout(incoming)
         peer_id = incoming.peer_id
         if peer_id is None or self._incoming.get(peer_id) is not incoming:
             return
@@ -481,11 +485,11 @@ class _Outgoing(asyncio.Protocol):
         self.address = address
         loop = asyncio.get_running_loop()
         self.accepted: asyncio.Future[str] = loop.create_future()
-        self.refusal: ReplicationError | None = None
+        self.rejection: ReplicationError | None = None
         self.lost: asyncio.Future[bool] = loop.create_future()
         self.transport: Any = None
         self._hello = hello
-        self._answer = bytearray()
+        self._response = bytearray()
         self._reset = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -495,19 +499,19 @@ class _Outgoing(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.accepted.done():
             return  # the peer sends nothing after the hello response
-        self._answer += data
-        if len(self._answer) > HELLO_BYTES_MAX:
+        self._response += data
+        if len(self._response) > HELLO_BYTES_MAX:
             self.accepted.set_exception(
                 PeerRefusedError("the server at this address is not a replica")
             )
-        elif self._answer.endswith(b"\n"):
-            answer = self._answer.decode(errors="replace").strip()
-            if answer.startswith("ok "):
-                self.accepted.set_result(answer[3:][:DIRECTORY_ID_CHARS_MAX])
+        elif self._response.endswith(b"\n"):
+            hello_response = self._response.decode(errors="replace").strip()
+            if hello_response.startswith("ok "):
+                self.accepted.set_result(hello_response[3:][:DIRECTORY_ID_CHARS_MAX])
                 return
-            word, _, text = answer.partition(": ")
-            self.refusal = _REFUSALS.get(word, PeerRefusedError)(text or answer)
-            self.accepted.set_exception(self.refusal)
+            word, _, text = hello_response.partition(": ")
+            self.rejection = _REJECTIONS.get(word, PeerRefusedError)(text or hello_response)
+            self.accepted.set_exception(self.rejection)
 
     def connection_lost(self, exc: Exception | None) -> None:
         # A FIN or RST from the peer suggests that its process died. A local timeout does not.
@@ -561,7 +565,7 @@ class _Incoming(asyncio.Protocol):
         except (ProtocolError, ReplicationError, StoreError) as error:
             if self.peer_id is None:
                 with contextlib.suppress(OSError):
-                    self._transport.write(self._owner.refuse(error))
+                    self._transport.write(self._owner.reject(error))
                 self._transport.close()
             else:
                 logger.warning("Raft connection from %s closed: %s", self.peer_id, error)
@@ -582,7 +586,7 @@ class _Incoming(asyncio.Protocol):
         rest = bytes(self._hello[4 + size :])
         self._hello.clear()
         self._owner.replace(self.peer_id, self)
-        self._transport.write(self._owner.answer())
+        self._transport.write(self._owner.hello_response())
         return rest
 
     def connection_lost(self, exc: Exception | None) -> None:

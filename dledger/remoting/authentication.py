@@ -36,19 +36,19 @@ async def log_in(link: Link, credentials: Credentials, timeout_s: float) -> bool
         ConnectFailedError: The server is at capacity.
         ConnectionLostError, RequestTimeoutError: The server did not respond.
     """
-    answer = await link.request(RequestCode.AUTHENTICATE, timeout_s=timeout_s)
-    if answer.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+    response = await link.request(RequestCode.AUTHENTICATE, timeout_s=timeout_s)
+    if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
         return False
-    nonce = answer.ext.get(NONCE)
-    if answer.code == ResponseCode.SUCCESS and nonce:
+    nonce = response.ext.get(NONCE)
+    if response.code == ResponseCode.SUCCESS and nonce:
         signature = sign_login(credentials.secret_key, nonce)
         fields = {ACCESS_KEY: credentials.access_key, SIGNATURE: signature}
-        answer = await link.request(RequestCode.AUTHENTICATE, fields, timeout_s=timeout_s)
-    if answer.code != ResponseCode.SUCCESS:
-        is_refused = answer.code == ResponseCode.NO_PERMISSION
+        response = await link.request(RequestCode.AUTHENTICATE, fields, timeout_s=timeout_s)
+    if response.code != ResponseCode.SUCCESS:
+        is_refused = response.code == ResponseCode.NO_PERMISSION
         kind = NotAdmittedError if is_refused else ConnectFailedError
         raise kind(
-            f"{link.peer} rejected the login of user {credentials.access_key}: {answer.remark}"
+            f"{link.peer} rejected the login of user {credentials.access_key}: {response.remark}"
         )
     return True
 

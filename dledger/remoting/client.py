@@ -25,16 +25,16 @@ from dledger.errors import (
     RequestTimeoutError,
 )
 from dledger.net.addresses import split_address
-from dledger.net.dns import unanswered
+from dledger.net.dns import dns_timeout_reason
 from dledger.net.sockets import DIALED_SILENT_S, keep_alive
 from dledger.remoting.authentication import CredentialsSource, log_in, signed
 from dledger.remoting.commands import Command, Ext
-from dledger.remoting.connection import AnswerCallback, Asked, Body, Link, LinkLimits
+from dledger.remoting.connection import Body, Link, LinkLimits, PendingRequest, ResponseCallback
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import shielded, start_task
 from dledger.tls.config import TlsConfig
 from dledger.tls.connector import Dialer
-from dledger.tls.diagnostics import NO_CERTIFICATE_YET, PASSING, HandshakeError
+from dledger.tls.diagnostics import NO_CERTIFICATE_YET, TRANSIENT_CAUSES, HandshakeError
 
 logger = logging.getLogger(__name__)
 
@@ -84,9 +84,9 @@ class ClientConnection(Link):
         self._inflight = 0
         self._inflight_max = client.config.inflight_max
         self._polls = 0
-        self._asked_reads = -1  # value of `_reads` at the first request after the last read
-        self._asked_at = 0.0  # loop time of that request
-        self._turns: deque[asyncio.Future[None]] = deque()
+        self._reads_at_request = -1  # value of `_reads` at the first request after the last read
+        self._requested_at = 0.0  # loop time of that request
+        self._slot_waiters: deque[asyncio.Future[None]] = deque()
 
     def __repr__(self) -> str:
         return f"<ClientConnection {self.address} inflight={self._inflight}>"
@@ -100,7 +100,7 @@ class ClientConnection(Link):
             return await self._exchange(code, ext, body, timeout_s)
         except RequestTimeoutError:
             if self._reads == reads:
-                self._leave_silent(timeout_s if code in LONG_POLLS else self._silent_s)
+                self._abort_if_silent(timeout_s if code in LONG_POLLS else self._silent_s)
             raise
 
     async def _poll(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
@@ -115,29 +115,31 @@ class ClientConnection(Link):
             self._polls -= 1
 
     async def _exchange(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
-        if self._inflight >= self._inflight_max or self._write_paused or self._turns:
+        if self._inflight >= self._inflight_max or self._write_paused or self._slot_waiters:
             begin = self._loop.time()
-            await self._wait_turn(timeout_s)
+            await self._wait_for_slot(timeout_s)
             timeout_s -= self._loop.time() - begin
         else:
             self._inflight += 1
-        if self._asked_reads != self._reads:
-            self._asked_reads, self._asked_at = self._reads, self._loop.time()
+        if self._reads_at_request != self._reads:
+            self._reads_at_request, self._requested_at = self._reads, self._loop.time()
         try:
             if timeout_s <= 0:
                 raise FlowControlError(f"no time left to send a request to {self.address}")
             return await self.request(code, ext, body, timeout_s)
         finally:
             self._inflight -= 1
-            if self._turns:
-                self._give_turns()
+            if self._slot_waiters:
+                self._grant_slots()
 
     @property
     def _silent_s(self) -> float:
         """Seconds without a read since a request other than a long poll was sent."""
-        return self._loop.time() - self._asked_at if self._asked_reads == self._reads else 0.0
+        return (
+            self._loop.time() - self._requested_at if self._reads_at_request == self._reads else 0.0
+        )
 
-    def _leave_silent(self, silent_s: float) -> None:
+    def _abort_if_silent(self, silent_s: float) -> None:
         if silent_s >= self._client.config.silence_s:
             self.abort(f"nothing read for {silent_s:.1f} s")
 
@@ -148,41 +150,41 @@ class ClientConnection(Link):
             not self._closing
             and self._inflight < self._inflight_max
             and not self._write_paused
-            and not self._turns
+            and not self._slot_waiters
         )
 
-    def ask(self, code: int, ext: Ext, body: Body, callback: AnswerCallback) -> Asked:
+    def ask(self, code: int, ext: Ext, body: Body, callback: ResponseCallback) -> PendingRequest:
         """Send a request without waiting for a slot. Check `has_room` first."""
-        asked = super().ask(code, ext, body, callback)
+        pending = super().ask(code, ext, body, callback)
         self._inflight += 1
-        return asked
+        return pending
 
-    def _ask_over(self, opaque: int) -> None:
-        super()._ask_over(opaque)
+    def _on_request_done(self, opaque: int) -> None:
+        super()._on_request_done(opaque)
         self._inflight -= 1
-        if self._turns:
-            self._give_turns()
+        if self._slot_waiters:
+            self._grant_slots()
 
     async def exchange_oneway(self, code: int, ext: Ext, body: Body, timeout_s: float) -> None:
         """Send a one-way request, waiting first if writing is paused."""
-        if self._write_paused or self._turns:
-            await self._wait_turn(timeout_s)
+        if self._write_paused or self._slot_waiters:
+            await self._wait_for_slot(timeout_s)
             self._inflight -= 1
-            self._give_turns()
+            self._grant_slots()
         if self._closing:
-            raise self._gone()
+            raise self._closed_error()
         self.send_oneway(code, ext, body)
 
-    async def _wait_turn(self, timeout_s: float) -> None:
-        turn: asyncio.Future[None] = self._loop.create_future()
-        self._turns.append(turn)
+    async def _wait_for_slot(self, timeout_s: float) -> None:
+        slot: asyncio.Future[None] = self._loop.create_future()
+        self._slot_waiters.append(slot)
         try:
             async with asyncio.timeout(timeout_s):
-                await turn
+                await slot
         except BaseException as exc:
-            if turn.done() and not turn.cancelled() and turn.exception() is None:
+            if slot.done() and not slot.cancelled() and slot.exception() is None:
                 self._inflight -= 1  # the slot was granted too late
-                self._give_turns()
+                self._grant_slots()
             if isinstance(exc, TimeoutError):
                 raise FlowControlError(
                     f"{self._inflight} requests to {self.address} are in flight; nothing was sent"
@@ -199,18 +201,18 @@ class ClientConnection(Link):
         if self._transport is not None:
             descriptor = self._transport.get_extra_info("socket").fileno()
             if descriptor >= 0:
-                forks.let_go(descriptor)
+                forks.release_descriptor(descriptor)
 
-    def _give_turns(self) -> None:
-        turns = self._turns
-        while turns and self._inflight < self._inflight_max and not self._write_paused:
-            turn = turns.popleft()
-            if not turn.done():
+    def _grant_slots(self) -> None:
+        waiters = self._slot_waiters
+        while waiters and self._inflight < self._inflight_max and not self._write_paused:
+            slot = waiters.popleft()
+            if not slot.done():
                 self._inflight += 1
-                turn.set_result(None)
+                slot.set_result(None)
 
     def _on_writable(self) -> None:
-        self._give_turns()
+        self._grant_slots()
 
     def _on_request(self, command: Command) -> None:
         on_request = self._client.on_request
@@ -229,10 +231,10 @@ class ClientConnection(Link):
 
     def _on_lost(self) -> None:
         self._client._left(self)
-        turns, self._turns = self._turns, deque()
-        for turn in turns:
-            if not turn.done():
-                turn.set_exception(self._gone())
+        waiters, self._slot_waiters = self._slot_waiters, deque()
+        for slot in waiters:
+            if not slot.done():
+                slot.set_exception(self._closed_error())
 
 
 class SigningConnection(ClientConnection):
@@ -307,7 +309,7 @@ class RemotingClient:
         self._on_connection_lost = on_connection_lost
         self._connections: dict[str, ClientConnection] = {}
         self._connecting: dict[str, asyncio.Task[ClientConnection]] = {}
-        self._shown: dict[str, Credentials] = {}  # credentials in use, by address
+        self._logins: dict[str, Credentials] = {}  # credentials in use, by address
         self._closed = False
         self._limits = LinkLimits(
             frame_bytes_max=self.config.frame_bytes_max,
@@ -401,7 +403,7 @@ class RemotingClient:
             async with asyncio.timeout(timeout_s):
                 return await shielded(task)
         except TimeoutError as exc:
-            why = unanswered(address) or "timed out"
+            why = dns_timeout_reason(address) or "timed out"
             raise ConnectFailedError(f"cannot connect to {address}: {why}") from exc
         except asyncio.CancelledError:
             if task.cancelled() and self._closed:
@@ -421,12 +423,12 @@ class RemotingClient:
             logger.warning("cannot reload the credentials, keeping the old ones: %s", exc)
             return
         for address, connection in list(self._connections.items()):
-            held = self._shown[address]
+            held = self._logins[address]
             if held == credentials:
                 continue
             try:
                 await connection.identify(credentials, self.config.connect_timeout_s)
-                self._shown[address] = credentials
+                self._logins[address] = credentials
             except NotAdmittedError as exc:
                 logger.warning("the new credentials were rejected, keeping the old ones: %s", exc)
                 with contextlib.suppress(DLedgerError):
@@ -461,16 +463,16 @@ class RemotingClient:
             connection.forked()
 
     async def _connect(self, address: str) -> ClientConnection:
-        place = split_address(address)
-        if place is None:
+        host_port = split_address(address)
+        if host_port is None:
             raise ConnectFailedError(f"{address!r} is not an address of the form host:port")
         credentials = None if self._credentials is None else self._credentials()  # may raise
         connection = await self._open(
-            address, *place, lambda: ClientConnection(self, address, self._limits)
+            address, *host_port, lambda: ClientConnection(self, address, self._limits)
         )
         if credentials is not None:
-            self._shown[address] = credentials
-            connection = await self._identify(connection, *place, credentials)
+            self._logins[address] = credentials
+            connection = await self._identify(connection, *host_port, credentials)
         self._connections[address] = connection
         return connection
 
@@ -500,10 +502,10 @@ class RemotingClient:
             async with asyncio.timeout(self.config.connect_timeout_s):
                 transport, connection = await self._dialer.connect(make, host, port)
         except TimeoutError as exc:
-            why = unanswered(address) or "timed out"
+            why = dns_timeout_reason(address) or "timed out"
             raise ConnectFailedError(f"cannot connect to {address}: {why}") from exc
         except HandshakeError as exc:
-            kind = ConnectFailedError if exc.cause in PASSING else NotAdmittedError
+            kind = ConnectFailedError if exc.cause in TRANSIENT_CAUSES else NotAdmittedError
             raise kind(f"cannot connect to {address}: it {exc}") from exc
         except OSError as exc:
             # asyncio's message repeats the address. With several addresses, errno is not set.

@@ -37,7 +37,7 @@ from dledger.errors import (
     RemoteProtocolError,
 )
 from dledger.remoting.headers import Int32, to_ext
-from dledger.remoting.lenient_json import mend_text
+from dledger.remoting.lenient_json import sanitize_json
 
 HEADER_JSON = 0
 HEADER_BINARY = 1
@@ -363,7 +363,7 @@ def _language_of(number: object) -> str:
 
 def _decode_odd_header(data: bytes) -> _AnyHeader:
     try:
-        return _JSON_HEADER.decode(mend_text(data))
+        return _JSON_HEADER.decode(sanitize_json(data))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
         raise RemoteProtocolError(f"header is not a command: {exc}") from exc
 
@@ -529,7 +529,7 @@ def _decode_ext(raw: msgspec.Raw | None) -> dict[str, str]:
 
 def _decode_odd_fields(data: bytes) -> dict[str, Any]:
     try:
-        return _FIELDS.decode(mend_text(data)) or {}
+        return _FIELDS.decode(sanitize_json(data)) or {}
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
         raise InvalidParameterError(f"extension fields are not a JSON object: {exc}") from exc
 

@@ -47,8 +47,8 @@ from dledger.remoting.commands import (
     encode_ext,
     encode_head,
 )
-from dledger.remoting.errors import error_answer
-from dledger.tls.diagnostics import PASSING, HandshakeError
+from dledger.remoting.errors import error_to_response
+from dledger.tls.diagnostics import TRANSIENT_CAUSES, HandshakeError
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +60,8 @@ _ONEWAY = int(CommandFlag.ONEWAY)
 _FRAMES_AT_ONCE = 128  # frames decoded per batch
 # Requests, or fast-path batches, that one connection dispatches per loop iteration. Raft heartbeats
 # wait meanwhile, and on a busy machine a thousand requests exceed the election timeout.
-_STEPS_PER_TURN = 128
-_BEHIND = 2  # value of `_read_paused`: paused until the next loop iteration
+_STEPS_PER_ITERATION = 128
+_DEFERRED = 2  # value of `_read_paused`: paused until the next loop iteration
 _JOIN_BYTES_MAX = 64 * 1024  # up to this size, joining is cheaper than writing many small buffers
 
 
@@ -77,18 +77,18 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 # Called with either the response or the error that ended the request.
-AnswerCallback = Callable[[Command | None, DLedgerError | None], None]
+ResponseCallback = Callable[[Command | None, DLedgerError | None], None]
 
 
-class Asked:
+class PendingRequest:
     """An in-flight request with a callback. Cheaper than awaiting a future in a task."""
 
     __slots__ = ("_callback", "_link", "_opaque")
 
-    def __init__(self, link: Link, opaque: int, callback: AnswerCallback) -> None:
+    def __init__(self, link: Link, opaque: int, callback: ResponseCallback) -> None:
         self._link = link
         self._opaque = opaque
-        self._callback: AnswerCallback | None = callback
+        self._callback: ResponseCallback | None = callback
 
     def done(self) -> bool:
         """Return whether the request has completed or was cancelled."""
@@ -110,10 +110,10 @@ class Asked:
         if callback is not None:
             callback(None, error)
 
-    def _end(self) -> AnswerCallback | None:
+    def _end(self) -> ResponseCallback | None:
         callback, self._callback = self._callback, None
         if callback is not None:
-            self._link._ask_over(self._opaque)
+            self._link._on_request_done(self._opaque)
         return callback
 
 
@@ -148,10 +148,10 @@ class Link(asyncio.Protocol):
         self._stall: asyncio.TimerHandle | None = None  # detects a peer that stopped reading
         self._read_paused: int = False
         self._read_stopped = False
-        self._takes_runs = False  # whether to call `_try_fast_path`
+        self._has_fast_path = False  # whether to call `_try_fast_path`
         self._reads = 0  # incremented on any activity of the peer
         self._opaque = 0
-        self._waiters: dict[int, asyncio.Future[Command] | Asked] = {}
+        self._waiters: dict[int, asyncio.Future[Command] | PendingRequest] = {}
         self._unflushed: set[int] = set()  # requests that have definitely not been written
 
     # --- public interface ---
@@ -190,7 +190,7 @@ class Link(asyncio.Protocol):
             remark: Human-readable error message.
             body: One or more buffers. They are referenced, not copied, until written.
         """
-        if code != ResponseCode.SUCCESS and self._is_misread(command, code, ext):
+        if code != ResponseCode.SUCCESS and self._should_suppress(command, code, ext):
             if not (command.answered or command.flag & _ONEWAY):
                 command.answered = True
                 self._finished(command)
@@ -233,7 +233,7 @@ class Link(asyncio.Protocol):
         self, command: Command, error: BaseException, ext: dict[str, object] | None = None
     ) -> None:
         """Respond with an error's code, message and outcome (rejected or unknown)."""
-        code, fields, remark = error_answer(error)
+        code, fields, remark = error_to_response(error)
         self.reply(command, code, {**fields, **ext} if ext else fields, remark)
 
     def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> None:
@@ -275,25 +275,25 @@ class Link(asyncio.Protocol):
         finally:
             self._forget(opaque)
 
-    def ask(self, code: int, ext: Ext, body: Body, callback: AnswerCallback) -> Asked:
+    def ask(self, code: int, ext: Ext, body: Body, callback: ResponseCallback) -> PendingRequest:
         """Send a request, and call `callback` in the loop iteration that reads the response.
 
         There is no timeout: the caller must cancel the request itself. If the request cannot be
         sent, this raises the same errors as `request` and never calls the callback.
         """
         opaque = self._begin()
-        asked = self._waiters[opaque] = Asked(self, opaque, callback)
+        pending = self._waiters[opaque] = PendingRequest(self, opaque, callback)
         try:
             self._send(code, opaque, 0, encode_ext(ext), body)
         except BaseException:
             self._forget(opaque)
             raise
-        return asked
+        return pending
 
     def _begin(self) -> int:
         """Check the limits and allocate an opaque (request id). The caller registers the waiter."""
         if self._closing:
-            raise self._gone()
+            raise self._closed_error()
         if len(self._waiters) >= self._limits.waiters_max:
             raise FlowControlError(f"{len(self._waiters)} requests to {self.peer} are in flight")
         if self._is_full:
@@ -307,7 +307,7 @@ class Link(asyncio.Protocol):
         self._waiters.pop(opaque, None)
         self._unflushed.discard(opaque)
 
-    def _ask_over(self, opaque: int) -> None:
+    def _on_request_done(self, opaque: int) -> None:
         """Handle the completion of a `PendingRequest`."""
         self._forget(opaque)
 
@@ -351,14 +351,14 @@ class Link(asyncio.Protocol):
         """Handle a request from the peer."""
         raise NotImplementedError
 
-    def _take_run(self, frames: deque[Frame]) -> bool:
+    def _try_fast_path(self, frames: deque[Frame]) -> bool:
         """Consume leading frames that have a fast path. Return whether any were consumed."""
         return False
 
     def _on_lost(self) -> None:
         """Handle the loss of the connection. Called once."""
 
-    def _is_misread(self, command: Command, code: int, ext: Ext) -> bool:
+    def _should_suppress(self, command: Command, code: int, ext: Ext) -> bool:
         """Return whether to suppress a response because the peer would misinterpret it."""
         return False
 
@@ -414,10 +414,10 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Dispatch deferred frames, then fail all requests still in flight."""
-        while self._read_paused == _BEHIND:
+        while self._read_paused == _DEFERRED:
             self._catch_up()
         self._closing = True
-        if isinstance(exc, HandshakeError) and exc.cause not in PASSING:
+        if isinstance(exc, HandshakeError) and exc.cause not in TRANSIENT_CAUSES:
             self._rejection = exc
         why = f": {exc}" if exc else ""
         for opaque, waiter in list(self._waiters.items()):
@@ -425,7 +425,7 @@ class Link(asyncio.Protocol):
                 continue
             error: DLedgerError
             if self._rejection is not None:
-                error = self._gone()
+                error = self._closed_error()
             elif opaque in self._unflushed or isinstance(exc, HandshakeError):
                 error = ConnectFailedError(f"connection to {self.peer} lost before sending{why}")
             else:
@@ -440,7 +440,7 @@ class Link(asyncio.Protocol):
             self._lost.set_result(None)
         self._on_lost()
 
-    def _gone(self) -> ConnectFailedError:
+    def _closed_error(self) -> ConnectFailedError:
         """Return the error for a send on a closed connection."""
         if self._rejection is not None:
             return NotAdmittedError(f"cannot connect to {self.peer}: it {self._rejection}")
@@ -451,8 +451,8 @@ class Link(asyncio.Protocol):
     def _pump(self) -> None:
         """Dispatch complete frames until backpressure or the per-iteration limit applies."""
         decoder, frames = self._decoder, self._frames
-        steps = _STEPS_PER_TURN
-        if self._read_paused == _BEHIND:
+        steps = _STEPS_PER_ITERATION
+        if self._read_paused == _DEFERRED:
             return  # `_catch_up` is already scheduled
         try:
             while self._may_read() and not self._closing and not self._read_stopped:
@@ -464,7 +464,7 @@ class Link(asyncio.Protocol):
                     self._fall_behind()
                     return
                 steps -= 1
-                if self._takes_runs and self._take_run(frames):
+                if self._has_fast_path and self._try_fast_path(frames):
                     continue
                 command = decode_command(frames.popleft())
                 if command.flag & _RESPONSE:
@@ -482,7 +482,7 @@ class Link(asyncio.Protocol):
         """Pause reading and continue dispatching in the next loop iteration."""
         if not self._read_paused and self._transport is not None:
             self._transport.pause_reading()
-        self._read_paused = _BEHIND
+        self._read_paused = _DEFERRED
         self._loop.call_soon(self._catch_up)
 
     def _catch_up(self) -> None:
@@ -497,7 +497,7 @@ class Link(asyncio.Protocol):
         transport = self._transport
         if transport is None or self._closing or self._read_stopped:
             return
-        if self._read_paused == _BEHIND:
+        if self._read_paused == _DEFERRED:
             return
         pause = not self._may_read()
         if pause == self._read_paused:
@@ -595,9 +595,9 @@ class Link(asyncio.Protocol):
         if self._stall is None and self._is_full:
             waiting = transport.get_write_buffer_size()
             stall_s = self._limits.write_stall_s
-            self._stall = self._loop.call_later(stall_s, self._look_stalled, transport, waiting)
+            self._stall = self._loop.call_later(stall_s, self._check_stalled, transport, waiting)
 
-    def _look_stalled(self, transport: asyncio.Transport, waiting_before: int) -> None:
+    def _check_stalled(self, transport: asyncio.Transport, waiting_before: int) -> None:
         """Abort the connection if the peer read nothing since the last check. Slow is allowed."""
         self._stall = None
         if self._closing:

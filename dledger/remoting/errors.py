@@ -10,7 +10,7 @@ from dledger.errors import BrokerResponseError, DLedgerError, NotPermittedError
 from dledger.remoting.commands import Command
 
 
-def error_answer(error: BaseException) -> tuple[int, dict[str, object], str]:
+def error_to_response(error: BaseException) -> tuple[int, dict[str, object], str]:
     """Return the response code, extension fields and remark for an exception."""
     if isinstance(error, DLedgerError):
         code = error.code if isinstance(error, BrokerResponseError) else error.response_code

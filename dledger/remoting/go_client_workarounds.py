@@ -23,14 +23,14 @@ _REQUESTS: Final = frozenset(
     {RequestCode.CONSUMER_SEND_MESSAGE_BACK, RequestCode.GET_CONSUMER_LIST_BY_GROUP}
 )
 # Transient errors. Other errors are sent as usual, since a retry would fail the same way.
-_FOR_NOW: Final = frozenset(
+_TRANSIENT_CODES: Final = frozenset(
     {ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL}
 )
 
 
-def is_misread(command: Command, code: int, ext: object) -> bool:
+def should_suppress(command: Command, code: int, ext: object) -> bool:
     """Return whether to suppress the response with this `code` and `ext` to `command`."""
     if command.language != _GO or command.code not in _REQUESTS:
         return False
     is_unknown = isinstance(ext, Mapping) and ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
-    return code in _FOR_NOW or (code == ResponseCode.SYSTEM_ERROR and is_unknown)
+    return code in _TRANSIENT_CODES or (code == ResponseCode.SYSTEM_ERROR and is_unknown)

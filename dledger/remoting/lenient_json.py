@@ -37,7 +37,7 @@ def parse_lenient_json(data: bytes) -> Any:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         pass
     try:
-        text = mend_text(data).decode()
+        text = sanitize_json(data).decode()
         value, at = _value(text, _skip(text, 0), 0)
     except (ValueError, IndexError) as exc:
         raise MalformedBodyError(f"body is not JSON: {exc}") from exc
@@ -46,7 +46,7 @@ def parse_lenient_json(data: bytes) -> Any:
     return value
 
 
-def mend_text(data: bytes) -> bytes:
+def sanitize_json(data: bytes) -> bytes:
     """Replace invalid UTF-8 and lone surrogate escapes in JSON with U+FFFD, as Java does.
 
     Some clients send other encodings or truncate a surrogate pair. That should not fail the request

@@ -99,7 +99,7 @@ def signed_fields(frame: Frame) -> tuple[dict[str, str], int]:
     return request.fields, request.version
 
 
-class SendAnswers:
+class SendResponseEncoder:
     """Template-based encoder of send responses, which differ in only five values."""
 
     __slots__ = ("_template",)

@@ -28,9 +28,9 @@ from dledger.net.descriptors import is_reserved
 from dledger.net.sockets import ACCEPTED_SILENT_S, close_listener, keep_alive
 from dledger.remoting.commands import Command, Ext, Frame
 from dledger.remoting.connection import Link, LinkLimits
-from dledger.remoting.go_client_workarounds import is_misread
-from dledger.tls.acceptor import Entrance, Stranger
-from dledger.tls.connection_limits import Strangers, source_of
+from dledger.remoting.go_client_workarounds import should_suppress
+from dledger.tls.acceptor import Acceptor, PendingConnection
+from dledger.tls.connection_limits import PendingConnections, source_of
 from dledger.tls.stream import MakeProtocol
 
 logger = logging.getLogger(__name__)
@@ -44,8 +44,10 @@ _TOTAL_BYTES = 4  # size of a frame's length prefix
 class FirstFrames:
     """Admission control for the large first frames of one server."""
 
-    def __init__(self, strangers: Strangers[Stranger], frame_bytes_max: int) -> None:
-        self.strangers = strangers
+    def __init__(
+        self, pending_connections: PendingConnections[PendingConnection], frame_bytes_max: int
+    ) -> None:
+        self.pending_connections = pending_connections
         self.frame_bytes_max = frame_bytes_max
         self._large: dict[str, int] = {}  # number being read, by source address
         self._waiting: dict[str, dict[FirstFrame, None]] = {}  # in arrival order
@@ -64,7 +66,7 @@ class FirstFrames:
         if waiting:
             following = next(iter(waiting))
             self.forget(following, source)
-            following.go_on()
+            following.resume()
             return
         self._large[source] -= 1
         if not self._large[source]:
@@ -98,11 +100,13 @@ class FirstFrame(asyncio.Protocol):
         self._transport = transport
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if isinstance(peer, (tuple, list)) and peer else ""
-        strangers = self._frames.strangers
-        self._timer = asyncio.get_running_loop().call_later(strangers.limits.silent_s, self.abort)
-        gone = strangers.came(self, self._host)
-        if gone is not None:
-            gone.abort()
+        pending_connections = self._frames.pending_connections
+        self._timer = asyncio.get_running_loop().call_later(
+            pending_connections.limits.silent_s, self.abort
+        )
+        evicted = pending_connections.add(self, self._host)
+        if evicted is not None:
+            evicted.abort()
 
     def data_received(self, data: bytes) -> None:
         """Buffer data, and switch protocols once the first frame is complete."""
@@ -115,7 +119,7 @@ class FirstFrame(asyncio.Protocol):
         total = int.from_bytes(self._pieces[0][:_TOTAL_BYTES])
         # The real protocol rejects an invalid length.
         if self._size >= _TOTAL_BYTES + total or total > self._frames.frame_bytes_max:
-            self._hand_over()
+            self._switch_protocol()
         elif self._size > SMALL_BYTES and not self._is_large and not self._is_waiting:
             self._is_large = self._frames.begin_large(self, source_of(self._host))
             if not self._is_large:
@@ -131,13 +135,13 @@ class FirstFrame(asyncio.Protocol):
         self._leave()
         self._transport.abort()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume reading after being granted a large-frame slot."""
         self._is_waiting = False
         self._is_large = True
         self._transport.resume_reading()
 
-    def _hand_over(self) -> None:
+    def _switch_protocol(self) -> None:
         data = self._pieces[0] if len(self._pieces) == 1 else b"".join(self._pieces)
         self._leave()
         protocol: Any = self._make()
@@ -146,7 +150,7 @@ class FirstFrame(asyncio.Protocol):
         protocol.data_received(data)
 
     def _leave(self) -> None:
-        self._frames.strangers.left(self, self._host)
+        self._frames.pending_connections.left(self, self._host)
         self._pieces.clear()
         if self._is_waiting:
             self._is_waiting = False
@@ -160,11 +164,11 @@ class FirstFrame(asyncio.Protocol):
 
 
 # How long a rejected connection stays open to receive error responses, and how many may.
-REFUSE_S = 2.0
+REJECT_LINGER_S = 2.0
 _REFUSED_MAX = 64
 _HTTP2 = int.from_bytes(b"PRI ")  # start of the HTTP/2 preface, read as a frame length
 TLS_ONLY = "this server requires TLS: pass tls=True, or set DLEDGER_TLS=1"
-_IDLE_LOOKS = 3  # checks per idle timeout, so a connection closes at most a third late
+_IDLE_CHECKS = 3  # checks per idle timeout, so a connection closes at most a third late
 
 
 class Handler(Protocol):
@@ -217,7 +221,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 class Connection(Link):
     """The server's end of a connection."""
 
-    refusal_code: ClassVar[ResponseCode] = ResponseCode.SYSTEM_BUSY
+    rejection_code: ClassVar[ResponseCode] = ResponseCode.SYSTEM_BUSY
 
     def __init__(self, server: RemotingServer, connection_id: int, limits: LinkLimits) -> None:
         super().__init__(limits)
@@ -226,10 +230,10 @@ class Connection(Link):
         self._inflight = 0
         self._inflight_bytes = 0
         self._inflight_max = server.config.inflight_max
-        self._silent_looks = 0
+        self._idle_checks = 0
         self._reads_seen = -1
         self._refusal = ""  # if set, every request is rejected with this remark
-        self._takes_runs = True
+        self._has_fast_path = True
 
     def __repr__(self) -> str:
         return f"<Connection {self.id} {self.peer} inflight={self._inflight}>"
@@ -251,11 +255,11 @@ class Connection(Link):
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         return sock is not None and is_reserved(sock.fileno())
 
-    def look_idle(self) -> bool:
+    def check_idle(self) -> bool:
         """Record an idle check. Return whether nothing was read for the whole idle timeout."""
-        self._silent_looks = 0 if self._reads != self._reads_seen else self._silent_looks + 1
+        self._idle_checks = 0 if self._reads != self._reads_seen else self._idle_checks + 1
         self._reads_seen = self._reads
-        return self._silent_looks > _IDLE_LOOKS
+        return self._idle_checks > _IDLE_CHECKS
 
     def _may_read(self) -> bool:
         return self._inflight < self._inflight_max and not self._write_paused
@@ -267,10 +271,10 @@ class Connection(Link):
         reconnect sooner.
         """
         self._refusal = why
-        self._takes_runs = False
-        self._loop.call_later(REFUSE_S, self.close)
+        self._has_fast_path = False
+        self._loop.call_later(REJECT_LINGER_S, self.close)
 
-    def room(self) -> tuple[int, int]:
+    def capacity(self) -> tuple[int, int]:
         """Return how many more requests, and how many more body bytes, can be accepted."""
         server = self._server
         return (
@@ -278,14 +282,14 @@ class Connection(Link):
             server.config.inflight_bytes_max - server.inflight_bytes,
         )
 
-    def took(self, count: int, size_bytes: int) -> None:
+    def add_inflight(self, count: int, size_bytes: int) -> None:
         """Count accepted requests and their body bytes as in flight."""
         self._inflight += count
         self._inflight_bytes += size_bytes
         self._server.inflight += count
         self._server.inflight_bytes += size_bytes
 
-    def reply_run(self, answers: bytes, count: int, size_bytes: int) -> None:
+    def reply_batch(self, responses: bytes, count: int, size_bytes: int) -> None:
         """Respond to requests accepted by a `FastPath`. Writes nothing if the connection is closed.
 
         Args:
@@ -294,20 +298,20 @@ class Connection(Link):
             size_bytes: Total size of the request bodies.
         """
         if not self._closing:
-            self._write(answers, (), len(answers))
+            self._write(responses, (), len(responses))
         self._release(count, size_bytes)
 
-    def _take_run(self, frames: deque[Frame]) -> bool:
-        take_run = self._server.take_run
-        return take_run is not None and take_run(self, frames)
+    def _try_fast_path(self, frames: deque[Frame]) -> bool:
+        fast_path = self._server.fast_path
+        return fast_path is not None and fast_path(self, frames)
 
     def _on_request(self, command: Command) -> None:
         size = len(command.body)
-        self.took(1, size)
+        self.add_inflight(1, size)
         server = self._server
         if self._refusal:
             refused = {EXT_OUTCOME: OUTCOME_REFUSED}
-            self.reply(command, self.refusal_code, refused, self._refusal)
+            self.reply(command, self.rejection_code, refused, self._refusal)
             self._release_oneway(command)
             return
         if server.inflight_bytes > server.config.inflight_bytes_max and size:
@@ -333,15 +337,15 @@ class Connection(Link):
 
     def _reject(self, exc: RemoteProtocolError) -> None:
         if isinstance(exc, FrameTooLargeError) and exc.size_bytes == _HTTP2:
-            self._server.say_where_grpc_is(self.peer)
+            self._server.log_grpc_hint(self.peer)
             self.close()
         else:
             super()._reject(exc)
 
-    def _is_misread(self, command: Command, code: int, ext: Ext) -> bool:
-        return is_misread(command, code, ext)
+    def _should_suppress(self, command: Command, code: int, ext: Ext) -> bool:
+        return should_suppress(command, code, ext)
 
-    def set_aside(self, command: Command) -> None:
+    def park(self, command: Command) -> None:
         """Release the in-flight slot of a long poll, so that later requests are still read.
 
         The caller must bound the number of parked requests. Idempotent.
@@ -371,13 +375,13 @@ class Connection(Link):
 class _PlainConnection(Connection):
     """Plaintext connection to a TLS-only server. Its requests get a non-retryable error."""
 
-    refusal_code = ResponseCode.NO_PERMISSION
+    rejection_code = ResponseCode.NO_PERMISSION
 
 
 # Consumes leading frames that it can handle directly, and returns whether it consumed any. It must
 # call `Connection.add_inflight` for them and respond later, with `reply_batch` or as to a command.
 # The remaining frames go to the handler.
-TakeRun = Callable[[Connection, deque[Frame]], bool]
+FastPath = Callable[[Connection, deque[Frame]], bool]
 
 
 class RemotingServer:
@@ -387,15 +391,15 @@ class RemotingServer:
         self,
         handler: Handler,
         config: ServerConfig | None = None,
-        entrance: Entrance | None = None,
+        acceptor: Acceptor | None = None,
     ) -> None:
         """Create a server. Without an `acceptor`, all connections use plaintext."""
         self.handler = handler
         self.config = config or ServerConfig()
         self.grpc_port = 0  # for the hint to gRPC clients that connect here; 0 if gRPC is off
-        self._entrance = entrance
+        self._acceptor = acceptor
         self._make: MakeProtocol | None = None  # protocol factory shared by all listeners
-        self.take_run: TakeRun | None = None
+        self.fast_path: FastPath | None = None
         self.inflight = 0  # requests without a response, across all connections
         self.inflight_bytes = 0  # total size of their bodies
         self._connections: dict[int, Connection] = {}
@@ -433,7 +437,9 @@ class RemotingServer:
             ConfigError: The address cannot be bound.
         """
         self._server = await self.listen(host, port)
-        self._sweep = asyncio.get_running_loop().call_later(self._look_s, self._look_for_idle)
+        self._sweep = asyncio.get_running_loop().call_later(
+            self._idle_check_interval_s, self._close_idle
+        )
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
         """Listen on an additional address. The caller closes it with `close_listener`.
@@ -443,7 +449,7 @@ class RemotingServer:
         """
         loop = asyncio.get_running_loop()
         if self._make is None:
-            self._make = self._behind_entrance()
+            self._make = self._protocol_factory()
         try:
             # Do not serve yet, so that cancellation here leaves no open socket.
             listener = await loop.create_server(
@@ -487,8 +493,8 @@ class RemotingServer:
         for connection in self.connections:
             connection._stop_reading()
         await asyncio.gather(*closing)
-        if self._entrance is not None:
-            await self._entrance.send_away(PORT)
+        if self._acceptor is not None:
+            await self._acceptor.close_pending(PORT)
         if self.inflight:
             self._idle = loop.create_future()
             await asyncio.wait({self._idle}, timeout=drain_s)
@@ -507,10 +513,10 @@ class RemotingServer:
             await self._server.wait_closed()
 
     @property
-    def _look_s(self) -> float:
-        return self.config.idle_timeout_s / _IDLE_LOOKS
+    def _idle_check_interval_s(self) -> float:
+        return self.config.idle_timeout_s / _IDLE_CHECKS
 
-    def say_where_grpc_is(self, peer: str) -> None:
+    def log_grpc_hint(self, peer: str) -> None:
         """Log that a gRPC client connected to the remoting port."""
         there = f"connect it to port {self.grpc_port}" if self.grpc_port else "set grpc_port"
         logger.warning(
@@ -519,17 +525,17 @@ class RemotingServer:
             peer,
         )
 
-    def _behind_entrance(self) -> MakeProtocol:
-        if self._entrance is None:
+    def _protocol_factory(self) -> MakeProtocol:
+        if self._acceptor is None:
             return self._new_connection
-        frames = FirstFrames(self._entrance.strangers, self.config.frame_bytes_max)
-        return self._entrance.protect(
+        frames = FirstFrames(self._acceptor.pending_connections, self.config.frame_bytes_max)
+        return self._acceptor.protect(
             lambda: FirstFrame(frames, self._new_connection),
             PORT,
             # Only gRPC clients request h2. Without it they would fail in the handshake, which could
             # not be told apart from other TLS failures.
             protocols=("h2",),
-            make_refusal=lambda: self._new_connection(_PlainConnection),
+            make_rejection=lambda: self._new_connection(_PlainConnection),
         )
 
     def _new_connection(self, kind: type[Connection] = Connection) -> Connection:
@@ -539,22 +545,22 @@ class RemotingServer:
 
     def _joined(self, connection: Connection) -> None:
         if self._stopping:
-            self._turn_away(connection, "the server is stopping")
+            self._reject_quietly(connection, "the server is stopping")
         elif len(self._connections) >= self.config.connections_max:
             self._refuse(connection, f"connections_max = {self.config.connections_max} is reached")
         elif connection.takes_reserved_descriptor:
             self._refuse(connection, "the limit of open files is reached (ulimit -n)")
         elif isinstance(connection, _PlainConnection):
-            self._turn_away(connection, TLS_ONLY)
+            self._reject_quietly(connection, TLS_ONLY)
         else:
             self._connections[connection.id] = connection
 
     def _refuse(self, connection: Connection, why: str) -> None:
         """Log and reject a connection for lack of capacity. Its requests have no effect."""
         logger.warning("connection refused: %s peer=%s", why, connection.peer)
-        self._turn_away(connection, why)
+        self._reject_quietly(connection, why)
 
-    def _turn_away(self, connection: Connection, why: str) -> None:
+    def _reject_quietly(self, connection: Connection, why: str) -> None:
         if len(self._refused) >= _REFUSED_MAX:
             connection._abort_unless_lost()  # a graceful close would keep the descriptor open
         else:
@@ -576,11 +582,13 @@ class RemotingServer:
         if self._idle is not None and not self.inflight and not self._idle.done():
             self._idle.set_result(None)
 
-    def _look_for_idle(self) -> None:
+    def _close_idle(self) -> None:
         for connection in self.connections:
-            if connection.look_idle():
+            if connection.check_idle():
                 connection.close(f"nothing read for {self.config.idle_timeout_s:g} s")
-        self._sweep = asyncio.get_running_loop().call_later(self._look_s, self._look_for_idle)
+        self._sweep = asyncio.get_running_loop().call_later(
+            self._idle_check_interval_s, self._close_idle
+        )
 
 
 def _cannot_listen(host: str, port: int, error: Exception) -> ConfigError:

@@ -19,7 +19,7 @@ from importlib import import_module
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-_LOOK_S = 0.002
+_POLL_INTERVAL_S = 0.002
 
 
 def has_gevent() -> bool:
@@ -109,7 +109,7 @@ class DaemonThread:
             return
         began = time.monotonic()
         while self._runs and (timeout_s is None or time.monotonic() - began < timeout_s):
-            time.sleep(_LOOK_S)  # yields to other green threads
+            time.sleep(_POLL_INTERVAL_S)  # yields to other green threads
 
     def _run(self) -> None:
         self._number = self._identify()

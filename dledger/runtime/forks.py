@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 logger = logging.getLogger(__name__)
 
-LEFT_BEHIND: Final = (
+USED_AFTER_FORK: Final = (
     "it was started before this process was forked and works in the parent only: "
     "create and start a new one after the fork"
 )
@@ -31,12 +31,12 @@ class Forked(Protocol):
 _owners: weakref.WeakSet[Forked] = weakref.WeakSet()
 
 
-def tell_in_child(owner: Forked) -> None:
+def register_fork_handler(owner: Forked) -> None:
     """Call `owner.forked` in every forked child. The owner is referenced weakly."""
     _owners.add(owner)
 
 
-def let_go(descriptor: int) -> None:
+def release_descriptor(descriptor: int) -> None:
     """Release a descriptor in the child, leaving the parent's copy open.
 
     A connection closes only when every process has closed it. The number is redirected to the null
@@ -49,7 +49,7 @@ def let_go(descriptor: int) -> None:
         os.close(null)
 
 
-def _tell_all() -> None:
+def _notify_all() -> None:
     for owner in list(_owners):
         try:
             owner.forked()
@@ -58,4 +58,4 @@ def _tell_all() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_tell_all)
+    os.register_at_fork(after_in_child=_notify_all)

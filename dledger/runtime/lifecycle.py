@@ -64,7 +64,7 @@ class AsyncLifetime(ABC):
         await self.close()
 
 
-class _Here(threading.local):
+class _ThreadState(threading.local):
     """Per-thread state.
 
     Attributes:
@@ -75,7 +75,7 @@ class _Here(threading.local):
     ends_tasks_last = False
 
 
-HERE: Final = _Here()
+THREAD_STATE: Final = _ThreadState()
 
 
 def start_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
@@ -85,7 +85,7 @@ def start_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio
     clients, which need their background tasks to finish outstanding work.
     """
     task = asyncio.get_running_loop().create_task(work, name=name)
-    if not HERE.ends_tasks_last:
+    if not THREAD_STATE.ends_tasks_last:
         asyncio._unregister_task(task)
     return task
 
@@ -132,7 +132,7 @@ class LoopEnd:
         self._generator = self._wait()
         await anext(self._generator)
 
-    async def call_off(self) -> None:
+    async def disarm(self) -> None:
         """Remove the hook without running the cleanup."""
         self._work = None
         generator, self._generator = self._generator, None

@@ -136,7 +136,7 @@ def old_count() -> int:
     return int(text)
 
 
-def put_aside(path: Path) -> None:
+def rotate_if_full(path: Path) -> None:
     """Rotate a log file if it exceeds the size limit.
 
     Raises:
@@ -193,12 +193,12 @@ class LogFileHandler(logging.StreamHandler):  # type: ignore[type-arg]
         super().emit(record)
         if os.fstat(_OUTPUTS[-1]).st_size > self._bytes_max:
             with suppress(OSError):  # keep logging to the oversized file
-                self._begin_anew()
+                self._rotate()
 
-    def _begin_anew(self) -> None:
+    def _rotate(self) -> None:
         if not os.path.samestat(self._path.stat(), os.fstat(_OUTPUTS[-1])):
             return  # an external tool has rotated the file
-        put_aside(self._path)
+        rotate_if_full(self._path)
         with open_private(self._path, "ab") as fresh:
             for output in _OUTPUTS:
                 os.dup2(fresh.fileno(), output)

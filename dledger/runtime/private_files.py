@@ -62,7 +62,7 @@ def write_file(path: Path, content: bytes, mode: int = PRIVATE) -> None:
         file.write(content)
 
 
-def write_whole(path: Path, content: bytes, mode: int = PRIVATE) -> None:
+def write_atomic(path: Path, content: bytes, mode: int = PRIVATE) -> None:
     """Replace a file atomically. The mode is set before any content is written.
 
     Raises:
@@ -100,19 +100,19 @@ def is_secret(path: Path) -> bool:
     return not status.st_mode & (_ALL_BUT_OWNER & ~stat.S_IRGRP if is_handed else _ALL_BUT_OWNER)
 
 
-def narrow(paths: Iterable[Path]) -> None:
+def make_private(paths: Iterable[Path]) -> None:
     """Recursively remove group and world permissions, for data written by earlier versions.
 
     Symbolic links and files of other users are skipped.
     """
     for path in paths:
-        _take(path, _ALL_BUT_OWNER)
+        _clear_mode_bits(path, _ALL_BUT_OWNER)
         for folder, folders, files in os.walk(path):
             for name in (*folders, *files):
-                _take(Path(folder, name), _ALL_BUT_OWNER)
+                _clear_mode_bits(Path(folder, name), _ALL_BUT_OWNER)
 
 
-def hand_over(path: Path) -> None:
+def chown_to_parent(path: Path) -> None:
     """If running as root, recursively give `path` the owner of its parent directory.
 
     This lets a service user take over data that root has prepared.
@@ -133,10 +133,10 @@ def close_to_others(folder: Path) -> None:
     Earlier versions created it according to the umask. Group access is kept, as it may be
     deliberate.
     """
-    _take(folder, _OTHERS)
+    _clear_mode_bits(folder, _OTHERS)
 
 
-def _take(path: Path, bits: int) -> None:
+def _clear_mode_bits(path: Path, bits: int) -> None:
     with contextlib.suppress(OSError):  # not ours, deleted, or no permission support
         mode = path.lstat().st_mode
         if mode & bits and not stat.S_ISLNK(mode):

@@ -40,11 +40,11 @@ class ServiceManager:
 
     def ready(self) -> None:
         """Report that the server is ready."""
-        self._tell("READY=1")
+        self._notify("READY=1")
 
     def stopping(self) -> None:
         """Report that the server is shutting down."""
-        self._tell("STOPPING=1")
+        self._notify("STOPPING=1")
 
     async def report(self, describe: Callable[[], str]) -> None:
         """Send watchdog pings and status updates until cancelled.
@@ -55,10 +55,10 @@ class ServiceManager:
             describe: Returns a line for `systemctl status`.
         """
         while self._address:
-            self._tell("WATCHDOG=1", f"STATUS={describe()}")
+            self._notify("WATCHDOG=1", f"STATUS={describe()}")
             await asyncio.sleep(min(REPORT_S, self._watchdog_s / 3 or REPORT_S))
 
-    def _tell(self, *lines: str) -> None:
+    def _notify(self, *lines: str) -> None:
         if not self._address:
             return
         # A failed notification must not stop the server.

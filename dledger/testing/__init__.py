@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncLocalCluster", "LocalCluster", "Partition"]
 
-_HOMES = {
+_EXPORTS = {
     "AsyncLocalCluster": "dledger.testing.async_cluster",
     "LocalCluster": "dledger.testing.cluster",
     "Partition": "dledger.testing.cluster",
@@ -24,6 +24,6 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    if name not in _HOMES:
+    if name not in _EXPORTS:
         raise AttributeError(f"module 'dledger.testing' has no attribute {name!r}")
-    return getattr(import_module(_HOMES[name]), name)
+    return getattr(import_module(_EXPORTS[name]), name)

@@ -32,7 +32,12 @@ from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolErr
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import Lifetime
 from dledger.testing.partitions import Links
-from dledger.testing.resources import HOST, Ports, TemporaryHome, let_go_of_servers
+from dledger.testing.resources import (
+    HOST,
+    Ports,
+    TemporaryDataDirectory,
+    release_server_descriptors,
+)
 from dledger.testing.server_loader import BrokerConfig, NameserverConfig
 from dledger.testing.server_threads import NameserverHost, ReplicaHost, ReplicaState
 
@@ -124,14 +129,14 @@ class LocalCluster(Lifetime):
         self._settings = _merged(_SETTINGS, settings or {})
         self._ports = Ports()
         self._links = Links()
-        self._home: TemporaryHome | None = None
+        self._home: TemporaryDataDirectory | None = None
         self._nameserver: NameserverHost | None = None
         self._nameserver_address = ""
         self._admin: AsyncAdmin | None = None
         self._groups: dict[str, list[str]] = {}
         self._hosts: dict[str, ReplicaHost] = {}
         self.interrupted = threading.Event()  # while set, waiting calls raise InterruptedError
-        self._absence = "the cluster does not run"
+        self._closed_reason = "the cluster does not run"
         self._left_behind: object = None
 
     def __repr__(self) -> str:
@@ -149,9 +154,9 @@ class LocalCluster(Lifetime):
         """
         if self._home is not None:
             raise LocalProtocolError("the cluster is already running")
-        self._home = TemporaryHome(self._parent)
+        self._home = TemporaryDataDirectory(self._parent)
         atexit.register(self.close)
-        forks.tell_in_child(self)
+        forks.register_fork_handler(self)
         try:
             port = self._ports.take()
             self._nameserver_address = f"{HOST}:{port}"
@@ -192,8 +197,8 @@ class LocalCluster(Lifetime):
         """Detach from the cluster in a forked child, leaving the servers to the parent."""
         if self._home is not None:
             atexit.unregister(self.close)
-            let_go_of_servers(self._ports.taken, self._home.path)
-            self._absence = "the cluster runs in the process that this one was forked from"
+            release_server_descriptors(self._ports.taken, self._home.path)
+            self._closed_reason = "the cluster runs in the process that this one was forked from"
             # Keep references, so that the child does not finalize these objects.
             self._left_behind = (self._home, self._hosts, self._nameserver, self._admin)
             self._hosts = {}
@@ -257,7 +262,9 @@ class LocalCluster(Lifetime):
         Raises:
             TimeoutError: The cluster did not become ready in time. The message gives the reason.
         """
-        self._wait(lambda: not self._what_lacks() or None, timeout_s, self._what_lacks)
+        self._wait(
+            lambda: not self._unavailable_reason() or None, timeout_s, self._unavailable_reason
+        )
 
     # --- faults -------------------------------------------------------------------------------
 
@@ -373,7 +380,7 @@ class LocalCluster(Lifetime):
         """Add a broker group to the running cluster, wait until it serves and return its name.
 
         Existing topics are not extended to the new broker group; call `create_topic` with its name
-        for that. For a cluster of processes, use `dledger group add`.
+        for that. For a cluster of processes, use `dledger broker-group add`.
         """
         _check_size(replicas)
         self._running()
@@ -415,7 +422,7 @@ class LocalCluster(Lifetime):
 
     def _running(self) -> tuple[NameserverHost, AsyncAdmin]:
         if self._nameserver is None or self._admin is None:
-            raise LocalProtocolError(self._absence)
+            raise LocalProtocolError(self._closed_reason)
         return self._nameserver, self._admin
 
     def _group(self, name: str | None) -> list[str]:
@@ -440,7 +447,7 @@ class LocalCluster(Lifetime):
         serving = [(term, name) for term, name in terms if term is not None]
         return max(serving)[1] if serving else None
 
-    def _what_lacks(self) -> str:
+    def _unavailable_reason(self) -> str:
         nameserver, admin = self._running()
         leaders: dict[str, str] = {}
         for name, members in self._groups.items():
@@ -466,11 +473,11 @@ class LocalCluster(Lifetime):
         return ""
 
     def _wait(
-        self, look: Callable[[], T | None], timeout_s: float, describe: Callable[[], str]
+        self, poll: Callable[[], T | None], timeout_s: float, describe: Callable[[], str]
     ) -> T:
         """Poll a function until it returns a true value, and return that value."""
         deadline = time.monotonic() + timeout_s
-        while not (value := look()):
+        while not (value := poll()):
             if time.monotonic() >= deadline:
                 raise TimeoutError(f"not within {timeout_s:g} s: {describe()}")
             if self.interrupted.wait(_POLL_S):

@@ -28,7 +28,7 @@ class Links:
         """Return whether the link between two replicas is cut."""
         return bool(self._cut) and frozenset((one, other)) in self._cut
 
-    def cut(self, islands: Iterable[Iterable[str]], everybody: Iterable[str]) -> None:
+    def cut(self, islands: Iterable[Iterable[str]], replica_ids: Iterable[str]) -> None:
         """Cut every link between different islands, and heal all other links.
 
         Args:
@@ -38,7 +38,7 @@ class Links:
         Raises:
             InvalidParameterError: A replica is unknown or is in two islands. Nothing was changed.
         """
-        self._cut = links_between(islands, everybody)
+        self._cut = links_between(islands, replica_ids)
 
     def heal(self) -> None:
         """Restore all links."""
@@ -46,10 +46,10 @@ class Links:
 
 
 def links_between(
-    islands: Iterable[Iterable[str]], everybody: Iterable[str]
+    islands: Iterable[Iterable[str]], replica_ids: Iterable[str]
 ) -> frozenset[frozenset[str]]:
     """Return the pairs of replicas that are in different islands. See `Links.cut`."""
-    known = set(everybody)
+    known = set(replica_ids)
     island_of: dict[str, int] = {}
     for number, island in enumerate(islands):
         for replica_id in island:

@@ -53,7 +53,7 @@ class Ports:
         self.taken.clear()
 
 
-class TemporaryHome:
+class TemporaryDataDirectory:
     """A temporary data directory, locked for the lifetime of its cluster.
 
     If the test process is killed, the lock is released. The next cluster that the same user starts
@@ -81,7 +81,7 @@ class TemporaryHome:
             self._handle = None
 
 
-def let_go_of_servers(ports: Set[int], home: Path) -> None:
+def release_server_descriptors(ports: Set[int], home: Path) -> None:
     """Release the servers' sockets and files that a forked child inherited.
 
     Otherwise, for as long as the child lives, peers would not notice a killed replica and its
@@ -93,7 +93,7 @@ def let_go_of_servers(ports: Set[int], home: Path) -> None:
             what, number = str(entry.readlink()), int(entry.name)
             is_socket = what.startswith("socket:") and not ports.isdisjoint(_ports_of(number))
             if is_socket or what.startswith(f"{home}/"):
-                forks.let_go(number)
+                forks.release_descriptor(number)
 
 
 def _ports_of(descriptor: int) -> set[int]:

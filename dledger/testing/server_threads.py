@@ -81,9 +81,9 @@ class ReplicaHost:
         self._loop: BackgroundLoop | None = None
         self._broker: Broker | None = None
         self._watch: asyncio.Task[None] | None = None
-        self._go_on = threading.Event()
+        self._resumed = threading.Event()
         self._is_paused = False
-        self._go_on.set()
+        self._resumed.set()
 
     def __repr__(self) -> str:
         return f"<ReplicaHost {self.config.replica_id} {self.state.value}>"
@@ -148,19 +148,19 @@ class ReplicaHost:
         if self.state is not ReplicaState.RUNNING or self._loop is None:
             return
         stands_still = threading.Event()
-        self._go_on.clear()
+        self._resumed.clear()
         self._is_paused = True
-        self._loop.call_soon(self._stand_still, stands_still)
+        self._loop.call_soon(self._block_until_resumed, stands_still)
         stands_still.wait()
 
     def resume(self) -> None:
         """Resume the replica if it is paused."""
         self._is_paused = False
-        self._go_on.set()
+        self._resumed.set()
 
-    def _stand_still(self, stands_still: threading.Event) -> None:
+    def _block_until_resumed(self, stands_still: threading.Event) -> None:
         stands_still.set()
-        self._go_on.wait()
+        self._resumed.wait()
 
     async def _make(self) -> Broker:
         broker = Broker(self.config, transport_class=self._transport_class)

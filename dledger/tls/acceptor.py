@@ -21,22 +21,22 @@ from typing import Any, NamedTuple, Protocol
 from dledger.errors import DLedgerError, ProtocolError
 from dledger.net.addresses import join_address
 from dledger.tls.config import Mode, TlsSection
-from dledger.tls.connection_limits import StrangerLimits, Strangers
-from dledger.tls.contexts import ClientCertificates, Renewed, server_context
+from dledger.tls.connection_limits import PendingConnectionLimits, PendingConnections
+from dledger.tls.contexts import ClientCertificates, ReloadingContext, server_context
 from dledger.tls.diagnostics import Cause, HandshakeError
 from dledger.tls.expiry import ExpiryWatch
 from dledger.tls.proxy_protocol import Balancers, ProxiedTransport, read_header
-from dledger.tls.self_signed import OwnCertificate
+from dledger.tls.self_signed import SelfSignedCertificate
 from dledger.tls.stream import MakeProtocol, TlsLayer
 
 logger = logging.getLogger(__name__)
 
 _TLS_RECORD = 0x16  # handshake record type; as a remoting frame length it would mean 369 MB
-_SAID_AGAIN_S = 60.0
-_SAID_MAX = 1000
+_WARNING_INTERVAL_S = 60.0
+_WARNED_MAX = 1000
 
 
-class Stranger(Protocol):
+class PendingConnection(Protocol):
     """A connection that has not completed its handshake or first request."""
 
     port: str  # name of the port that accepted it
@@ -46,7 +46,7 @@ class Stranger(Protocol):
         ...
 
 
-class Entrance:
+class Acceptor:
     """Acceptor for all ports of one server. Use on one event loop."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Entrance:
         *,
         directory: Path | None = None,
         names: Sequence[str] = (),
-        limits: StrangerLimits | None = None,
+        limits: PendingConnectionLimits | None = None,
         balancers: Iterable[str] = (),
     ) -> None:
         """Create an acceptor.
@@ -71,12 +71,14 @@ class Entrance:
             ConfigError: A load balancer address is invalid.
         """
         self._tls = tls
-        self._own = OwnCertificate(directory, names)
-        self.strangers: Strangers[Stranger] = Strangers(limits or StrangerLimits())
+        self._own = SelfSignedCertificate(directory, names)
+        self.pending_connections: PendingConnections[PendingConnection] = PendingConnections(
+            limits or PendingConnectionLimits()
+        )
         self._balancers = Balancers(balancers)
         # Keyed by port and outcome, which is `done` or a `Cause` value.
         self.handshakes: Counter[tuple[str, str]] = Counter()
-        self._said: dict[tuple[str, str, Cause], float] = {}
+        self._warned_at: dict[tuple[str, str, Cause], float] = {}
         self.expiry = ExpiryWatch(tls)
 
     def protect(
@@ -85,9 +87,9 @@ class Entrance:
         port: str,
         *,
         protocols: Sequence[str] = (),
-        make_refusal: MakeProtocol | None = None,
+        make_rejection: MakeProtocol | None = None,
         is_balanced: bool = True,
-        asks_itself: bool = False,
+        checks_certificates: bool = False,
     ) -> MakeProtocol:
         """Wrap a protocol factory for `create_server`.
 
@@ -111,12 +113,12 @@ class Entrance:
         certificates = None
         if tls.mode != "disabled":
             wanted = tls.client_certificates
-            if asks_itself and wanted == "required":
+            if checks_certificates and wanted == "required":
                 wanted = "optional"
             certificates = _Certificates(tls, self._own, wanted, protocols)
-            self.expiry.look()
-        door = _Door(self, port, make, make_refusal, certificates, balancers, tls.mode)
-        return lambda: _Newcomer(door)
+            self.expiry.check()
+        door = _Port(self, port, make, make_rejection, certificates, balancers, tls.mode)
+        return lambda: _DetectingProtocol(door)
 
     def protect_raft(self, make: MakeProtocol) -> MakeProtocol:
         """Wrap the protocol factory of the Raft port, which uses mutual TLS.
@@ -128,29 +130,31 @@ class Entrance:
         if mode == "disabled":
             return make  # the Raft transport limits its own pending connections
         certificates = _Certificates(self._tls, self._own, "required", ())
-        door = _Door(self, "raft", make, None, certificates, Balancers(), mode)
-        return lambda: _Newcomer(door)
+        door = _Port(self, "raft", make, None, certificates, Balancers(), mode)
+        return lambda: _DetectingProtocol(door)
 
-    async def send_away(self, port: str) -> None:
+    async def close_pending(self, port: str) -> None:
         """Abort a port's pending connections. Call after closing its listener."""
-        for stranger in [one for one in self.strangers if one.port == port]:
-            stranger.abort()
+        for connection in [one for one in self.pending_connections if one.port == port]:
+            connection.abort()
         await asyncio.sleep(0)  # transports close their sockets in the next loop iteration
 
-    def note(self, port: str, peer: tuple[str, int], error: HandshakeError | None) -> None:
+    def record_handshake(
+        self, port: str, peer: tuple[str, int], error: HandshakeError | None
+    ) -> None:
         """Count a handshake. Warn of a failure at most once a minute per port, host and cause."""
         self.handshakes[port, "done" if error is None else error.cause.value] += 1
         if error is None:
             if port != "raft":  # the Raft port has its own acceptor with the same certificate
-                self.expiry.look()
+                self.expiry.check()
             return
         now = asyncio.get_running_loop().time()
         key = (port, peer[0], error.cause)
         level = logging.DEBUG
-        if now - self._said.get(key, -_SAID_AGAIN_S) >= _SAID_AGAIN_S:
-            if len(self._said) >= _SAID_MAX:
-                self._said.clear()
-            self._said[key] = now
+        if now - self._warned_at.get(key, -_WARNING_INTERVAL_S) >= _WARNING_INTERVAL_S:
+            if len(self._warned_at) >= _WARNED_MAX:
+                self._warned_at.clear()
+            self._warned_at[key] = now
             level = logging.WARNING
         logger.log(level, "%s connection refused: %s %s", port, join_address(*peer), error)
 
@@ -175,7 +179,7 @@ class _Certificates:
     def __init__(
         self,
         tls: TlsSection,
-        own: OwnCertificate,
+        own: SelfSignedCertificate,
         client_certificates: ClientCertificates,
         protocols: Sequence[str],
     ) -> None:
@@ -188,10 +192,10 @@ class _Certificates:
         )
         self._own = own
         self._made: ssl.SSLContext | None = None
-        self._renewed: Renewed | None = None
+        self._renewed: ReloadingContext | None = None
         if tls.certificate is not None:
             files = [tls.certificate, tls.key, tls.ca]
-            self._renewed = Renewed(partial(self._make, tls.certificate), files)
+            self._renewed = ReloadingContext(partial(self._make, tls.certificate), files)
 
     def context(self) -> ssl.SSLContext | None:
         """Return the context for the next handshake, or None if `make_own` must run first."""
@@ -207,25 +211,25 @@ class _Certificates:
         return self._made
 
 
-class _Door(NamedTuple):
+class _Port(NamedTuple):
     """Settings and protocol factories of one port."""
 
-    entrance: Entrance
+    acceptor: Acceptor
     port: str
     make: MakeProtocol
-    make_refusal: MakeProtocol | None
+    make_rejection: MakeProtocol | None
     certificates: _Certificates | None  # None if TLS is disabled
     balancers: Balancers
     mode: Mode
 
 
-class _Newcomer(asyncio.Protocol):
+class _DetectingProtocol(asyncio.Protocol):
     """Initial protocol of a connection. It reads the PROXY header and detects TLS."""
 
-    def __init__(self, door: _Door) -> None:
+    def __init__(self, door: _Port) -> None:
         self.port = door.port
-        self._door = door
-        self._strangers = door.entrance.strangers
+        self._port_config = door
+        self._pending = door.acceptor.pending_connections
         self._peer = ("", 0)
         self._transport: Any = None
         self._timer: asyncio.TimerHandle | None = None
@@ -238,12 +242,12 @@ class _Newcomer(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if isinstance(peer, (tuple, list)) and len(peer) >= 2:
             self._peer = str(peer[0]), int(peer[1])
-        if self._peer[0] in self._door.balancers:
+        if self._peer[0] in self._port_config.balancers:
             self._header = b""
         self._timer = asyncio.get_running_loop().call_later(
-            self._strangers.limits.silent_s, self.abort
+            self._pending.limits.silent_s, self.abort
         )
-        self._come()
+        self._register()
 
     def data_received(self, data: bytes) -> None:
         """Choose TLS or plaintext from the first byte after any PROXY header."""
@@ -251,10 +255,10 @@ class _Newcomer(asyncio.Protocol):
             data = self._take_header(self._header + data)
             if not data:
                 return
-        door = self._door
+        door = self._port_config
         if data[0] == _TLS_RECORD and door.certificates is not None:
             loop = asyncio.get_running_loop()
-            wait_s = self._strangers.handshake_wait_s(self._peer[0], loop.time())
+            wait_s = self._pending.handshake_wait_s(self._peer[0], loop.time())
             context = door.certificates.context()
             if wait_s or context is None:
                 self._transport.pause_reading()
@@ -262,14 +266,14 @@ class _Newcomer(asyncio.Protocol):
             else:
                 self._secure(context, data)
         elif door.mode != "enforcing":
-            self._hand_over(door.make(), data)
+            self._switch_protocol(door.make(), data)
         else:
             text = "speaks plain text, but this server requires TLS (tls.mode = enforcing)"
             self._report(HandshakeError(Cause.PLAIN, text))
-            if door.make_refusal is None:
+            if door.make_rejection is None:
                 self._transport.close()
             else:
-                self._hand_over(door.make_refusal(), data)
+                self._switch_protocol(door.make_rejection(), data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Unregister and cancel a delayed handshake."""
@@ -282,10 +286,10 @@ class _Newcomer(asyncio.Protocol):
         self._leave()
         self._transport.abort()
 
-    def _come(self) -> None:
-        gone = self._strangers.came(self, self._peer[0])
-        if gone is not None:
-            gone.abort()
+    def _register(self) -> None:
+        evicted = self._pending.add(self, self._peer[0])
+        if evicted is not None:
+            evicted.abort()
 
     def _take_header(self, data: bytes) -> bytes:
         """Parse the PROXY header, adopt its client address and return the remaining bytes."""
@@ -301,13 +305,13 @@ class _Newcomer(asyncio.Protocol):
             return b""
         self._header = None
         if header.client is not None:
-            self._strangers.left(self, self._peer[0])
+            self._pending.left(self, self._peer[0])
             self._peer = header.client
             self._transport = ProxiedTransport(self._transport, header.client)
-            self._come()
+            self._register()
         return data[header.size :]
 
-    def _hand_over(self, protocol: Any, data: bytes) -> None:
+    def _switch_protocol(self, protocol: Any, data: bytes) -> None:
         """Switch the transport to `protocol` and replay the bytes already read."""
         self._leave()
         self._transport.set_protocol(protocol)
@@ -316,7 +320,7 @@ class _Newcomer(asyncio.Protocol):
             protocol.data_received(data)
 
     async def _secure_later(self, certificates: _Certificates, wait_s: float, data: bytes) -> None:
-        if wait_s >= self._strangers.limits.handshake_s:
+        if wait_s >= self._pending.limits.handshake_s:
             self.abort()
             return
         await asyncio.sleep(wait_s)
@@ -331,8 +335,8 @@ class _Newcomer(asyncio.Protocol):
         self._secure(context, data)
 
     def _secure(self, context: ssl.SSLContext, data: bytes) -> None:
-        door = self._door
-        timeout_s = self._strangers.limits.handshake_s
+        door = self._port_config
+        timeout_s = self._pending.limits.handshake_s
         layer = TlsLayer(
             context, door.make, self._on_handshake, timeout_s=timeout_s, on_gone=self._leave
         )
@@ -348,7 +352,7 @@ class _Newcomer(asyncio.Protocol):
         self._report(error)
 
     def _report(self, error: HandshakeError | None) -> None:
-        self._door.entrance.note(self._door.port, self._peer, error)
+        self._port_config.acceptor.record_handshake(self._port_config.port, self._peer, error)
 
     def _stop_waiting(self) -> None:
         if self._timer is not None:
@@ -357,4 +361,4 @@ class _Newcomer(asyncio.Protocol):
 
     def _leave(self) -> None:
         self._stop_waiting()
-        self._strangers.left(self, self._peer[0])
+        self._pending.left(self, self._peer[0])

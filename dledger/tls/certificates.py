@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from dledger.errors import ConfigError
 from dledger.net.addresses import numeric_address
 
-AUTHORITY_DAYS = 3650
+CA_DAYS = 3650
 CERTIFICATE_DAYS = 825
 _CLOCKS_DIFFER = datetime.timedelta(minutes=5)
 _DNS_NAME = re.compile(r"(\*\.)?([A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?\.?)+")
@@ -39,7 +39,7 @@ class Issued:
         return self.certificate + self.key
 
 
-def make_authority(name: str, *, days: float = AUTHORITY_DAYS) -> Issued:
+def make_ca(name: str, *, days: float = CA_DAYS) -> Issued:
     """Create the CA of a cluster."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(name)
@@ -91,7 +91,7 @@ def self_signed(names: Sequence[str]) -> bytes:
     own = socket.gethostname()
     usable = [name for name in (*names, own) if _DNS_NAME.fullmatch(name) or numeric_address(name)]
     hosts = ["localhost", "127.0.0.1", "::1", *usable]
-    return make_certificate(None, "dledger", hosts, days=AUTHORITY_DAYS).pem
+    return make_certificate(None, "dledger", hosts, days=CA_DAYS).pem
 
 
 def _builder(

@@ -19,7 +19,7 @@ _IDLE_SOURCES_MAX = 4096  # sources tracked only for their handshake rate
 
 
 @dataclass(frozen=True, kw_only=True)
-class StrangerLimits:
+class PendingConnectionLimits:
     """Limits that apply until a connection completes its handshake or first request.
 
     Attributes:
@@ -58,10 +58,10 @@ def source_of(host: str) -> str:
     return str(ipaddress.IPv6Address(int(address) >> 64 << 64))
 
 
-class Strangers(Generic[T]):
+class PendingConnections(Generic[T]):
     """Pending connections by source, oldest first."""
 
-    def __init__(self, limits: StrangerLimits) -> None:
+    def __init__(self, limits: PendingConnectionLimits) -> None:
         self.limits = limits
         self._sources: dict[str, dict[T, None]] = {}
         self._count = 0
@@ -72,27 +72,27 @@ class Strangers(Generic[T]):
         return self._count
 
     def __iter__(self) -> Iterator[T]:
-        return (who for of_source in self._sources.values() for who in of_source)
+        return (connection for of_source in self._sources.values() for connection in of_source)
 
-    def came(self, who: T, host: str) -> T | None:
+    def add(self, connection: T, host: str) -> T | None:
         """Add a connection. Return the evicted connection, if any, for the caller to abort."""
-        gone: T | None = None
+        evicted: T | None = None
         source = source_of(host)
         of_source = self._sources.setdefault(source, {})
         if len(of_source) >= self.limits.connections_per_address_max:
-            gone = self._drop_oldest(source)
+            evicted = self._drop_oldest(source)
         elif self._count >= self.limits.connections_max:
-            gone = self._drop_oldest(max(self._sources, key=lambda one: len(self._sources[one])))
-        self._sources.setdefault(source, of_source)[who] = None
+            evicted = self._drop_oldest(max(self._sources, key=lambda one: len(self._sources[one])))
+        self._sources.setdefault(source, of_source)[connection] = None
         self._count += 1
-        return gone
+        return evicted
 
-    def left(self, who: T, host: str) -> None:
+    def left(self, connection: T, host: str) -> None:
         """Remove a connection that was admitted or closed. Ignore unknown connections."""
         source = source_of(host)
         of_source = self._sources.get(source)
-        if of_source is not None and who in of_source:
-            self._remove(source, who)
+        if of_source is not None and connection in of_source:
+            self._remove(source, connection)
 
     def handshake_wait_s(self, host: str, now_s: float) -> float:
         """Count a handshake from `host` and return its delay in seconds. `now_s` is monotonic."""
@@ -110,9 +110,9 @@ class Strangers(Generic[T]):
         self._remove(source, oldest)
         return oldest
 
-    def _remove(self, source: str, who: T) -> None:
+    def _remove(self, source: str, connection: T) -> None:
         of_source = self._sources[source]
-        del of_source[who]
+        del of_source[connection]
         self._count -= 1
         if not of_source:
             del self._sources[source]

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 from dledger.net.addresses import plain_host
 from dledger.net.dns import connect_to
 from dledger.tls.config import TlsConfig
-from dledger.tls.contexts import Renewed, client_context
+from dledger.tls.contexts import ReloadingContext, client_context
 from dledger.tls.diagnostics import NO_TLS_YET, Cause, HandshakeError
 from dledger.tls.stream import TlsLayer
 
@@ -37,10 +37,10 @@ class Dialer:
             ConfigError: A file cannot be used.
         """
         self._plain_after = plain_after
-        self._renewed: Renewed | None = None
+        self._renewed: ReloadingContext | None = None
         if tls is not None:
             files = [tls.ca, tls.certificate, tls.key]
-            self._renewed = Renewed(partial(client_context, tls), files)
+            self._renewed = ReloadingContext(partial(client_context, tls), files)
 
     @property
     def speaks_tls(self) -> bool:
@@ -77,7 +77,7 @@ class Dialer:
         return await connect_to(make, host, port)
 
     async def _connect(
-        self, renewed: Renewed, make: Callable[[], P], host: str, port: int
+        self, renewed: ReloadingContext, make: Callable[[], P], host: str, port: int
     ) -> tuple[asyncio.Transport, P]:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

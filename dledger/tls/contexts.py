@@ -45,7 +45,7 @@ def server_context(
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
     _load_certificate(context, certificate, key)
     if ca is not None and client_certificates != "none":
-        _load_authorities(context, ca)
+        _load_ca(context, ca)
         context.verify_mode = _WANTED[client_certificates]
     if protocols:
         context.set_alpn_protocols(list(protocols))
@@ -66,7 +66,7 @@ def client_context(tls: TlsConfig, protocols: Sequence[str] = ()) -> ssl.SSLCont
     elif tls.ca is None:
         context.load_default_certs(ssl.Purpose.SERVER_AUTH)
     else:
-        _load_authorities(context, Path(tls.ca))
+        _load_ca(context, Path(tls.ca))
     if tls.certificate is not None:
         _load_certificate(context, Path(tls.certificate), Path(tls.key) if tls.key else None)
     if protocols:
@@ -74,7 +74,7 @@ def client_context(tls: TlsConfig, protocols: Sequence[str] = ()) -> ssl.SSLCont
     return context
 
 
-class Renewed:
+class ReloadingContext:
     """An `ssl` context that is rebuilt when its files change.
 
     The files are checked at each handshake, which takes a few microseconds. While the new files are
@@ -91,13 +91,13 @@ class Renewed:
         """
         self._make = make
         self._files = [Path(file) for file in files if file is not None]
-        self._seen = self._look()
+        self._seen = self._stat_files()
         self._context = make()
         self._is_failing = False
 
     def context(self) -> ssl.SSLContext:
         """Return the most recent valid context."""
-        seen = self._look()
+        seen = self._stat_files()
         if seen != self._seen or self._is_failing:
             try:
                 self._context = self._make()
@@ -113,7 +113,7 @@ class Renewed:
             self._seen = seen
         return self._context
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
+    def _stat_files(self) -> list[tuple[int, int, int] | None]:
         """Return the inode, size and modification time of each file."""
         found: list[tuple[int, int, int] | None] = []
         for file in self._files:
@@ -150,7 +150,7 @@ def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | No
         raise _unreadable("tls.certificate", missing or certificate, error) from error
 
 
-def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
+def _load_ca(context: ssl.SSLContext, ca: Path) -> None:
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:

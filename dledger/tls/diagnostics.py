@@ -27,7 +27,7 @@ class Cause(Enum):
 
 
 # Causes that may be transient, such as a server that is stopping or overloaded.
-PASSING = frozenset({Cause.TIMEOUT, Cause.CLOSED, Cause.OTHER})
+TRANSIENT_CAUSES = frozenset({Cause.TIMEOUT, Cause.CLOSED, Cause.OTHER})
 # During a migration to TLS, some servers have no TLS yet and others only a self-signed certificate.
 # These causes allow a fallback to plaintext.
 NO_TLS_YET = frozenset({Cause.PLAIN, Cause.CLOSED})

@@ -16,7 +16,7 @@ from dledger.tls.contexts import server_context
 logger = logging.getLogger(__name__)
 
 WARNING_DAYS = 21
-_LOOK_S = 12 * 3600.0
+_CHECK_INTERVAL_S = 12 * 3600.0
 _DAY_S = 24 * 3600.0
 
 
@@ -27,7 +27,7 @@ class ExpiryWatch:
         self._tls = tls
         self._next_s = 0.0
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Log a warning for each file that expires soon. Do nothing if checked recently."""
         if self._tls.certificate is None and self._tls.ca is None:
             return
@@ -36,7 +36,7 @@ class ExpiryWatch:
         now = time.monotonic()
         if now < self._next_s:
             return
-        self._next_s = now + _LOOK_S
+        self._next_s = now + _CHECK_INTERVAL_S
         for path, end_s in _ends_of(self._tls).items():
             days = (end_s - time.time()) / _DAY_S
             if days < WARNING_DAYS:
@@ -78,13 +78,13 @@ def _read_ends(tls: TlsSection, _written_ns: tuple[int, ...]) -> Mapping[Path, f
     """Read the expiry times. Cached by modification time, since this takes milliseconds."""
     ends: dict[Path, float] = {}
     if tls.certificate is not None:
-        ends[tls.certificate] = end_of_certificate(tls.certificate, tls.key)
+        ends[tls.certificate] = certificate_expiry(tls.certificate, tls.key)
     if tls.ca is not None:
-        ends[tls.ca] = end_of_authorities(tls.ca)
+        ends[tls.ca] = ca_expiry(tls.ca)
     return ends
 
 
-def end_of_certificate(certificate: Path, key: Path | None = None) -> float:
+def certificate_expiry(certificate: Path, key: Path | None = None) -> float:
     """Return the expiry of a server certificate as a Unix time, or 0 if it has expired.
 
     `ssl` exposes only a peer's certificate, so this performs a handshake in memory. Importing
@@ -113,7 +113,7 @@ def end_of_certificate(certificate: Path, key: Path | None = None) -> float:
     return _end_of(client.getpeercert())
 
 
-def end_of_authorities(ca: Path) -> float:
+def ca_expiry(ca: Path) -> float:
     """Return the latest expiry of the CA certificates in a file, as a Unix time.
 
     Raises:

@@ -11,7 +11,7 @@ logger = logging.getLogger(__name__)
 
 
 def warn_if_open(
-    host: str, tls: TlsSection, *, asks_for_users: bool, names_without: str = ""
+    host: str, tls: TlsSection, *, requires_login: bool, missing_for_names: str = ""
 ) -> None:
     """Log a warning if a server listens beyond loopback without a certificate or users.
 
@@ -26,15 +26,15 @@ def warn_if_open(
         return
     lacks = [
         *(["a certificate that proves the server's identity"] if tls.certificate is None else []),
-        *(["users: any client that reaches it has full access"] if not asks_for_users else []),
+        *(["users: any client that reaches it has full access"] if not requires_login else []),
         *(
             [
                 (
-                    f"{names_without}: any client that reaches it can list the names of "
+                    f"{missing_for_names}: any client that reaches it can list the names of "
                     "topics and groups"
                 )
             ]
-            if asks_for_users and names_without
+            if requires_login and missing_for_names
             else []
         ),
     ]

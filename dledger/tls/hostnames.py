@@ -12,7 +12,7 @@ from typing import Any
 from dledger.net.addresses import Address, numeric_address, plain_host
 
 
-def is_for(certificate: Mapping[str, Any] | None, host: str) -> bool:
+def matches_host(certificate: Mapping[str, Any] | None, host: str) -> bool:
     """Return whether a certificate is valid for a host.
 
     Args:

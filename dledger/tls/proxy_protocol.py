@@ -25,7 +25,7 @@ _KINDS: Final[dict[str, type[_Address]]] = {
 }
 _BINARY = b"\r\n\r\n\0\r\nQUIT\n"
 _BINARY_HEAD = struct.Struct(">12sBBH")
-_FOR_ITSELF, _FOR_ANOTHER = 0x20, 0x21  # version 2 with the LOCAL and PROXY commands
+_LOCAL, _PROXY = 0x20, 0x21  # version 2 with the LOCAL and PROXY commands
 _UNKNOWN = 0x00
 # Address layout and type, for TCP over IPv4 and IPv6.
 _PACKED: Final[dict[int, tuple[struct.Struct, type[_Address]]]] = {
@@ -123,7 +123,7 @@ def _read_text(data: bytes) -> Header | None:
             raise ValueError
     except ValueError:
         raise ProtocolError(f"sends a malformed PROXY header: {line!r}") from None
-    return Header(size, _place(client, port))
+    return Header(size, _client_address(client, port))
 
 
 def _read_binary(data: bytes) -> Header | None:
@@ -131,20 +131,20 @@ def _read_binary(data: bytes) -> Header | None:
         return None
     _, command, family, length = _BINARY_HEAD.unpack_from(data)
     size = _BINARY_HEAD.size + length
-    if command not in (_FOR_ITSELF, _FOR_ANOTHER) or size > HEADER_BYTES_MAX:
+    if command not in (_LOCAL, _PROXY) or size > HEADER_BYTES_MAX:
         raise ProtocolError(f"sends a PROXY header of command {command:#x} and {size} bytes")
     if len(data) < size:
         return None
-    if command == _FOR_ITSELF or family == _UNKNOWN:
+    if command == _LOCAL or family == _UNKNOWN:
         return Header(size, None)
     if family not in _PACKED or length < _PACKED[family][0].size:
         raise ProtocolError(f"sends a PROXY header with an unsupported address family: {family:#x}")
     packed, kind = _PACKED[family]
     client, _, port, _ = packed.unpack_from(data, _BINARY_HEAD.size)
-    return Header(size, _place(kind(client), port))
+    return Header(size, _client_address(kind(client), port))
 
 
-def _place(client: _Address, port: int) -> tuple[str, int]:
+def _client_address(client: _Address, port: int) -> tuple[str, int]:
     # Unmap IPv4-mapped addresses, because ACL rules use the IPv4 form.
     mapped = getattr(client, "ipv4_mapped", None)
     return str(mapped or client), port

@@ -14,14 +14,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from dledger.errors import ConfigError
-from dledger.runtime.private_files import make_folder, write_whole
+from dledger.runtime.private_files import make_folder, write_atomic
 
 logger = logging.getLogger(__name__)
 
 FILE_NAME = "own-certificate.pem"
 
 
-class OwnCertificate:
+class SelfSignedCertificate:
     """A server's self-signed certificate for all ports, stored in its directory if it has one."""
 
     def __init__(self, directory: Path | None, names: Sequence[str]) -> None:
@@ -56,11 +56,11 @@ class OwnCertificate:
         try:
             if self._path is not None:
                 make_folder(self._path.parent)
-                write_whole(self._path, self._pem)
+                write_atomic(self._path, self._pem)
                 return make(self._path)
             with tempfile.TemporaryDirectory() as directory:  # `ssl` reads files only
                 path = Path(directory, FILE_NAME)
-                write_whole(path, self._pem)
+                write_atomic(path, self._pem)
                 return make(path)
         except OSError as error:
             rule = f"the server's own certificate cannot be stored: {error.strerror or error}"

@@ -70,11 +70,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._error: Exception | None = None
         self._handshake_bytes = 0
-        self._heard = False  # application data has arrived, so the peer accepted the handshake
+        self._has_app_data = (
+            False  # application data has arrived, so the peer accepted the handshake
+        )
         self._reading = True
         self._closing = False
         self._eof = False  # the peer has closed its direction
-        self._deaf = False  # discard all input
+        self._discards_input = False  # discard all input
 
     # --- asyncio.Protocol: towards the socket ---------------------------------------------------
 
@@ -82,17 +84,17 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         """Start the handshake."""
         self._raw = transport
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._timeout_s, self._too_late)
-        self._shake_hands()
+        self._timer = loop.call_later(self._timeout_s, self._on_timeout)
+        self._do_handshake()
 
     def data_received(self, data: bytes) -> None:
         """Process encrypted bytes from the peer."""
-        if self._deaf:
+        if self._discards_input:
             return
         self._incoming.write(data)
         if self._app is None:
             self._handshake_bytes += len(data)
-            self._shake_hands()
+            self._do_handshake()
         else:
             self._read()
 
@@ -104,7 +106,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the application, or report a failed handshake."""
-        self._closing = self._deaf = True
+        self._closing = self._discards_input = True
         if self._timer is not None:
             self._timer.cancel()
         if self._app is None:
@@ -154,21 +156,21 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def write_eof(self) -> None:
         """Half-close the connection, and discard input until the peer closes too."""
         if not self._closing:
-            self._closing = self._deaf = True
-            self._say_goodbye()
+            self._closing = self._discards_input = True
+            self._send_close_notify()
             half_close(self._raw)
 
     def close(self) -> None:
         """Flush buffered data and close."""
         if not self._closing:
-            self._closing = self._deaf = True
-            self._say_goodbye()
+            self._closing = self._discards_input = True
+            self._send_close_notify()
         if self._raw is not None:
             self._raw.close()
 
     def abort(self) -> None:
         """Close immediately."""
-        self._closing = self._deaf = True
+        self._closing = self._discards_input = True
         if self._raw is not None:
             self._raw.abort()
 
@@ -252,7 +254,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         elif sealed:
             self._raw.writelines(sealed)
 
-    def _shake_hands(self) -> None:
+    def _do_handshake(self) -> None:
         if self._handshake_bytes > HANDSHAKE_BYTES_MAX:
             text = f"sent more than {HANDSHAKE_BYTES_MAX} bytes before the TLS handshake was over"
             self._refuse(HandshakeError(Cause.OTHER, text))
@@ -278,13 +280,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def _refuse(self, error: HandshakeError) -> None:
         """Fail the handshake, and linger so that the peer can read the alert."""
         self._error = error
-        self._closing = self._deaf = True
+        self._closing = self._discards_input = True
         self._report(error)
         if not self._raw.is_closing():
             half_close(self._raw)
             asyncio.get_running_loop().call_later(_LINGER_S, self._raw.abort)
 
-    def _too_late(self) -> None:
+    def _on_timeout(self) -> None:
         self._refuse(
             HandshakeError(
                 Cause.TIMEOUT, (f"did not complete the TLS handshake within {self._timeout_s:g} s")
@@ -298,7 +300,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _read(self) -> None:
         """Decrypt all available records and deliver them in one call."""
-        if not self._reading or self._deaf:
+        if not self._reading or self._discards_input:
             return
         read, incoming = self._tls.read, self._incoming
         pieces: list[bytes] = []
@@ -320,7 +322,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self._outgoing.pending:  # response to a key update
             self._push()
         if pieces:
-            self._heard = True
+            self._has_app_data = True
             self._app.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
         if error is not None:
             self._break(error)
@@ -329,7 +331,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _take_eof(self) -> bool:
         """Report EOF to the application, once."""
-        if self._eof or self._deaf:
+        if self._eof or self._discards_input:
             return False
         self._eof = True
         return bool(self._app.eof_received())
@@ -342,10 +344,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         """
         if self._error is None:
             failure = explain(error, self._host)
-            self._error = ConnectionResetError(str(failure)) if self._heard else failure
+            self._error = ConnectionResetError(str(failure)) if self._has_app_data else failure
         self.abort()
 
-    def _say_goodbye(self) -> None:
+    def _send_close_notify(self) -> None:
         if self._app is not None:
             # `unwrap` also tries to read the peer's close_notify
             with contextlib.suppress(ssl.SSLError):

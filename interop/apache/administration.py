@@ -11,10 +11,18 @@ from dledger import (
     Message,
     errors,
 )
-from interop.apache.place import PATIENCE_S, Different, Place, bodies, collector, consuming, until
+from interop.apache.place import (
+    TIMEOUT_S,
+    CheckContext,
+    Different,
+    bodies,
+    collector,
+    consuming,
+    until,
+)
 
 
-async def seek(place: Place) -> None:
+async def seek(place: CheckContext) -> None:
     """Seek by offset and time; committed offsets"""
     await place.create(queues=1)
     async with place.producer() as producer:
@@ -27,7 +35,7 @@ async def seek(place: Place) -> None:
             await producer.send(Message(place.topic, b"%d" % n))
     async with place.puller() as consumer:
         [queue] = await consumer.queues(place.topic)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while await consumer.offset_max(queue) < 6:
             assert time.monotonic() < deadline, "messages that were acknowledged"
         before = await consumer.committed(queue)
@@ -61,12 +69,12 @@ async def seek(place: Place) -> None:
         )
 
 
-async def queries(place: Place) -> None:
+async def queries(place: CheckContext) -> None:
     """Queries by key, unique key, id"""
     await place.create()
     async with place.producer() as producer, place.admin() as admin:
         result = await producer.send(Message(place.topic, b"x", keys=["order-7"]))
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not (found := await admin.messages_by_key(place.topic, "order-7")):
             assert time.monotonic() < deadline, "not found by key"
             await asyncio.sleep(0.2)
@@ -81,7 +89,7 @@ async def queries(place: Place) -> None:
             raise AssertionError("the lookup of an unknown message id succeeded")
 
 
-async def reset_offline(place: Place) -> None:
+async def reset_offline(place: CheckContext) -> None:
     """Reset and clone of offsets, no members"""
     await place.create()
     async with place.producer() as producer, place.admin() as admin:
@@ -102,7 +110,7 @@ async def reset_offline(place: Place) -> None:
         assert sum(p.lag for p in progress) == 0
 
 
-async def move_one_queue(place: Place) -> None:
+async def move_one_queue(place: CheckContext) -> None:
     """Moving a group in one queue"""
     await place.create()
     async with place.producer() as producer, place.admin() as admin:
@@ -129,7 +137,7 @@ async def move_one_queue(place: Place) -> None:
         assert sum(p.lag for p in progress) <= 1
 
 
-async def reset_online(place: Place) -> None:
+async def reset_online(place: CheckContext) -> None:
     """Reset of offsets while members run"""
     await place.create()
     async with place.producer() as producer, place.admin() as admin:
@@ -144,7 +152,7 @@ async def reset_online(place: Place) -> None:
     assert len({m.body for m in seen}) == 8
 
 
-async def administration(place: Place) -> None:
+async def administration(place: CheckContext) -> None:
     """Topics, groups, members, progress"""
     await place.create(queues=3)
     async with place.admin() as admin, place.producer() as producer:
@@ -169,7 +177,7 @@ async def administration(place: Place) -> None:
         assert place.topic not in await admin.topics()
 
 
-async def order_topic(place: Place) -> None:
+async def order_topic(place: CheckContext) -> None:
     """Order topics (ORDER_TOPIC_CONFIG)"""
     await place.create(queues=4)
     async with place.admin() as admin:

@@ -19,9 +19,9 @@ from dledger import (
 from dledger.client.admin.dead_letters import ReplayTarget
 from dledger.codes import ResponseCode
 from interop.apache.place import (
-    PATIENCE_S,
+    TIMEOUT_S,
+    CheckContext,
     Different,
-    Place,
     bodies,
     collector,
     consuming,
@@ -30,7 +30,7 @@ from interop.apache.place import (
 )
 
 
-async def push_group(place: Place) -> None:
+async def push_group(place: CheckContext) -> None:
     """Push consumers sharing a topic"""
     await place.create()
     ones, one = collector()
@@ -51,7 +51,7 @@ async def push_group(place: Place) -> None:
     assert committed == [25] * 4
 
 
-async def rebalance_at_once(place: Place) -> None:
+async def rebalance_at_once(place: CheckContext) -> None:
     """Members that leave are noticed at once"""
     await place.create()
     _, handle = collector()
@@ -62,7 +62,7 @@ async def rebalance_at_once(place: Place) -> None:
         await until(lambda: len(stays.assignment) == 4, "all taken back")
 
 
-async def simple_consumer(place: Place) -> None:
+async def simple_consumer(place: CheckContext) -> None:
     """Receive, acknowledge, change the invisible time (POP)"""
     await place.create()
     async with place.producer() as producer:
@@ -78,7 +78,7 @@ async def simple_consumer(place: Place) -> None:
         consume_from=ConsumeFrom.EARLIEST,
         config=config,
     ) as consumer:
-        deadline = time.monotonic() + 2 * PATIENCE_S
+        deadline = time.monotonic() + 2 * TIMEOUT_S
         while len(set(acknowledged)) < 12:
             assert time.monotonic() < deadline, f"acknowledged only {sorted(acknowledged)}"
             try:
@@ -101,7 +101,7 @@ async def simple_consumer(place: Place) -> None:
     assert len(deliveries) == 13
 
 
-async def ordered(place: Place) -> None:
+async def ordered(place: CheckContext) -> None:
     """Ordered consumption with locks; a failure holds up its queue"""
     await place.create(queues=2)
     seen: list[tuple[int, int]] = []
@@ -125,7 +125,7 @@ async def ordered(place: Place) -> None:
     assert failed
 
 
-async def retry(place: Place) -> None:
+async def retry(place: CheckContext) -> None:
     """Failed message comes again (`nack(delay=1)`)"""
     await place.create()
     seen: list[tuple[str, bytes, int]] = []
@@ -142,7 +142,7 @@ async def retry(place: Place) -> None:
     assert seen == [(place.topic, b"x", n) for n in range(3)]
 
 
-async def dead_letters(place: Place) -> None:
+async def dead_letters(place: CheckContext) -> None:
     """Dead letters: put, read, replay"""
     await place.create()
     repaired = False
@@ -158,7 +158,7 @@ async def dead_letters(place: Place) -> None:
         await producer.send(Message(place.topic, b"x", keys=["key"]))
         async with consuming(place.consumer(), handle):
             letters = admin.dead_letters()
-            deadline = time.monotonic() + PATIENCE_S
+            deadline = time.monotonic() + TIMEOUT_S
             while not (queues := [q for q in await letters.queues(place.group) if q.count]):
                 assert time.monotonic() < deadline, "no dead letter"
                 await asyncio.sleep(0.2)
@@ -173,7 +173,7 @@ async def dead_letters(place: Place) -> None:
         raise Different("yes; the reason is not kept")
 
 
-async def dead_after_retries(place: Place) -> None:
+async def dead_after_retries(place: CheckContext) -> None:
     """Dead letter after the group's maximum of retries"""
     await place.create()
     seen: list[int] = []
@@ -193,7 +193,7 @@ async def dead_after_retries(place: Place) -> None:
     assert seen == [0, 1]
 
 
-async def tag_filter(place: Place) -> None:
+async def tag_filter(place: CheckContext) -> None:
     """Filter by tags"""
     await place.create()
     async with place.producer() as producer:
@@ -206,7 +206,7 @@ async def tag_filter(place: Place) -> None:
     assert bodies(seen) == ["AaAa", "a", "c"]
 
 
-async def sql_filter(place: Place) -> None:
+async def sql_filter(place: CheckContext) -> None:
     """Filter by SQL, push and pull"""
     await place.create()
     async with place.producer() as producer:
@@ -228,7 +228,7 @@ async def sql_filter(place: Place) -> None:
         pass
 
 
-async def broadcast(place: Place) -> None:
+async def broadcast(place: CheckContext) -> None:
     """Broadcasting"""
     await place.create()
     async with place.producer() as producer:
@@ -247,7 +247,7 @@ async def broadcast(place: Place) -> None:
     assert heard[0] == heard[1]
 
 
-async def request_reply(place: Place) -> None:
+async def request_reply(place: CheckContext) -> None:
     """Request and reply"""
     await place.create()
     async with place.producer() as producer:
@@ -256,5 +256,5 @@ async def request_reply(place: Place) -> None:
             await producer.reply(message, message.body.upper(), properties={"n": "1"})
 
         async with consuming(place.consumer(), answer):
-            reply = await producer.request(Message(place.topic, b"loud"), timeout_s=PATIENCE_S)
+            reply = await producer.request(Message(place.topic, b"loud"), timeout_s=TIMEOUT_S)
     assert reply.body == b"LOUD"

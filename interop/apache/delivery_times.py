@@ -15,10 +15,10 @@ from dledger import (
     TransactionState,
     errors,
 )
-from interop.apache.place import Different, Place, bodies, collector, consuming, until
+from interop.apache.place import CheckContext, Different, bodies, collector, consuming, until
 
 
-async def delay_level(place: Place) -> None:
+async def delay_level(place: CheckContext) -> None:
     """Delay level (property DELAY)"""
     await place.create()
     async with place.producer() as producer:
@@ -31,7 +31,7 @@ async def delay_level(place: Place) -> None:
     assert seen[0].topic == place.topic
 
 
-async def delay_any(place: Place) -> None:
+async def delay_any(place: CheckContext) -> None:
     """Any delay (`delay=`, `deliver_at=`)"""
     await place.create()
     async with place.producer() as producer:
@@ -48,7 +48,7 @@ async def delay_any(place: Place) -> None:
     assert time.time() - sent >= 2.4, "early"
 
 
-async def recall(place: Place) -> None:
+async def recall(place: CheckContext) -> None:
     """Recall of a delayed message"""
     await place.create()
     async with place.producer() as producer:
@@ -63,7 +63,7 @@ async def recall(place: Place) -> None:
     assert await place.read_all(0) == []
 
 
-async def transactions(place: Place) -> None:
+async def transactions(place: CheckContext) -> None:
     """Transactions: commit, rollback, check-back"""
     await place.create()
     asked: list[bytes] = []

@@ -22,7 +22,7 @@ from dledger import (
     Sql,
 )
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 AsyncHandler = Callable[[ReceivedMessage], Awaitable[None]]
 
@@ -32,7 +32,7 @@ class Different(Exception):
 
 
 @dataclass
-class Place:
+class CheckContext:
     """The cluster under test, with topic and group names unique to one check."""
 
     nameserver: str
@@ -88,7 +88,7 @@ class Place:
 
         Apache brokers acknowledge a message shortly before it becomes readable.
         """
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             found: list[ReceivedMessage] = []
             async with self.puller(f"{self.group}-reader") as consumer:
@@ -102,7 +102,7 @@ class Place:
             await asyncio.sleep(0.05)
 
 
-async def until(condition: Callable[[], object], what: str, timeout_s: float = PATIENCE_S) -> None:
+async def until(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
@@ -120,7 +120,7 @@ async def consuming(
 ) -> AsyncIterator[None]:
     """Run a consumer in the background for the duration of the block."""
     async with consumer:
-        assert await consumer.wait_assigned(PATIENCE_S), "no queues"
+        assert await consumer.wait_assigned(TIMEOUT_S), "no queues"
         task = asyncio.create_task(consumer.run(handle, concurrency=concurrency))
         try:
             yield

@@ -16,14 +16,14 @@ from typing import Any
 
 from dledger.testing import LocalCluster
 from interop.apache.checks import CHECKS
-from interop.apache.place import Different, Place
+from interop.apache.place import CheckContext, Different
 from interop.apache.servers import Servers
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "build" / "interop" / "apache.md"
 LIMIT_S = 180.0
 VERSIONS = ["4.9.4", "5.1.4"]
-Check = Callable[[Place], Coroutine[Any, Any, None]]
+Check = Callable[[CheckContext], Coroutine[Any, Any, None]]
 Results = dict[str, dict[str, str]]  # check name -> title, and outcome per broker
 TRANSACTIONS = {"immunity_s": 1.0, "check_interval_s": 3.0}
 
@@ -31,7 +31,7 @@ TRANSACTIONS = {"immunity_s": 1.0, "check_interval_s": 3.0}
 def run_one(check: Check, nameserver: str, whose: str, crash: Callable[[], None]) -> str:
     """Run a check and return `yes`, a description of the difference, or `failed: ...`."""
     name = f"{check.__name__.replace('_', '-')}-{int(time.time()) % 100_000}"
-    place = Place(nameserver=nameserver, name=name, is_ours=whose == "ours", crash=crash)
+    place = CheckContext(nameserver=nameserver, name=name, is_ours=whose == "ours", crash=crash)
     began = time.monotonic()
     try:
         asyncio.run(asyncio.wait_for(check(place), LIMIT_S))

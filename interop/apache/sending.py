@@ -9,10 +9,10 @@ from dledger import (
     Message,
     SendResult,
 )
-from interop.apache.place import Different, Place, bodies, collector, consuming, until
+from interop.apache.place import CheckContext, Different, bodies, collector, consuming, until
 
 
-async def send_and_pull(place: Place) -> None:
+async def send_and_pull(place: CheckContext) -> None:
     """Send one message with tag, keys, properties; pull it"""
     await place.create()
     message = Message(
@@ -32,7 +32,7 @@ async def send_and_pull(place: Place) -> None:
     assert found.offset_message_id == result.offset_message_id
 
 
-async def send_many(place: Place) -> None:
+async def send_many(place: CheckContext) -> None:
     """Automatic batches, order of each queue kept"""
     await place.create()
     async with place.producer() as producer:
@@ -46,7 +46,7 @@ async def send_many(place: Place) -> None:
         assert numbers == sorted(numbers)
 
 
-async def send_batch(place: Place) -> None:
+async def send_batch(place: CheckContext) -> None:
     """Explicit batch, stored together"""
     await place.create()
     async with place.producer() as producer:
@@ -60,7 +60,7 @@ async def send_batch(place: Place) -> None:
     assert [by_id[r.message_id].body for r in results] == [b"%d" % n for n in range(5)]
 
 
-async def send_oneway(place: Place) -> None:
+async def send_oneway(place: CheckContext) -> None:
     """One-way send"""
     await place.create()
     async with place.producer() as producer:
@@ -70,7 +70,7 @@ async def send_oneway(place: Place) -> None:
             await until(lambda: seen, "the message")
 
 
-async def send_large(place: Place) -> None:
+async def send_large(place: CheckContext) -> None:
     """Large body, compressed on the way"""
     await place.create()
     body = b"0123456789abcdef" * 16_384
@@ -80,14 +80,14 @@ async def send_large(place: Place) -> None:
     assert found.body == body
 
 
-async def send_to_new_topic(place: Place) -> None:
+async def send_to_new_topic(place: CheckContext) -> None:
     """A send creates its topic"""
     async with place.producer() as producer:
         await producer.send(Message(place.topic, b"x"))
     assert bodies(await place.read_all(1)) == ["x"]
 
 
-async def unknown_topic_of_consumer(place: Place) -> None:
+async def unknown_topic_of_consumer(place: CheckContext) -> None:
     """Consumer of a topic that does not exist yet"""
     seen, handle = collector()
     consumer = place.consumer()
@@ -100,7 +100,7 @@ async def unknown_topic_of_consumer(place: Place) -> None:
         await task
 
 
-async def shard_keys(place: Place) -> None:
+async def shard_keys(place: CheckContext) -> None:
     """Shard keys"""
     await place.create()
     async with place.producer() as producer:
@@ -114,18 +114,18 @@ async def shard_keys(place: Place) -> None:
     assert len(await place.read_all(30)) == 30
 
 
-async def idempotence(place: Place) -> None:
+async def idempotence(place: CheckContext) -> None:
     """Repeated sends stored once"""
     await place.create()
     async with place.producer() as producer:
         result = await producer.send(Message(place.topic, b"x"))
-        plain = producer._sender._plain
+        plain = producer._sender._without_deduplication
     assert not result.may_be_twice  # the send was not retried
     if plain:
         raise Different("no: results say `may_be_twice` after an attempt of unknown outcome")
 
 
-async def crash_in_the_middle(place: Place) -> None:
+async def crash_in_the_middle(place: CheckContext) -> None:
     """kill -9 of the broker (of the leader) while sending and consuming"""
     await place.create()
     sent: dict[bytes, SendResult] = {}

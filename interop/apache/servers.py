@@ -117,13 +117,13 @@ class Servers:
         return f"127.0.0.1:{self.ports['nameserver']}"
 
     def __enter__(self) -> Self:
-        until_started(self._start_anew)
+        until_started(self._start_in_new_directory)
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _start_anew(self) -> None:
+    def _start_in_new_directory(self) -> None:
         """Start both servers in a new directory, and clean up on failure."""
         self.directory = Path(tempfile.mkdtemp(prefix="apache-rocketmq-"))
         self.ports = {"nameserver": free_port(), "broker": free_port(-2, 1)}

@@ -42,7 +42,7 @@ class Case:
         expected: Regular expressions that must all match the output.
         refused: Regular expressions that must not match.
         endless: The command never exits, so it is stopped once all of `expected` match.
-        is_refusal: The command is expected to print an exception.
+        expects_exception: The command is expected to print an exception.
         version: Run only with mqadmin versions that have this prefix.
     """
 
@@ -50,7 +50,7 @@ class Case:
     expected: Sequence[str]
     refused: Sequence[str] = field(default_factory=tuple)
     endless: bool = False
-    is_refusal: bool = False
+    expects_exception: bool = False
     version: str = ""
 
     @property
@@ -69,7 +69,7 @@ def cases(f: Facts) -> list[Case]:
         *_printing_and_sending(f),
         *_settings(f),
         *_users(f),
-        *_endings(f),
+        *_cleanup(f),
     ]
 
 
@@ -85,7 +85,7 @@ def cases_of_a_team(f: Facts) -> list[Case]:
         *_groups(f),
         *_messages(f),
         *_printing_and_sending(f),
-        *_endings(f),
+        *_cleanup(f),
     ]
     return [
         case
@@ -286,7 +286,7 @@ def _settings(f: Facts) -> list[Case]:
         _case(
             ["updateBrokerConfig", "-b", f.leader, "-k", "store.segment_bytes", "-v", "1"],
             "cannot be changed while the broker runs",
-            is_refusal=True,
+            expects_exception=True,
         ),
         _case(
             ["updateKvConfig", "-s", "ours", "-k", "colour", "-v", "blue"],
@@ -325,7 +325,7 @@ def _users(f: Facts) -> list[Case]:
     return [replace(case, version="5") for case in cases]
 
 
-def _endings(f: Facts) -> list[Case]:
+def _cleanup(f: Facts) -> list[Case]:
     return [
         _case(["deleteSubGroup", "-c", f.cluster, "-g", f"{f.made}group-by-mqadmin"], "success"),
         _case(

@@ -65,7 +65,7 @@ def main() -> int:
     options = parser.parse_args()
     class_path = find_class_path(options.version)
     with tempfile.TemporaryDirectory(prefix="dledger-mqadmin-") as directory:
-        own = ask_for_users(Path(directory))
+        own = set_up_credentials(Path(directory))
         spec = ClusterSpec(
             groups=2,
             replicas=3,
@@ -77,7 +77,7 @@ def main() -> int:
             with Traffic(cluster.nameserver) as traffic:
                 time.sleep(options.warm_up)
                 wanted = [c for c in cases(traffic.facts(cluster)) if chosen(c, options)]
-                outcomes = [show(tool.run_patiently(case)) for case in wanted]
+                outcomes = [show(tool.run_with_retry(case)) for case in wanted]
     failed = [outcome for outcome in outcomes if outcome.problem]
     sys.stdout.write(f"{len(outcomes) - len(failed)} of {len(outcomes)} as expected\n")
     if options.output:
@@ -85,7 +85,7 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def ask_for_users(directory: Path) -> Path:
+def set_up_credentials(directory: Path) -> Path:
     """Set up the cluster's internal user for the servers, the dledger clients and mqadmin.
 
     Returns:
@@ -147,7 +147,7 @@ class Tool:
         self._line += [f"-Dtls.enable={str(speaks_tls).lower()}"]
         self._line += ["-cp", class_path, "org.apache.rocketmq.tools.command.MQAdminStartup"]
 
-    def run_patiently(self, case: Case) -> Outcome:
+    def run_with_retry(self, case: Case) -> Outcome:
         """Run a command, and retry once if mqadmin's own timeout expired.
 
         On a busy machine, a starting JVM may not even send its request within those few seconds.
@@ -189,7 +189,7 @@ def judge(case: Case, code: int | None, output: str) -> str:
     problems = [f"no {wanted}" for wanted in missing(case, output)]
     problems += [f"has {bad}" for bad in case.refused if re.search(bad, output)]
     trace = re.search(r"(?m)^(\S*(?:Exception|Error)\b.*)$\n\s+at ", output)
-    if trace and not case.is_refusal:
+    if trace and not case.expects_exception:
         problems.append(trace[1][:200])
     if code:
         problems.append(f"exit {code}")

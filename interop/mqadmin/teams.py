@@ -24,7 +24,7 @@ from run import Outcome, Tool, Traffic, cell, find_class_path, indented, make_ho
 from dledger import AsyncAdmin
 from dledger.access.credentials import make_secret
 from dledger.client.admin.users import UserRule
-from interop.teams import OTHER, OWNER, READER, Place, two_teams
+from interop.teams import OTHER, OWNER, READER, TeamCluster, two_teams
 
 USERS = {
     OWNER: "the team",
@@ -78,7 +78,7 @@ def may_read(case: Case) -> bool:
     return case.command in READING and "-g" not in case.arguments
 
 
-def tool_of(user: str, class_path: str, place: Place) -> Tool:
+def tool_of(user: str, class_path: str, place: TeamCluster) -> Tool:
     """Return an mqadmin runner for a user. For a team, create its administrator first."""
     key, secret = user, place.secrets[user]
     if user != READER:
@@ -90,7 +90,7 @@ def tool_of(user: str, class_path: str, place: Place) -> Tool:
     return Tool(class_path, place.cluster.nameserver, directory, speaks_tls=True)
 
 
-async def create(place: Place, key: str, secret: str, team: str) -> None:
+async def create(place: TeamCluster, key: str, secret: str, team: str) -> None:
     """Create a team's administrator."""
     async with AsyncAdmin(nameserver=place.cluster.nameserver) as admin:
         await admin.users().create(key, secret)
@@ -106,13 +106,13 @@ def run_as_each(case: Case, tools: dict[str, Tool]) -> dict[str, Outcome]:
     seen = replace(case, expected=case.expected[:1])
     found: dict[str, Outcome] = {}
     if not case.command.startswith("delete"):
-        found[OWNER] = tools[OWNER].run_patiently(case)
+        found[OWNER] = tools[OWNER].run_with_retry(case)
     others = (OTHER, READER)
     with ThreadPoolExecutor() as pool:
-        outcomes = pool.map(lambda user: tools[user].run_patiently(seen), others)
+        outcomes = pool.map(lambda user: tools[user].run_with_retry(seen), others)
         found |= zip(others, outcomes, strict=True)
     if OWNER not in found:
-        found[OWNER] = tools[OWNER].run_patiently(case)
+        found[OWNER] = tools[OWNER].run_with_retry(case)
     return found
 
 

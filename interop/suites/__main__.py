@@ -21,7 +21,7 @@ from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from interop.suites.expected import Kind, reason
 from interop.suites.reports import PASSED
-from interop.suites.suites import BUILD, SUITES, Place, Suite
+from interop.suites.suites import BUILD, SUITES, ClusterAddresses, Suite
 
 
 def judge(outcomes: Mapping[str, str]) -> bool:
@@ -55,7 +55,7 @@ def run(suite: Suite, checkout: Path, tests: str, port_base: int | None) -> dict
         tempfile.TemporaryDirectory(prefix="dledger-suites-") as directory,
         LocalCluster(Path(directory) / "cluster", spec) as cluster,
     ):
-        place = Place(
+        place = ClusterAddresses(
             nameserver=cluster.nameserver,
             endpoint=cluster.grpc.partition(";")[0],
             cluster=spec.cluster_name,

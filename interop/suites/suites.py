@@ -29,7 +29,7 @@ JAVA: Final = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class ClusterAddresses:
     """The addresses of the cluster under test.
 
     Attributes:
@@ -44,7 +44,7 @@ class Place:
 
 
 # Arguments: checkout, cluster, test selection (empty for all), and whether to run sequentially.
-Run = Callable[[Path, Place, str, bool], dict[str, str]]
+Run = Callable[[Path, ClusterAddresses, str, bool], dict[str, str]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,7 +101,7 @@ def _maven(name: str, folder: Path, target: Path, options: Sequence[str]) -> dic
 def _module(module: str) -> Run:
     """Return the run function for a Java module of the end-to-end suite."""
 
-    def run(checkout: Path, place: Place, tests: str, is_calm: bool) -> dict[str, str]:
+    def run(checkout: Path, place: ClusterAddresses, tests: str, is_calm: bool) -> dict[str, str]:
         folder = checkout / "java"
         options = [
             *("-pl", module, f"-DnamesrvAddr={place.nameserver}", f"-DendPoint={place.endpoint}"),
@@ -114,7 +114,7 @@ def _module(module: str) -> Run:
     return run
 
 
-def _integration(checkout: Path, place: Place, tests: str, _: bool) -> dict[str, str]:
+def _integration(checkout: Path, place: ClusterAddresses, tests: str, _: bool) -> dict[str, str]:
     output = BUILD / "integration"
     options = [
         *(f"-Dcheckout={checkout}", f"-Doutput={output}"),
@@ -124,7 +124,7 @@ def _integration(checkout: Path, place: Place, tests: str, _: bool) -> dict[str,
     return _maven("integration", HERE / "integration", output, options)
 
 
-def _go(checkout: Path, place: Place, tests: str, _: bool) -> dict[str, str]:
+def _go(checkout: Path, place: ClusterAddresses, tests: str, _: bool) -> dict[str, str]:
     tools = checkout / "rocketmq-admintools"
     if not tools.exists():
         build = ["mvn", "-B", "-Prelease", "-DskipTests", "package"]

@@ -46,7 +46,7 @@ tolerate anomalies that a fault may have caused, so they are strictest in runs w
 append must write a unique value.
 """
 
-from jepsen_tests.checkers.judge import judge, judge_file, judge_records
+from jepsen_tests.checkers.judge import check, check_file, check_records
 from jepsen_tests.checkers.verdict import Outcome, Reason, Verdict, Violation
 
 __all__ = [
@@ -54,7 +54,7 @@ __all__ = [
     "Reason",
     "Verdict",
     "Violation",
-    "judge",
-    "judge_file",
-    "judge_records",
+    "check",
+    "check_file",
+    "check_records",
 ]

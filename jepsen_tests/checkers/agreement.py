@@ -14,10 +14,10 @@ from collections.abc import Hashable, Iterable, Sequence
 from random import Random
 from typing import Any
 
-from jepsen_tests.checkers.log_rules import judge_log
+from jepsen_tests.checkers.log_rules import check_log
 from jepsen_tests.checkers.log_store import ALWAYS, NEVER, LogHistory
 from jepsen_tests.checkers.max_register import MaxRegister
-from jepsen_tests.checkers.random_logs import CorrectLog, Shape, mutate
+from jepsen_tests.checkers.random_logs import CorrectLog, HistoryShape, mutate
 from jepsen_tests.checkers.search import Operation, precedence, search
 from jepsen_tests.checkers.verdict import Violation
 from jepsen_tests.history import AnyRecord, Append, BatchAppend, Commit, Fetch, Meta, Read
@@ -71,16 +71,16 @@ class MaxModel:
 
 def fast_verdict(history: Sequence[AnyRecord], meta: Meta | None = None) -> list[Violation]:
     """Check the log operations of a history with rules C1 to C5."""
-    gathered = LogHistory()
-    gathered.meta = meta or Meta()
+    log_history = LogHistory()
+    log_history.meta = meta or Meta()
     for number, record in enumerate(history):
         if isinstance(record, Append):
-            gathered.add_append(number, record)
+            log_history.add_append(number, record)
         elif isinstance(record, BatchAppend):
-            gathered.add_batch(number, record)
+            log_history.add_batch(number, record)
         elif isinstance(record, Read):
-            gathered.add_read(number, record)
-    return judge_log(gathered)
+            log_history.add_read(number, record)
+    return check_log(log_history)
 
 
 def slow_verdict(history: Sequence[AnyRecord], meta: Meta | None = None) -> bool | None:
@@ -131,9 +131,9 @@ def _session_before(
     return bits
 
 
-def random_shape(random: Random) -> Shape:
+def random_shape(random: Random) -> HistoryShape:
     """Return random parameters for a short history."""
-    return Shape(
+    return HistoryShape(
         operations=random.randrange(3, 13),
         processes=random.randrange(2, 6),
         info_share=random.choice((0.0, 0.2, 0.5)),
@@ -178,7 +178,7 @@ def compare_registers(seed: int) -> tuple[bool, bool]:
                 result = op.offset or 0
                 operations.append(Operation(op.inv, op.ret, "fetch", (), result, False))
     legal = search(operations, MaxModel()).legal
-    return legal == (not register.judge()), bool(legal)
+    return legal == (not register.check()), bool(legal)
 
 
 def random_commits(random: Random) -> list[Commit | Fetch]:
@@ -220,7 +220,7 @@ def random_commits(random: Random) -> list[Commit | Fetch]:
 def false_alarm(seed: int, operations: int = 200) -> list[Violation]:
     """Check a long, concurrent history of a correct log and return the false positives."""
     random = Random(seed)
-    shape = Shape(
+    shape = HistoryShape(
         operations=operations,
         processes=random.choice((4, 16, 32)),
         info_share=random.choice((0.05, 0.3, 0.6)),
@@ -244,13 +244,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--long", type=int, default=10_000, help="number of long valid histories")
     parser.add_argument("--first", type=int, default=0, help="first seed")
-    asked = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     for name, count, compare in (
-        ("log", asked.short, compare_logs),
-        ("max-register", asked.registers, compare_registers),
+        ("log", options.short, compare_logs),
+        ("max-register", options.registers, compare_registers),
     ):
         began, legal = time.monotonic(), 0
-        for seed in range(asked.first, asked.first + count):
+        for seed in range(options.first, options.first + count):
             agreed, was_legal = compare(seed)
             legal += was_legal
             if not agreed:
@@ -261,13 +261,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             f"{name}: {count:,} histories, {count - legal:,} illegal, all agreed, {spent:.0f} s\n"
         )
     began = time.monotonic()
-    for seed in range(asked.first, asked.first + asked.long):
+    for seed in range(options.first, options.first + options.long):
         alarms = false_alarm(seed)
         if alarms:
             sys.stdout.write(f"false alarm: seed {seed}: {alarms[0]}\n")
             return 1
     spent = time.monotonic() - began
-    sys.stdout.write(f"correct log: {asked.long:,} histories, no false alarm, {spent:.0f} s\n")
+    sys.stdout.write(f"correct log: {options.long:,} histories, no false alarm, {spent:.0f} s\n")
     return 0
 
 

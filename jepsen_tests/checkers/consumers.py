@@ -12,9 +12,9 @@ from itertools import accumulate, pairwise
 
 from jepsen_tests.checkers.events import (
     NEVER,
+    Completion,
     ConsumerHistory,
     Delivery,
-    Ending,
     Findings,
     GroupEvents,
     Message,
@@ -26,7 +26,7 @@ NS_PER_MS = 1_000_000
 RETRY_PREFIX = "%"  # prefix of the broker's internal topics: %RETRY%group, %DLQ%group
 
 
-class GroupJudge:
+class GroupChecker:
     """Checker for one consumer group, or for one consumer of a broadcast group (D9)."""
 
     def __init__(self, history: ConsumerHistory, events: GroupEvents, findings: Findings) -> None:
@@ -38,36 +38,36 @@ class GroupJudge:
         self.by_value: dict[Value, list[Delivery]] = defaultdict(list)
         for delivery in events.deliveries:
             self.by_value[delivery.value].append(delivery)
-        self.ends_of: dict[Value, list[Ending]] = defaultdict(list)
-        for ending in events.endings:
-            self.ends_of[ending.value].append(ending)
+        self.completions_of: dict[Value, list[Completion]] = defaultdict(list)
+        for completion in events.completions:
+            self.completions_of[completion.value].append(completion)
         self.owners_of: dict[str, list[Ownership]] = defaultdict(list)
         for owner in events.ownership:
             self.owners_of[owner.queue].append(owner)
         self.duplicates = 0
 
-    def judge(self, visible: set[Value], delivered_anywhere: set[Value]) -> None:
+    def check(self, visible: set[Value], delivered_anywhere: set[Value]) -> None:
         """Check all rules and add the violations to the findings.
 
         Args:
             visible: Values observed in any queue.
             delivered_anywhere: Values delivered to any consumer group.
         """
-        self.phantoms()
+        self.check_phantoms()
         if self.info.drained:
-            self.lost(visible | delivered_anywhere)
+            self.check_lost(visible | delivered_anywhere)
         queues = {d.queue for d in self.events.deliveries} | self.events.commits.keys()
         for queue in sorted(queues):
             if self.history.meta.lasting_topics and not queue.startswith(RETRY_PREFIX):
-                QueueOrder(self, queue).judge()
+                QueueOrderChecker(self, queue).check()
         if self.info.ordered:
             self.shards()
-        self.repeated()
+        self.check_duplicates()
         self.retries()
 
     # --- D10 ---
 
-    def phantoms(self) -> None:
+    def check_phantoms(self) -> None:
         """Report deliveries of unsent, failed or unsubscribed messages (D10)."""
         for value, deliveries in self.by_value.items():
             first = deliveries[0]
@@ -86,7 +86,7 @@ class GroupJudge:
 
     # --- D1 ---
 
-    def lost(self, seen: set[Value]) -> None:
+    def check_lost(self, seen: set[Value]) -> None:
         """Report committed, subscribed messages not delivered by the end of the drain (D1)."""
         keys = {
             message.key
@@ -104,7 +104,7 @@ class GroupJudge:
         ]
         if not missing:
             return
-        places = {
+        positions = {
             value: (queue, offset)
             for queue, values in self.history.log_values.items()
             for offset, value in enumerate(values)
@@ -113,7 +113,7 @@ class GroupJudge:
         for delivery in self.events.deliveries:
             got[delivery.queue].append(delivery.offset)
         for message in missing:
-            queue, offset = places.get(message.value, ("", -1))
+            queue, offset = positions.get(message.value, ("", -1))
             if 0 <= offset < self.history.log_lows.get(queue, 0):
                 continue  # deleted by retention before the group consumed it
             kind = "lost message"
@@ -158,23 +158,23 @@ class GroupJudge:
 
     # --- D7 ---
 
-    def repeated(self) -> None:
+    def check_duplicates(self) -> None:
         """Report duplicate deliveries that have no cause or exceed the limit (D7)."""
         last: Delivery | None = None
         for value, deliveries in self.by_value.items():
-            places = {(deliveries[0].queue, deliveries[0].offset): deliveries[0]}
+            positions = {(deliveries[0].queue, deliveries[0].offset): deliveries[0]}
             for early, late in pairwise(deliveries):
                 # A retried message can also be redelivered from its original queue if the offset
                 # commit there was lost. Search for a cause since the last delivery from that
                 # position.
-                before = places.get((late.queue, late.offset))
+                before = positions.get((late.queue, late.offset))
                 caused = self._was_retried(value, early.t, late.t, 1)
                 if before is None:
                     # Each retry stores one copy at a new position.
-                    caused = caused or self._was_retried(value, 0, late.t, len(places))
-                    caused = caused or self._handed_back_twice(value, late)
+                    caused = caused or self._was_retried(value, 0, late.t, len(positions))
+                    caused = caused or self._was_sent_back_twice(value, late)
                     before = early
-                places[late.queue, late.offset] = late
+                positions[late.queue, late.offset] = late
                 if caused:
                     continue
                 self.duplicates += 1
@@ -187,15 +187,19 @@ class GroupJudge:
             text = f"{self.duplicates} duplicates, at most {limit} are allowed"
             self.add("D7", "too many duplicates", text, last.number)
 
-    def _handed_back_twice(self, value: Value, late: Delivery) -> bool:
+    def _was_sent_back_twice(self, value: Value, late: Delivery) -> bool:
         """Return whether a fault may have caused the message to be sent back twice."""
-        failed = [ending.t for ending in self.ends_of.get(value, ()) if ending.result != "ok"]
+        failed = [
+            completion.t
+            for completion in self.completions_of.get(value, ())
+            if completion.result != "ok"
+        ]
         return bool(failed) and self.history.fault_between(min(failed), late.t)
 
     def _was_retried(self, value: Value, begin: int, end: int, times: int) -> bool:
         retries = sum(
-            ending.result != "ok" and begin <= ending.t <= end
-            for ending in self.ends_of.get(value, ())
+            completion.result != "ok" and begin <= completion.t <= end
+            for completion in self.completions_of.get(value, ())
         )
         return retries >= times
 
@@ -207,8 +211,8 @@ class GroupJudge:
         if not self.info.ordered and self._owned_together(early, late):
             return True
         unfinished = not any(
-            early.t <= ending.t <= late.t and ending.consumer == early.consumer
-            for ending in self.ends_of.get(value, ())
+            early.t <= completion.t <= late.t and completion.consumer == early.consumer
+            for completion in self.completions_of.get(value, ())
         )
         return late.attempt > early.attempt and unfinished  # redelivery after the broker's timeout
 
@@ -221,8 +225,8 @@ class GroupJudge:
         """
         if early.consumer == late.consumer:
             return False
-        first = self._holding(early)
-        second = self._holding(late)
+        first = self._ownership_interval(early)
+        second = self._ownership_interval(late)
         if first is None or second is None:
             return False
         begin, end = max(first[0], second[0]), min(first[1], second[1])
@@ -231,7 +235,7 @@ class GroupJudge:
         limit = self.history.meta.two_owners_ms * NS_PER_MS
         return end - begin <= limit or self.history.fault_between(begin, end)
 
-    def _holding(self, delivery: Delivery) -> tuple[int, int] | None:
+    def _ownership_interval(self, delivery: Delivery) -> tuple[int, int] | None:
         """Return the interval during which the delivery's consumer owned the queue."""
         begin: int | None = None
         for owner in self.owners_of.get(delivery.queue, ()):
@@ -251,20 +255,22 @@ class GroupJudge:
         for value, deliveries in self.by_value.items():
             first, last = deliveries[0], deliveries[-1]
             dead = self.events.dead.get(value)
-            consumed = next((e for e in self.ends_of.get(value, ()) if e.result == "ok"), None)
-            excuses = self._excuses(deliveries)
+            consumed = next(
+                (e for e in self.completions_of.get(value, ()) if e.result == "ok"), None
+            )
+            causes = self._count_redelivery_causes(deliveries)
             # A redelivery after a lost commit restarts the attempt count.
-            if limit is not None and len(deliveries) > limit * (1 + excuses):
+            if limit is not None and len(deliveries) > limit * (1 + causes):
                 text = f"value {value}: {len(deliveries)} deliveries, {limit} attempts allowed"
                 self.add("D8", "too many attempts", text, first.number, last.number)
-            if dead is not None and consumed is not None and not excuses:
+            if dead is not None and consumed is not None and not causes:
                 text = f"value {value} was consumed, and is in the dead-letter queue"
                 self.add("D8", "consumed and dead", text, consumed.number, dead)
-            if dead is None and consumed is None and self.info.drained and self.events.endings:
+            if dead is None and consumed is None and self.info.drained and self.events.completions:
                 text = f"value {value} was delivered, but neither consumed nor dead-lettered"
                 self.add("D8", "vanished", text, last.number)
 
-    def _excuses(self, deliveries: list[Delivery]) -> int:
+    def _count_redelivery_causes(self, deliveries: list[Delivery]) -> int:
         """Count the faults and ownership changes between a message's first and last delivery.
 
         The retry queue changes owners like any other queue. A change that began before the first
@@ -281,7 +287,7 @@ class GroupJudge:
         twice = sum(
             (early.queue, early.offset) == (late.queue, late.offset)
             and self._owned_together(early, late)
-            for early, late in pairwise(sorted(deliveries, key=_place))
+            for early, late in pairwise(sorted(deliveries, key=_position_key))
             if not self.info.ordered
         )
         return faults + changes + twice
@@ -293,26 +299,26 @@ class GroupJudge:
         self.findings.add(rule, kind, f"group {self.name}", text, *witnesses)
 
 
-def _place(delivery: Delivery) -> tuple[str, int, int]:
+def _position_key(delivery: Delivery) -> tuple[str, int, int]:
     return delivery.queue, delivery.offset, delivery.t
 
 
-class QueueOrder:
+class QueueOrderChecker:
     """Checker for commit safety (D2) and delivery order (D3) of one group on one queue."""
 
-    def __init__(self, group: GroupJudge, queue: str) -> None:
+    def __init__(self, group: GroupChecker, queue: str) -> None:
         self.group = group
         self.queue = queue
         self.owners = group.owners_of.get(queue, [])
         self.deliveries = [d for d in group.events.deliveries if d.queue == queue]
-        self.endings = [e for e in group.events.endings if e.queue == queue]
+        self.completions = [e for e in group.events.completions if e.queue == queue]
         self.commits = group.events.commits.get(queue, [])
         values = group.history.log_values.get(queue, [])
         low = group.history.log_lows.get(queue, 0)
         self.wanted = [at >= low and self._is_wanted(value) for at, value in enumerate(values)]
         self.sums = list(accumulate(self.wanted, initial=0))
 
-    def judge(self) -> None:
+    def check(self) -> None:
         """Check both rules and add the violations to the findings."""
         self._commits_after_done()
         self._begins_at_committed()
@@ -342,9 +348,9 @@ class QueueOrder:
         if not self.group.info.topics:
             return  # the group has no subscription and only commits offsets
         done: dict[int, int] = {}
-        for ending in self.endings:
-            if ending.result != "suspend":
-                done.setdefault(ending.offset, ending.t)
+        for completion in self.completions:
+            if completion.result != "suspend":
+                done.setdefault(completion.offset, completion.t)
         offset, latest, culprit = self._base(), -1, -1
         for commit in sorted(self.commits, key=lambda commit: commit.offset):
             while offset < commit.offset and latest < NEVER:
@@ -411,7 +417,7 @@ class QueueOrder:
             if isinstance(event, Ownership):
                 runs.pop(event.consumer, None)
                 continue
-            if isinstance(event, Ending):
+            if isinstance(event, Completion):
                 if event.result != "ok":
                     excused.add(event.consumer)
                 continue
@@ -433,10 +439,10 @@ class QueueOrder:
             excused.discard(event.consumer)
             highest = max(highest, event.offset)
 
-    def _all_events(self) -> Iterator[Ownership | Delivery | Ending]:
-        events: list[Ownership | Delivery | Ending] = [
+    def _all_events(self) -> Iterator[Ownership | Delivery | Completion]:
+        events: list[Ownership | Delivery | Completion] = [
             *self.owners,
             *self.deliveries,
-            *self.endings,
+            *self.completions,
         ]
         yield from sorted(events, key=lambda event: event[:2])

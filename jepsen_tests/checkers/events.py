@@ -62,7 +62,7 @@ class Delivery(NamedTuple):
     attempt: int
 
 
-class Ending(NamedTuple):
+class Completion(NamedTuple):
     """The application's result of processing a delivery."""
 
     t: int
@@ -104,7 +104,7 @@ class GroupEvents:
     name: str
     info: Group
     deliveries: list[Delivery] = field(default_factory=list)
-    endings: list[Ending] = field(default_factory=list)
+    completions: list[Completion] = field(default_factory=list)
     ownership: list[Ownership] = field(default_factory=list)
     commits: dict[str, list[OffsetCommit]] = field(default_factory=lambda: defaultdict(list))
     dead: dict[Value, int] = field(default_factory=dict)  # value -> record number
@@ -112,7 +112,7 @@ class GroupEvents:
     def sort(self) -> None:
         """Sort all events by time."""
         self.deliveries.sort()
-        self.endings.sort()
+        self.completions.sort()
         self.ownership.sort()
         for commits in self.commits.values():
             commits.sort()
@@ -128,9 +128,9 @@ class Findings:
 
     def add(self, rule: str, kind: str, subject: str, text: str, *witnesses: int) -> None:
         """Add a violation, or only count it if the limit is reached."""
-        place = (rule, kind, subject)
-        self.more[place] = self.more.get(place, 0) + 1
-        if self.more[place] <= self.per_kind_max:
+        key = (rule, kind, subject)
+        self.more[key] = self.more.get(key, 0) + 1
+        if self.more[key] <= self.per_kind_max:
             known = tuple(number for number in witnesses if number >= 0)
             self.found.append(Violation(rule, kind, subject, text, known))
 
@@ -203,10 +203,10 @@ class ConsumerHistory:
         delivery = Delivery(op.t, number, op.consumer, op.queue, op.offset, op.value, op.attempt)
         self.events_of(op.group, op.consumer).deliveries.append(delivery)
 
-    def add_ending(self, number: int, op: Done) -> None:
+    def add_completion(self, number: int, op: Done) -> None:
         """Add the result of processing a delivery."""
-        ending = Ending(op.t, number, op.consumer, op.queue, op.offset, op.value, op.result)
-        self.events_of(op.group, op.consumer).endings.append(ending)
+        completion = Completion(op.t, number, op.consumer, op.queue, op.offset, op.value, op.result)
+        self.events_of(op.group, op.consumer).completions.append(completion)
 
     def add_ownership(self, number: int, op: Assign | Revoke) -> None:
         """Add the assignment or revocation of a queue."""

@@ -14,7 +14,7 @@ from jepsen_tests.history import Fault, Meta, topic_of
 _NEVER = (1 << 63) - 1
 
 
-def bite_reasons(meta: Meta, faults: Sequence[Fault]) -> list[Reason]:
+def fault_effect_reasons(meta: Meta, faults: Sequence[Fault]) -> list[Reason]:
     """Return a reason for each requested nemesis with no fault proven to have taken effect."""
     reasons: list[Reason] = []
     for nemesis in meta.nemeses:
@@ -78,22 +78,22 @@ def final_read_reasons(history: LogHistory) -> list[Reason]:
     known = {topic_of(name) for name in history.queues}
     reasons = [
         Reason("no-final-read", f"no queue of {topic} was read")
-        for topic in sorted(history.loose - known)
+        for topic in sorted(history.unlocated_topics - known)
     ]
     for queue in history.queues.values():
         # A message whose send result has no queue may be in any queue of its topic.
-        if not queue.acks and topic_of(queue.name) not in history.loose:
+        if not queue.acks and topic_of(queue.name) not in history.unlocated_topics:
             continue
         nodes = {node for name, node in reads if name == queue.name}
         complete = {node for node in nodes if _covers(reads[queue.name, node])}
-        missing = [node for node in _owing(meta, queue.name) if node not in complete]
+        missing = [node for node in _replicas_of(meta, queue.name) if node not in complete]
         if missing or not complete:
             text = f"{queue.name} was not read to its end from {', '.join(missing) or 'any node'}"
             reasons.append(Reason("no-final-read", text))
     return reasons
 
 
-def _owing(meta: Meta, queue: str) -> list[str]:
+def _replicas_of(meta: Meta, queue: str) -> list[str]:
     """Return the nodes named after the queue's broker group, or all nodes if none is."""
     broker = queue.partition("@")[2].rpartition("/")[0]
     return [node for node in meta.nodes if node.rpartition("-")[0] == broker] or meta.nodes

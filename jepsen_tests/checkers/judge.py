@@ -9,25 +9,25 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
-from jepsen_tests.checkers.consumers import RETRY_PREFIX, GroupJudge
+from jepsen_tests.checkers.consumers import RETRY_PREFIX, GroupChecker
 from jepsen_tests.checkers.events import ConsumerHistory, Findings
 from jepsen_tests.checkers.evidence import (
     ack_reasons,
     acks_in_faults,
-    bite_reasons,
+    fault_effect_reasons,
     final_read_reasons,
     lost_appends,
 )
-from jepsen_tests.checkers.log_rules import judge_log
+from jepsen_tests.checkers.log_rules import check_log
 from jepsen_tests.checkers.log_store import NEVER, LogHistory
 from jepsen_tests.checkers.max_register import MaxRegister
-from jepsen_tests.checkers.models import MODELS, settled_writes
-from jepsen_tests.checkers.ownership import judge_ownership
+from jepsen_tests.checkers.models import MODELS, resolve_indeterminate_writes
+from jepsen_tests.checkers.ownership import check_ownership
 from jepsen_tests.checkers.search import Operation, search
 from jepsen_tests.checkers.transactions import (
-    judge_delays,
-    judge_recalls,
-    judge_transactions,
+    check_delays,
+    check_recalls,
+    check_transactions,
     transaction_objects,
 )
 from jepsen_tests.checkers.verdict import Outcome, Reason, Verdict, Violation, span_of
@@ -75,40 +75,40 @@ _WRITES = (Append, BatchAppend, Send, Half, Commit, Resolve, Recall, Call)
 _NS_PER_MS = 1_000_000
 
 
-def judge_file(path: Path) -> Verdict:
+def check_file(path: Path) -> Verdict:
     """Check a history file.
 
     Raises:
         HistoryFormatError: The file is not a valid history.
         OSError: The file cannot be read.
     """
-    return judge(lambda: read_history(path))
+    return check(lambda: read_history(path))
 
 
-def judge_records(records: Sequence[AnyRecord]) -> Verdict:
+def check_records(records: Sequence[AnyRecord]) -> Verdict:
     """Check an in-memory history."""
-    return judge(lambda: records)
+    return check(lambda: records)
 
 
-def judge(source: Source) -> Verdict:
+def check(source: Source) -> Verdict:
     """Check the records that `source` returns.
 
     `source` is called up to three times: for the main pass, for the messages of a history with
     consumers, and for the witnesses of violations.
     """
     began = time.perf_counter()
-    intake = _Intake()
-    intake.read(source)
-    violations, reasons = intake.judge(source)
+    checker = _HistoryChecker()
+    checker.read(source)
+    violations, reasons = checker.check(source)
     outcome = Outcome.VIOLATED if violations else Outcome.UNKNOWN if reasons else Outcome.VALID
     verdict = Verdict(
         outcome=outcome,
         violations=violations,
         reasons=reasons,
-        counts=intake.totals(),
-        faults=sorted(intake.faults.values(), key=lambda fault: fault.inv),
+        counts=checker.totals(),
+        faults=sorted(checker.faults.values(), key=lambda fault: fault.inv),
         witnesses=_pick(source, {n for found in violations for n in found.witnesses}),
-        begin_ns=intake.begin if intake.begin != NEVER else 0,
+        begin_ns=checker.begin if checker.begin != NEVER else 0,
     )
     verdict.seconds = time.perf_counter() - began
     return verdict
@@ -128,7 +128,7 @@ def _pick(source: Source, wanted: set[int]) -> dict[int, Record]:
     return picked
 
 
-class _Intake:
+class _HistoryChecker:
     """Dispatcher that feeds the records of one history to the checkers and runs them."""
 
     def __init__(self) -> None:
@@ -186,11 +186,11 @@ class _Intake:
         table: dict[type[Record], Callable[..., None]] = {
             Meta: self._meta,
             BatchAppend: self.log.add_batch,
-            Send: self._loose,
-            Half: self._loose,
+            Send: self._unlocated,
+            Half: self._unlocated,
             Group: self._group,
             Deliver: self._deliver,
-            Done: consumers.add_ending,
+            Done: consumers.add_completion,
             Dead: consumers.add_dead,
             Assign: consumers.add_ownership,
             Revoke: consumers.add_ownership,
@@ -207,9 +207,9 @@ class _Intake:
     def _meta(self, number: int, record: Meta) -> None:
         self.log.meta = self.consumers.meta = record
 
-    def _loose(self, number: int, op: Send | Half) -> None:
+    def _unlocated(self, number: int, op: Send | Half) -> None:
         self.has_consumers = True
-        self.log.add_loose(number, op.value, op.topic, op.inv, op.ret, op.status)
+        self.log.add_unlocated(number, op.value, op.topic, op.inv, op.ret, op.status)
 
     def _group(self, number: int, record: Group) -> None:
         self.has_consumers = True
@@ -257,14 +257,14 @@ class _Intake:
 
     # --- checking ---
 
-    def judge(self, source: Source) -> tuple[list[Violation], list[Reason]]:
+    def check(self, source: Source) -> tuple[list[Violation], list[Reason]]:
         """Run the applicable checkers and return (violations, reasons for `unknown`)."""
-        violations = judge_log(self.log)
+        violations = check_log(self.log)
         for register in self.registers.values():
-            violations += register.judge()
+            violations += register.check()
         reasons = self._evidence()
         if self.has_consumers:
-            violations += self._judge_consumers(source, reasons)
+            violations += self._check_consumers(source, reasons)
         for subject, operations, model in self._searches(reasons):
             result = search(operations, MODELS[model])
             if result.legal is None:
@@ -285,7 +285,7 @@ class _Intake:
         self.extra["acks_in_faults"] = under_faults
         self.extra["lost"] = lost_appends(log)
         self.extra["sums_unchecked"] = log.sums_unchecked
-        reasons = bite_reasons(log.meta, faults)
+        reasons = fault_effect_reasons(log.meta, faults)
         reasons += ack_reasons(log.meta, len(self.acks), under_faults)
         reasons += final_read_reasons(log)
         if log.repeated:
@@ -296,7 +296,7 @@ class _Intake:
             reasons.append(Reason("malformed", text))
         return reasons
 
-    def _judge_consumers(self, source: Source, reasons: list[Reason]) -> list[Violation]:
+    def _check_consumers(self, source: Source, reasons: list[Reason]) -> list[Violation]:
         consumers, findings = self.consumers, Findings()
         consumers.faults = list(self.faults.values())
         # One object per message is expensive, so build them only if there are consumers.
@@ -314,15 +314,15 @@ class _Intake:
         duplicates = 0
         for events in consumers.groups.values():
             events.sort()
-            checker = GroupJudge(consumers, events, findings)
-            checker.judge(set(visible), delivered)
+            checker = GroupChecker(consumers, events, findings)
+            checker.check(set(visible), delivered)
             duplicates += checker.duplicates
             if events.info.ordered:
-                judge_ownership(consumers, events, findings)
+                check_ownership(consumers, events, findings)
             reasons += _drain_reasons(events.name, events.info)
-        judge_transactions(consumers, visible, findings)
-        judge_recalls(consumers, visible, findings)
-        late = judge_delays(consumers, findings)
+        check_transactions(consumers, visible, findings)
+        check_recalls(consumers, visible, findings)
+        late = check_delays(consumers, findings)
         self._lateness(late)
         self.extra["duplicates"] = duplicates
         self.extra["deliveries"] = sum(len(g.deliveries) for g in consumers.groups.values())
@@ -348,7 +348,7 @@ class _Intake:
                 if op.status != "fail"
             ]
             if model == "config":
-                operations = settled_writes(operations)
+                operations = resolve_indeterminate_writes(operations)
             found.append((f"{model} {name}", operations, model))
         for subject, offsets in self.offset_calls.items():
             operations = [
@@ -391,4 +391,4 @@ def _drain_reasons(name: str, info: Group) -> list[Reason]:
     return [Reason("stuck", f"group {name} was still progressing when the drain ended")]
 
 
-__all__ = ["Source", "judge", "judge_file", "judge_records", "span_of"]
+__all__ = ["Source", "check", "check_file", "check_records", "span_of"]

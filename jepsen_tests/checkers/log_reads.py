@@ -30,7 +30,7 @@ def torn_reads(queue: QueueLog, groups: list[tuple[int, int]]) -> list[Violation
     return []
 
 
-def judge_sessions(queue: QueueLog, history: LogHistory) -> list[Violation]:
+def check_sessions(queue: QueueLog, history: LogHistory) -> list[Violation]:
     """Check monotonic reads and, if promised, read-your-writes for eventual reads (C4)."""
     found: list[Violation] = []
     for (process, node), reads in queue.sessions.items():
@@ -53,14 +53,14 @@ def judge_sessions(queue: QueueLog, history: LogHistory) -> list[Violation]:
     return found
 
 
-def judge_lows(queue: QueueLog, history: LogHistory) -> list[Violation]:
+def check_min_offsets(queue: QueueLog, history: LogHistory) -> list[Violation]:
     """Check that the min offset never decreases and that reads below it are rejected (C4)."""
     if not queue.lows:
         return []
     one = history.meta.replicated_low
-    told: dict[int, list[LowRow]] = defaultdict(list)
+    reported: dict[int, list[LowRow]] = defaultdict(list)
     for row in sorted(queue.lows.values()):
-        told[0 if one else row.node].append(row)
+        reported[0 if one else row.node].append(row)
     shown = sorted(
         (inv, number, at_most, 0 if one else node)
         for _, _, inv, _, number, at_most, node in queue.reads()
@@ -69,7 +69,7 @@ def judge_lows(queue: QueueLog, history: LogHistory) -> list[Violation]:
     low: dict[int, tuple[int, int]] = {}
     position: dict[int, int] = defaultdict(int)
     for inv, number, at_most, node in shown:
-        rows = told.get(node, [])
+        rows = reported.get(node, [])
         while position[node] < len(rows) and rows[position[node]].ret < inv:
             row = rows[position[node]]
             low[node] = max(low.get(node, (0, ABSENT)), (row.lo, row.number))
@@ -81,7 +81,7 @@ def judge_lows(queue: QueueLog, history: LogHistory) -> list[Violation]:
     return []
 
 
-def judge_sums(queue: QueueLog, history: LogHistory) -> list[Violation]:
+def check_sums(queue: QueueLog, history: LogHistory) -> list[Violation]:
     """Check the checksums of large reads against the known values (C1).
 
     Ranges that contain an unknown value or a string value are skipped.
@@ -96,12 +96,12 @@ def judge_sums(queue: QueueLog, history: LogHistory) -> list[Violation]:
             initial=0,
         )
     )
-    for first, count, told, number in queue.sums:
+    for first, count, reported, number in queue.sums:
         last = first + count
         if first < 0 or last > len(queue.values) or unknown[last] != unknown[first]:
             history.sums_unchecked += 1
             continue
-        if (sums[last] - sums[first]) & _MASK_64 != told:
-            text = f"offsets {first}..{last - 1} held other values (sum {told:#x})"
+        if (sums[last] - sums[first]) & _MASK_64 != reported:
+            text = f"offsets {first}..{last - 1} held other values (sum {reported:#x})"
             return [Violation("C1", "two values at one offset", queue.name, text, (number,))]
     return []

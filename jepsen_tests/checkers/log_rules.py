@@ -24,7 +24,12 @@ from itertools import accumulate
 from operator import gt
 
 from jepsen_tests.checkers.log_gaps import BatchGaps
-from jepsen_tests.checkers.log_reads import judge_lows, judge_sessions, judge_sums, torn_reads
+from jepsen_tests.checkers.log_reads import (
+    check_min_offsets,
+    check_sessions,
+    check_sums,
+    torn_reads,
+)
 from jepsen_tests.checkers.log_store import (
     ABSENT,
     ALWAYS,
@@ -40,23 +45,23 @@ from jepsen_tests.checkers.verdict import Violation
 _VIOLATIONS_PER_RULE_MAX = 5
 
 
-def judge_log(history: LogHistory) -> list[Violation]:
+def check_log(history: LogHistory) -> list[Violation]:
     """Check each queue separately, which suffices because linearizability is local."""
     found = list(history.violations)
-    places = array("q", [ABSENT]) * len(history.inv)  # attempt -> offset
-    judges = [QueueJudge(history, queue, places) for queue in history.queues.values()]
+    offsets = array("q", [ABSENT]) * len(history.inv)  # attempt -> offset
+    checkers = [QueueChecker(history, queue, offsets) for queue in history.queues.values()]
     # Locate the values of all queues first, to detect a value stored in two queues.
-    for checker in judges:
+    for checker in checkers:
         checker.place_values()
-    placed_keys = _place_keys(history, judges, places)
-    for checker in judges:
-        checker.judge_times(placed_keys)
+    placed_keys = _place_keys(history, checkers, offsets)
+    for checker in checkers:
+        checker.check_times(placed_keys)
         found += checker.found
     return found
 
 
 def _place_keys(
-    history: LogHistory, judges: list[QueueJudge], places: array[int]
+    history: LogHistory, checkers: list[QueueChecker], offsets: array[int]
 ) -> dict[str, tuple[int, int]]:
     """Map each idempotence key to its (queue, offset) and report duplicates (C2)."""
     placed: dict[str, tuple[int, int]] = {}
@@ -67,27 +72,27 @@ def _place_keys(
         if placed.setdefault(key, (queue, offset)) != (queue, offset):
             text = f"key {key} at offset {offset} and at offset {placed[key][1]}"
             numbers = (history.number[first[key]], history.number[attempt])
-            judges[queue].report("C2", "duplicate", text, *numbers)
+            checkers[queue].report("C2", "duplicate", text, *numbers)
         first.setdefault(key, attempt)
 
     for attempt, key in history.key_of.items():
         if history.status[attempt] != FAIL:
             earliest[key] = min(earliest.get(key, NEVER), history.inv[attempt])
-        if places[attempt] != ABSENT and history.home[attempt] >= 0:
-            claim(key, history.home[attempt], places[attempt], attempt)
+        if offsets[attempt] != ABSENT and history.destination[attempt] >= 0:
+            claim(key, history.destination[attempt], offsets[attempt], attempt)
     for ack in history.keyed_acks:
         claim(ack.key, ack.queue, ack.offset, ack.attempt)
-        judges[ack.queue].add_keyed_ack(ack, earliest[ack.key])
+        checkers[ack.queue].add_keyed_ack(ack, earliest[ack.key])
     return placed
 
 
-class QueueJudge:
+class QueueChecker:
     """Checker for one queue."""
 
-    def __init__(self, history: LogHistory, queue: QueueLog, places: array[int]) -> None:
+    def __init__(self, history: LogHistory, queue: QueueLog, offsets: array[int]) -> None:
         self.history = history
         self.queue = queue
-        self.places = places
+        self.offsets = offsets
         self.found: list[Violation] = []
         self.lower = array("q")  # a(o)
         self.upper = array("q")  # b(o)
@@ -107,12 +112,12 @@ class QueueJudge:
     def place_values(self) -> None:
         """Assign each known value its offset and time bounds (C1, C2, C3)."""
         queue, history = self.queue, self.history
-        self._place_far()
+        self._place_distant()
         for offset, first, second in queue.conflicts:
             self.report("C1", "two values at one offset", f"offset {offset}", first, second)
-        attempt_of, places, status = history.attempt_of, self.places, history.status
-        inv, ret, home = history.inv, history.ret, history.home
-        homes = history.homes(queue)
+        attempt_of, offsets, status = history.attempt_of, self.offsets, history.status
+        inv, ret, destination = history.inv, history.ret, history.destination
+        destinations = history.destinations(queue)
         lower, upper = self.lower, self.upper
         for offset, value in enumerate(queue.values):
             attempt = attempt_of.get(value, ABSENT)
@@ -124,20 +129,20 @@ class QueueJudge:
                 continue
             lower.append(inv[attempt])
             upper.append(ret[attempt])
-            if places[attempt] != ABSENT and value not in history.taken_back:
+            if offsets[attempt] != ABSENT and value not in history.recalled:
                 self._second_place(attempt, offset, value)
             else:
-                places[attempt] = offset
+                offsets[attempt] = offset
             if status[attempt] == FAIL:
                 self._aborted(attempt, offset, value)
-            if home[attempt] not in homes:
+            if destination[attempt] not in destinations:
                 self._misplaced(attempt, offset, value)
         self._place_batches()
 
-    def _place_far(self) -> None:
+    def _place_distant(self) -> None:
         """Add the values whose offsets were implausibly large when the history was read."""
         attempts = len(self.history.inv)
-        for offset, value, number in sorted(self.queue.far):
+        for offset, value, number in sorted(self.queue.distant):
             if 0 <= offset < len(self.queue.values) + attempts:
                 self.queue.grow(offset)
                 self.queue.put(offset, value, number)
@@ -162,7 +167,7 @@ class QueueJudge:
     def _second_place(self, attempt: int, offset: int, value: int) -> None:
         text = (
             f"value {self.history.value_name(value)} at offset {offset} "
-            f"and at offset {self.places[attempt]} (of this or another queue)"
+            f"and at offset {self.offsets[attempt]} (of this or another queue)"
         )
         numbers = (self.history.number[attempt], self.queue.seen[offset])
         self.report("C2", "duplicate", text, *dict.fromkeys(numbers))
@@ -171,16 +176,16 @@ class QueueJudge:
 
     def _place_batches(self) -> None:
         """Check that batches are contiguous, and fill in their unobserved values."""
-        history, places, queue = self.history, self.places, self.queue
+        history, offsets, queue = self.history, self.offsets, self.queue
         for first, size in history.batches:
-            if history.home[first] != queue.index:
+            if history.destination[first] != queue.index:
                 continue
-            known = [at for at in range(first, first + size) if places[at] != ABSENT]
+            known = [at for at in range(first, first + size) if offsets[at] != ABSENT]
             if not known:
                 continue
-            base = places[known[0]] - (known[0] - first)
+            base = offsets[known[0]] - (known[0] - first)
             number = history.number[first]
-            if base < 0 or any(places[at] - (at - first) != base for at in known):
+            if base < 0 or any(offsets[at] - (at - first) != base for at in known):
                 self.report(
                     "C4", "torn batch", f"the batch at offset {base} is not contiguous", number
                 )
@@ -188,13 +193,13 @@ class QueueJudge:
             self._extend(base + size)
             for at in range(first, first + size):
                 offset = base + at - first
-                if queue.values[offset] != ABSENT and places[at] == ABSENT:
+                if queue.values[offset] != ABSENT and offsets[at] == ABSENT:
                     other = queue.seen[offset]
                     text = f"another value at offset {offset}, inside the batch at {base}"
                     self.report("C4", "torn batch", text, number, other)
                     break
-                if places[at] == ABSENT:
-                    places[at] = offset
+                if offsets[at] == ABSENT:
+                    offsets[at] = offset
                     queue.values[offset] = history.value_of(at)
                     queue.seen[offset] = number
                     self.lower[offset], self.upper[offset] = history.inv[at], history.ret[at]
@@ -231,7 +236,7 @@ class QueueJudge:
 
     # --- C4, C5 ---
 
-    def judge_times(self, placed_keys: dict[str, tuple[int, int]]) -> None:
+    def check_times(self, placed_keys: dict[str, tuple[int, int]]) -> None:
         """Check real-time order (C4) and the offsets with unknown values (C5)."""
         queue = self.queue
         longest, number = max(((read[0], read[4]) for read in queue.reads()), default=(0, ABSENT))
@@ -242,7 +247,7 @@ class QueueJudge:
             self.report("C5", "unknown append", text, number)
             longest = 0
         self._extend(longest)
-        self._apply_reads()
+        self._apply_read_bounds()
         for begin, end in self.groups:
             self.lower[begin] = max(self.lower[begin:end])
             self.upper[end - 1] = min(self.upper[begin:end])
@@ -251,13 +256,13 @@ class QueueJudge:
         self.lowest.reverse()
         if any(map(gt, self.highest, self.lowest)):
             self._explain_order()
-        self._judge_gaps(placed_keys)
+        self._check_gaps(placed_keys)
         self.found += torn_reads(queue, self.groups)
-        self.found += judge_sessions(queue, self.history)
-        self.found += judge_lows(queue, self.history)
-        self.found += judge_sums(queue, self.history)
+        self.found += check_sessions(queue, self.history)
+        self.found += check_min_offsets(queue, self.history)
+        self.found += check_sums(queue, self.history)
 
-    def _apply_reads(self) -> None:
+    def _apply_read_bounds(self) -> None:
         lower, upper, queue = self.lower, self.upper, self.queue
         size = len(lower)
         for lo, hi, inv, ret, _, _, _ in queue.reads():
@@ -336,7 +341,7 @@ class QueueJudge:
             return ABSENT
         return self.history.attempt_of.get(self.queue.values[offset], ABSENT)
 
-    def _judge_gaps(self, placed_keys: dict[str, tuple[int, int]]) -> None:
+    def _check_gaps(self, placed_keys: dict[str, tuple[int, int]]) -> None:
         """Match the j-th offset of unknown value with the j-th oldest unobserved append (C5)."""
         queue = self.queue
         values = queue.values
@@ -376,16 +381,16 @@ class QueueJudge:
         return [
             (history.inv[first], size)
             for first, size in history.batches
-            if history.home[first] == self.queue.index
+            if history.destination[first] == self.queue.index
             and history.status[first] == INFO
-            and self.places[first] == ABSENT
+            and self.offsets[first] == ABSENT
         ]
 
     def _unseen(
         self, placed_keys: dict[str, tuple[int, int]], without_batches: bool = False
     ) -> list[int]:
         """Return the sorted invocation times of the unobserved indeterminate appends."""
-        history, homes = self.history, self.history.homes(self.queue)
+        history, destinations = self.history, self.history.destinations(self.queue)
         batched = {
             first + position
             for first, size in (history.batches if without_batches else ())
@@ -393,10 +398,10 @@ class QueueJudge:
         }
         unseen: list[int] = []
         of_keys: dict[str, int] = {}
-        for attempt, place in enumerate(self.places):
+        for attempt, place in enumerate(self.offsets):
             if place != ABSENT or history.status[attempt] != INFO:
                 continue
-            if history.home[attempt] not in homes or attempt in batched:
+            if history.destination[attempt] not in destinations or attempt in batched:
                 continue
             key = history.key_of.get(attempt)
             if key is None:

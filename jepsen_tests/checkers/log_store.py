@@ -73,7 +73,7 @@ class QueueLog:
     __slots__ = (
         "acks",
         "conflicts",
-        "far",
+        "distant",
         "index",
         "lows",
         "name",
@@ -90,7 +90,7 @@ class QueueLog:
         self.acks = 0
         self.values = array("q")
         self.seen = array("q")  # offset -> record that first observed the value
-        self.far: list[tuple[int, int, int]] = []
+        self.distant: list[tuple[int, int, int]] = []
         self.conflicts: list[tuple[int, int, int]] = []
         self.rows = bytearray()  # packed `_ROW` structs
         self.lows: dict[tuple[int, int], LowRow] = {}  # by node and min offset
@@ -117,7 +117,7 @@ class QueueLog:
             self.seen.append(number)
         else:
             # Do not allocate for an implausible offset. Check it once all attempts are counted.
-            self.far.append((offset, value, number))
+            self.distant.append((offset, value, number))
 
     def put_run(self, first: int, run: array[int], number: int) -> None:
         """Record the values of consecutive offsets."""
@@ -155,7 +155,7 @@ class LogHistory:
         self.inv = array("q")
         self.ret = array("q")  # NEVER unless acknowledged
         self.status = array("b")
-        self.home = array("i")  # queue index, or -2 - topic index if the queue is unknown
+        self.destination = array("i")  # queue index, or -2 - topic index if the queue is unknown
         self.number = array("q")
         self.key_of: dict[int, str] = {}
         self.keyed_acks: list[KeyedAck] = []
@@ -164,8 +164,8 @@ class LogHistory:
         self.own: dict[tuple[int, int], list[tuple[int, int, int]]] = {}
         self.repeated: list[int] = []  # records that write a value already written
         self.malformed: list[int] = []
-        self.loose: set[str] = set()  # topics with acked sends to an unknown queue
-        self.taken_back: set[int] = set()  # values recalled while their send was in flight
+        self.unlocated_topics: set[str] = set()  # topics with acked sends to an unknown queue
+        self.recalled: set[int] = set()  # values recalled while their send was in flight
         self.sums_unchecked = 0
         self.violations: list[Violation] = []
         self._names: dict[str, int] = {}
@@ -214,7 +214,7 @@ class LogHistory:
             self.repeated.append(number)
             return
         self.inv.append(op.inv)
-        self.home.append(queue.index)
+        self.destination.append(queue.index)
         self.number.append(number)
         if op.key:
             self.key_of[attempt] = op.key
@@ -254,7 +254,7 @@ class LogHistory:
             if status == OK and op.offset is not None:
                 queue.put(op.offset + position, value, number)
 
-    def add_loose(
+    def add_unlocated(
         self, number: int, value: Value, topic: str, inv: int, ret: int, status: str
     ) -> None:
         """Add a delayed or transactional message, whose send result has no queue or offset."""
@@ -265,23 +265,23 @@ class LogHistory:
         # The message enters its queue at an unknown time after `inv`, so it is never "ok" here.
         kind = FAIL if status == "fail" else INFO
         if status == "ok":
-            self.loose.add(topic)
+            self.unlocated_topics.add(topic)
         self._add_attempt(number, named, self.topic_index(topic), inv, ret, kind)
 
     def add_recall(self, op: Recall) -> None:
         """Record a recall that overlaps the send; a retry may then store the message again."""
         value = self.number_of(op.value)
         if op.status != "fail" and value not in self.attempt_of:
-            self.taken_back.add(value)
+            self.recalled.add(value)
 
     def _add_attempt(
-        self, number: int, value: int, home: int, inv: int, ret: int, status: int
+        self, number: int, value: int, destination: int, inv: int, ret: int, status: int
     ) -> None:
         self.attempt_of[value] = len(self.inv)
         self.inv.append(inv)
         self.ret.append(ret if status == OK else NEVER)
         self.status.append(status)
-        self.home.append(home)
+        self.destination.append(destination)
         self.number.append(number)
 
     def value_of(self, attempt: int) -> int:
@@ -299,10 +299,10 @@ class LogHistory:
         queue = self.queues.get(op.queue) or self.queue(op.queue)
         first = op.start if op.first is None else op.first
         last = self._put_values(queue, number, op, first)
-        came = last > first
-        lo, hi = (last if came else 0), NEVER
+        has_values = last > first
+        lo, hi = (last if has_values else 0), NEVER
         if op.max > 0 and not op.out_of_range:
-            if not came:
+            if not has_values:
                 hi = op.start
             elif op.whole and last - first < op.max and op.offsets is None:
                 hi = lo
@@ -320,7 +320,7 @@ class LogHistory:
         node = self._nodes.get(op.node)
         if node is None:
             node = self._nodes[op.node] = len(self._nodes)
-        low_at_most = first if came else ABSENT
+        low_at_most = first if has_values else ABSENT
         if op.low is not None or op.out_of_range:
             low_at_most = self._add_low(queue, number, op, low_at_most, node)
         queue.rows += PACK_ROW(lo, hi, inv, op.ret, number, low_at_most, node)
@@ -383,6 +383,6 @@ class LogHistory:
     def _contradiction(self, number: int, op: Read, text: str) -> None:
         self.violations.append(Violation("C4", "impossible read", op.queue, text, (number,)))
 
-    def homes(self, queue: QueueLog) -> tuple[int, int]:
+    def destinations(self, queue: QueueLog) -> tuple[int, int]:
         """Return the destination codes valid for `queue`: its own and its topic's."""
         return queue.index, self.topic_index(topic_of(queue.name))

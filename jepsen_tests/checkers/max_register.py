@@ -58,7 +58,7 @@ class MaxRegister:
     def _end(self, value: int, time: int, number: int) -> None:
         self._upper[value] = min(self._upper.get(value, Bound(NEVER, -1)), Bound(time, number))
 
-    def judge(self) -> list[Violation]:
+    def check(self) -> list[Violation]:
         """Return the violations, at most one per rule."""
         found: list[Violation] = []
         for value, fetch in sorted(self._fetched.items()):

@@ -116,7 +116,7 @@ class Config(Register):
     initial: Hashable = 0
 
 
-def settled_writes(operations: Sequence[Operation]) -> list[Operation]:
+def resolve_indeterminate_writes(operations: Sequence[Operation]) -> list[Operation]:
     """Simplify the indeterminate operations on a `Config` to shrink the search.
 
     Each write has a unique value, shared only with its retries. An indeterminate write that was

@@ -15,7 +15,7 @@ class _Interval(NamedTuple):
     number: int
 
 
-def judge_ownership(history: ConsumerHistory, events: GroupEvents, findings: Findings) -> None:
+def check_ownership(history: ConsumerHistory, events: GroupEvents, findings: Findings) -> None:
     """Check exclusive ownership (D4) for an ordered group."""
     by_queue: dict[str, list[_Interval]] = defaultdict(list)
     for interval, queue in _intervals(events):
@@ -42,8 +42,8 @@ def judge_ownership(history: ConsumerHistory, events: GroupEvents, findings: Fin
 def _intervals(events: GroupEvents) -> list[tuple[_Interval, str]]:
     """Return the processing interval and the queue of each delivery."""
     ends: dict[tuple[str, str, int], list[int]] = defaultdict(list)
-    for ending in events.endings:
-        ends[ending.consumer, ending.queue, ending.offset].append(ending.t)
+    for completion in events.completions:
+        ends[completion.consumer, completion.queue, completion.offset].append(completion.t)
     for owner in events.ownership:
         if not owner.begins:
             ends[owner.consumer, owner.queue, -1].append(owner.t)

@@ -13,7 +13,7 @@ _Operation = Append | BatchAppend | Read
 
 
 @dataclass(slots=True)
-class Shape:
+class HistoryShape:
     """Parameters of a random history."""
 
     operations: int = 8
@@ -45,7 +45,7 @@ class CorrectLog:
     """A simulated linearizable log with randomly overlapping operations."""
 
     random: Random
-    shape: Shape
+    shape: HistoryShape
     log: list[int] = field(default_factory=list)
     key_offsets: dict[str, int] = field(default_factory=dict)
     history: list[AnyRecord] = field(default_factory=list)
@@ -77,7 +77,7 @@ class CorrectLog:
                 else:
                     self._pending.remove(pending)
             if self.random.random() < self.shape.info_share * 0.2:
-                self._give_up()
+                self._time_out()
         return self.history
 
     def _start(self) -> None:
@@ -136,7 +136,7 @@ class CorrectLog:
         pending.effective = True
         operation = pending.operation
         if isinstance(operation, Read):
-            self._answer_read(operation)
+            self._complete_read(operation)
         elif isinstance(operation, BatchAppend):
             operation.offset = len(self.log)
             self.log += [int(value) for value in operation.values]
@@ -150,7 +150,7 @@ class CorrectLog:
         if self._lengths[-1] != len(self.log):
             self._lengths.append(len(self.log))
 
-    def _answer_read(self, read: Read) -> None:
+    def _complete_read(self, read: Read) -> None:
         length = len(self.log)
         if read.eventual:
             least = self._sessions.get(read.process, 0)
@@ -176,7 +176,7 @@ class CorrectLog:
         if pending.doomed and not info:
             operation.status = "fail"
         elif info:
-            self._forget(operation)
+            self._make_indeterminate(operation)
         else:
             self._idle.append(operation.process)
             self.history.append(operation)
@@ -184,7 +184,7 @@ class CorrectLog:
         self._replace_process()
         self.history.append(operation)
 
-    def _give_up(self) -> None:
+    def _time_out(self) -> None:
         """Time out an operation that has not taken effect; an append may still do so later."""
         waiting = [p for p in self._pending if not p.ended and not p.effective]
         if not waiting:
@@ -193,13 +193,13 @@ class CorrectLog:
         pending.ended = True
         operation = pending.operation
         operation.ret = self._now
-        self._forget(operation)
+        self._make_indeterminate(operation)
         self.history.append(msgspec.structs.replace(operation))
         self._replace_process()
         if isinstance(operation, Read):
             self._pending.remove(pending)
 
-    def _forget(self, operation: _Operation) -> None:
+    def _make_indeterminate(self, operation: _Operation) -> None:
         operation.status = "info"
         if isinstance(operation, Read):
             operation.values, operation.end = [], None

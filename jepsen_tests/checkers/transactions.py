@@ -12,7 +12,7 @@ from jepsen_tests.history import Value, topic_of
 _NS_PER_MS = 1_000_000
 
 
-def judge_transactions(
+def check_transactions(
     history: ConsumerHistory, visible: dict[Value, str], findings: Findings
 ) -> None:
     """Check transactions (D5).
@@ -25,12 +25,12 @@ def judge_transactions(
             deliveries[delivery.value].append((group.name, delivery))
     for message in history.messages.values():
         if message.half:
-            _one_ending(history, message, findings)
+            _check_single_outcome(history, message, findings)
             _visibility(history, message, deliveries.get(message.value, []), visible, findings)
     _check_backs(history, findings)
 
 
-def _one_ending(history: ConsumerHistory, message: Message, findings: Findings) -> None:
+def _check_single_outcome(history: ConsumerHistory, message: Message, findings: Findings) -> None:
     done = [
         (number, op.decision)
         for number, op in history.resolves.get(message.value, ())
@@ -56,18 +56,20 @@ def _visibility(
     value = message.value
     queue = visible.get(value, "")
     for group, delivery in deliveries:
-        place = f"group {group}"
+        subject = f"group {group}"
         if rolled_back:
             text = f"value {value} was rolled back, and delivered"
-            findings.add("D5", "rolled back", place, text, rolled_back[0], delivery.number)
+            findings.add("D5", "rolled back", subject, text, rolled_back[0], delivery.number)
         elif delivery.t < first_commit:
             kind = "before commit" if commits else "nobody committed"
             text = f"value {value} was delivered before any commit began"
-            findings.add("D5", kind, place, text, message.number, delivery.number)
+            findings.add("D5", kind, subject, text, message.number, delivery.number)
         topic = topic_of(delivery.queue)
         if topic != message.topic and not topic.startswith("%"):
             text = f"value {value} of {message.topic} was delivered from {delivery.queue}"
-            findings.add("D5", "half message visible", place, text, message.number, delivery.number)
+            findings.add(
+                "D5", "half message visible", subject, text, message.number, delivery.number
+            )
     if queue and topic_of(queue) == message.topic and not deliveries:
         if rolled_back:
             text = f"value {value} was rolled back, and is in the log"
@@ -115,7 +117,7 @@ def transaction_objects(history: ConsumerHistory) -> Iterator[tuple[Value, list[
         yield message.value, operations
 
 
-def judge_recalls(history: ConsumerHistory, visible: dict[Value, str], findings: Findings) -> None:
+def check_recalls(history: ConsumerHistory, visible: dict[Value, str], findings: Findings) -> None:
     """Check that no recalled message reaches a queue (D6).
 
     `visible` maps each value observed in a log to its queue.
@@ -128,7 +130,7 @@ def judge_recalls(history: ConsumerHistory, visible: dict[Value, str], findings:
         findings.add("D6", "recalled", visible[value], text, done)
 
 
-def judge_delays(history: ConsumerHistory, findings: Findings) -> list[int]:
+def check_delays(history: ConsumerHistory, findings: Findings) -> list[int]:
     """Report early deliveries (D6) and return the sorted lateness of first deliveries, in ns."""
     tolerance = history.meta.delay_tolerance_ms * _NS_PER_MS
     late: list[int] = []

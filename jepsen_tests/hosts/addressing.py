@@ -84,7 +84,7 @@ class ProxyAddressing:
         self,
         network: ProxyNetwork,
         replicas: Sequence[str],
-        chance: random.Random,
+        rng: random.Random,
         nameserver_host: str = "ns0",
     ) -> None:
         """Choose the ports and start all proxies.
@@ -93,7 +93,7 @@ class ProxyAddressing:
             HarnessError: There are not enough free ports.
         """
         self._nameserver_host = nameserver_host
-        ports = iter(free_ports(2 * len(replicas) + 1, chance))
+        ports = iter(free_ports(2 * len(replicas) + 1, rng))
         self._nameserver_port = next(ports)
         self._client_ports = {replica: next(ports) for replica in replicas}
         self._raft_ports = {replica: next(ports) for replica in replicas}

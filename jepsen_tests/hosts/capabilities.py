@@ -74,7 +74,7 @@ class Capabilities:
         return {"backend": self.backend.value, **table}
 
 
-def choose_hosts(able: Capabilities, wanted: str) -> Capabilities:
+def choose_hosts(capabilities: Capabilities, wanted: str) -> Capabilities:
     """Return the capabilities with the requested backend selected.
 
     `wanted` is `auto`, `netns` (as root), `user` (in a user namespace) or `proxy`.
@@ -84,14 +84,20 @@ def choose_hosts(able: Capabilities, wanted: str) -> Capabilities:
     """
     match wanted:
         case "auto":
-            return able
+            return capabilities
         case "proxy":
-            return replace(able, forced=Backend.PROXY)
+            return replace(capabilities, forced=Backend.PROXY)
         case "netns":
-            reason = able.netns or able.nft or ("in a user namespace" if able.nested else "")
+            reason = (
+                capabilities.netns
+                or capabilities.nft
+                or ("in a user namespace" if capabilities.nested else "")
+            )
             backend = Backend.NETNS_ROOT
         case "user":
-            reason = "" if able.nested and not able.netns else able.user_netns
+            reason = (
+                "" if capabilities.nested and not capabilities.netns else capabilities.user_netns
+            )
             backend = Backend.NETNS_USER
         case _:
             raise HarnessError(
@@ -99,7 +105,7 @@ def choose_hosts(able: Capabilities, wanted: str) -> Capabilities:
             )
     if reason:
         raise HarnessError(f"hosts of kind {wanted} are not available on this machine: {reason}")
-    return replace(able, forced=backend)
+    return replace(capabilities, forced=backend)
 
 
 def probe_capabilities() -> Capabilities:

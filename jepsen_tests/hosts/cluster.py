@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from cli.cluster import probe
-from cli.cluster.status import ClusterStatus, ReplicaQuestion, ReplicaStatus, ask_cluster
+from cli.cluster.status import ClusterStatus, ReplicaStatus, ReplicaTarget, query_cluster
 from cli.cluster.supervisor import ProcessPlan, Supervisor, log_tail, nameserver_process
 from dledger.clock import Clock, SystemClock
 from dledger.config import render_toml
@@ -211,8 +211,8 @@ class ClusterUnderTest:
 
     def status(self, timeout_s: float = 0.5) -> ClusterStatus:
         """Query the status of all processes from the control host. Thread-safe."""
-        questions = [
-            ReplicaQuestion(
+        queries = [
+            ReplicaTarget(
                 group=group,
                 id=replica,
                 address=self.addressing.control(replica),
@@ -223,14 +223,14 @@ class ClusterUnderTest:
             for replica in self.plan.replica_ids(group)
         ]
         nameserver = self.addressing.control(self.nameserver_host)
-        return self.network.call(lambda: ask_cluster([nameserver], questions, timeout_s=timeout_s))
+        return self.network.call(lambda: query_cluster([nameserver], queries, timeout_s=timeout_s))
 
     def leader(self, group: str) -> str | None:
         """Return the broker group's serving leader with the highest term, if any."""
         return next(g.leader for g in self.status().groups if g.name == group)
 
     def wait(
-        self, condition: Callable[[ClusterStatus], bool], timeout_s: float, what: str
+        self, condition: Callable[[ClusterStatus], bool], timeout_s: float, description: str
     ) -> ClusterStatus:
         """Poll until the cluster status satisfies `condition`.
 
@@ -240,7 +240,7 @@ class ClusterUnderTest:
         deadline = self._clock.monotonic() + timeout_s
         while not condition(status := self.status()):
             if self._clock.monotonic() >= deadline:
-                raise HarnessError(f"not {what} after {timeout_s:g} s: {describe(status)}")
+                raise HarnessError(f"not {description} after {timeout_s:g} s: {describe(status)}")
             time.sleep(_POLL_S)
         return status
 
@@ -291,7 +291,7 @@ def process_state(pid: int) -> str:
     return text.rpartition(")")[2].split()[0]
 
 
-def new_run_id(chance: random.Random | None = None) -> str:
+def new_run_id(rng: random.Random | None = None) -> str:
     """Return a short random id that distinguishes concurrent runs on this machine."""
-    number = (chance or random.SystemRandom()).getrandbits(20)
+    number = (rng or random.SystemRandom()).getrandbits(20)
     return f"{number:05x}{os.getpid() % 1000:03d}"

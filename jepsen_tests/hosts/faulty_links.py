@@ -19,7 +19,7 @@ from jepsen_tests.hosts.packet_switch import detour_port, inner_port
 from jepsen_tests.hosts.shell import HarnessError, run_tool, try_tool
 
 _OFFLOADS = ("tx", "tso", "gso", "gro")
-_ANSWER_S = 10.0
+_RESPONSE_TIMEOUT_S = 10.0
 
 
 class SwitchProcess:
@@ -42,13 +42,13 @@ class SwitchProcess:
             start_new_session=True,
         )
 
-    def ask(self, command: dict[str, Any]) -> dict[str, Any]:
+    def request(self, command: dict[str, Any]) -> dict[str, Any]:
         """Send a command and return the response.
 
         Raises:
             HarnessError: The command failed or the process has exited.
         """
-        timer = threading.Timer(_ANSWER_S, self._child.kill)
+        timer = threading.Timer(_RESPONSE_TIMEOUT_S, self._child.kill)
         timer.start()
         try:
             if self._child.stdin is None or self._child.stdout is None:
@@ -61,11 +61,11 @@ class SwitchProcess:
         finally:
             timer.cancel()
         if not line:
-            raise HarnessError(f"the packet switch exited: {self._last_words()}")
-        answer: dict[str, Any] = json.loads(line)
-        if "error" in answer:
-            raise HarnessError(f"packet switch command failed: {answer['error']}")
-        return answer
+            raise HarnessError(f"the packet switch exited: {self._kill_and_read_error()}")
+        response: dict[str, Any] = json.loads(line)
+        if "error" in response:
+            raise HarnessError(f"packet switch command failed: {response['error']}")
+        return response
 
     def close(self) -> None:
         """Stop the process."""
@@ -79,13 +79,13 @@ class SwitchProcess:
             self._child.kill()
             self._child.wait(5.0)
 
-    def _last_words(self) -> str:
+    def _kill_and_read_error(self) -> str:
         self._child.kill()
         text = self._child.stderr.read().decode(errors="replace") if self._child.stderr else ""
         return text.strip().splitlines()[-1] if text.strip() else "no message"
 
 
-class BadLinks:
+class FaultyLinks:
     """Router that diverts a host through the packet switch while it has a faulty link."""
 
     def __init__(self, switch: str, namespaces: Iterable[str], clean_up: CleanUp) -> None:
@@ -118,18 +118,18 @@ class BadLinks:
                 return
             self._process = self._start(seed)
         for port in sorted(ports - self._ports):
-            self._detour(port)
+            self._add_detour(port)
         shaped = [[port, address, shape.to_json()] for (port, address), shape in links.items()]
-        self._process.ask({"ports": sorted(ports), "links": shaped})
+        self._process.request({"ports": sorted(ports), "links": shaped})
         for port in sorted(self._ports - ports):
-            self._straighten(port)
+            self._remove_detour(port)
         self._ports = ports
 
     def counts(self) -> Counter[str]:
         """Return the frame counters, summed over all links."""
         total: Counter[str] = Counter()
         if self._process is not None:
-            for counts in self._process.ask({})["counts"].values():
+            for counts in self._process.request({})["counts"].values():
                 total.update(counts)
         return total
 
@@ -143,7 +143,7 @@ class BadLinks:
         self._clean_up.add("packet switch", process.close)
         return process
 
-    def _detour(self, port: str) -> None:
+    def _add_detour(self, port: str) -> None:
         outer, inner = detour_port(port), inner_port(port)
         steps = [
             f"link add {outer} type veth peer name {inner}",
@@ -153,6 +153,6 @@ class BadLinks:
         ]
         run_tool(["ip", "-n", self._switch, "-batch", "-"], stdin="\n".join(steps) + "\n")
 
-    def _straighten(self, port: str) -> None:
+    def _remove_detour(self, port: str) -> None:
         try_tool(["ip", "-n", self._switch, "link", "del", detour_port(port)])
         run_tool(["ip", "-n", self._switch, "link", "set", port, "master", "br0"])

@@ -54,9 +54,9 @@ class ShapedLink:
     so the same seed and frames give the same result.
     """
 
-    def __init__(self, shape: LinkShape, chance: random.Random) -> None:
+    def __init__(self, shape: LinkShape, rng: random.Random) -> None:
         self._shape = shape
-        self._chance = chance
+        self._rng = rng
         self._heap: list[tuple[float, int, bytes]] = []
         self._numbers = itertools.count()
         self._last = 0.0
@@ -64,29 +64,29 @@ class ShapedLink:
 
     def put(self, frame: bytes, now: float) -> None:
         """Enqueue an Ethernet frame; `now` is a monotonic time in seconds."""
-        shape, chance, counts = self._shape, self._chance, self.counts
+        shape, rng, counts = self._shape, self._rng, self.counts
         counts["seen"] += 1
-        if shape.loss and chance.random() < shape.loss:
+        if shape.loss and rng.random() < shape.loss:
             counts["lost"] += 1
             return
-        if shape.corrupt and chance.random() < shape.corrupt and is_tcp_payload(frame):
-            frame = flip_bit(frame, chance)
+        if shape.corrupt and rng.random() < shape.corrupt and is_tcp_payload(frame):
+            frame = flip_bit(frame, rng)
             counts["corrupted"] += 1
         self._schedule(frame, now)
-        if shape.duplicate and chance.random() < shape.duplicate:
+        if shape.duplicate and rng.random() < shape.duplicate:
             counts["duplicated"] += 1
             self._schedule(frame, now)
 
     def _schedule(self, frame: bytes, now: float) -> None:
-        shape, chance = self._shape, self._chance
+        shape, rng = self._shape, self._rng
         if len(self._heap) >= QUEUED_MAX:
             self.counts["overflowed"] += 1
             return
         late_ms = shape.delay_ms
         if shape.jitter_ms:
-            late_ms += chance.uniform(-shape.jitter_ms, shape.jitter_ms)
+            late_ms += rng.uniform(-shape.jitter_ms, shape.jitter_ms)
         due = now + max(0.0, late_ms) / 1000
-        if shape.reorder and chance.random() < shape.reorder:
+        if shape.reorder and rng.random() < shape.reorder:
             if self._heap:
                 self.counts["overtook"] += 1
             due = now
@@ -121,8 +121,8 @@ def is_tcp_payload(frame: bytes) -> bool:
     )
 
 
-def flip_bit(frame: bytes, chance: random.Random) -> bytes:
+def flip_bit(frame: bytes, rng: random.Random) -> bytes:
     """Return the frame with one bit of its TCP payload flipped."""
     damaged = bytearray(frame)
-    damaged[chance.randrange(_PAYLOAD_AT + 12, len(frame))] ^= 1 << chance.randrange(8)
+    damaged[rng.randrange(_PAYLOAD_AT + 12, len(frame))] ^= 1 << rng.randrange(8)
     return bytes(damaged)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from jepsen_tests.hosts.cleanup import CleanUp
-from jepsen_tests.hosts.faulty_links import BadLinks
+from jepsen_tests.hosts.faulty_links import FaultyLinks
 from jepsen_tests.hosts.link_shape import LinkShape
 from jepsen_tests.hosts.namespace_thread import NamespaceThread
 from jepsen_tests.hosts.packet_switch import detour_port
@@ -96,7 +96,7 @@ class NamespaceNetwork:
         self._nft(_TABLE)
         self._lossy: tuple[tuple[str, ...], int] = ((), 0)
         self._closed: tuple[tuple[str, int], ...] = ()
-        self._links = BadLinks(self._switch, self._spaces.values(), clean_up)
+        self._links = FaultyLinks(self._switch, self._spaces.values(), clean_up)
         self._control = NamespaceThread(_NETNS_DIRECTORY / self._spaces[CONTROL])
         clean_up.add("control thread", self._control.close)
 

@@ -61,7 +61,7 @@ class PacketSwitch:
 
     def __init__(self, seed: str) -> None:
         self._seed = seed
-        self._turn = 0
+        self._generation = 0
         self._selector = selectors.DefaultSelector()
         self._outer: dict[str, socket.socket] = {}
         self._inner: dict[str, socket.socket] = {}
@@ -70,8 +70,8 @@ class PacketSwitch:
 
     def configure(self, ports: list[str], links: list[list[Any]]) -> None:
         """Replace the forwarded ports and the faulty links."""
-        self._forget()
-        self._turn += 1
+        self._reset()
+        self._generation += 1
         for port in ports:
             for kind, sockets in (("out", self._outer), ("in", self._inner)):
                 found = _open(port if kind == "out" else inner_port(port))
@@ -79,8 +79,8 @@ class PacketSwitch:
                 self._selector.register(found, selectors.EVENT_READ, (kind, port))
         for port, address, shape in links:
             # Seed each link separately, so that its faults do not depend on other traffic.
-            chance = random.Random(f"{self._seed}-{self._turn}-{port}-{address}")
-            link = ShapedLink(LinkShape.from_json(shape), chance)
+            rng = random.Random(f"{self._seed}-{self._generation}-{port}-{address}")
+            link = ShapedLink(LinkShape.from_json(shape), rng)
             self._links[port, socket.inet_aton(address)] = link
 
     def read_counts(self) -> dict[str, Counter[str]]:
@@ -95,7 +95,7 @@ class PacketSwitch:
         """Make `poll` return when `file` is readable."""
         self._selector.register(file, selectors.EVENT_READ, None)
 
-    def turn(self) -> bool:
+    def poll(self) -> bool:
         """Forward received and due frames, and return whether a command is pending."""
         dues = [due for link in self._links.values() if (due := link.next_due()) is not None]
         timeout_s = max(0.0, min(dues) - time.monotonic()) if dues else None
@@ -105,14 +105,14 @@ class PacketSwitch:
                 commanded = True
                 continue
             kind, port = key.data
-            self._carry(kind, port)
+            self._forward(kind, port)
         now = time.monotonic()
         for (port, _), link in self._links.items():
             for frame in link.take(now):
                 _send(self._inner[port], frame)
         return commanded
 
-    def _carry(self, kind: str, port: str) -> None:
+    def _forward(self, kind: str, port: str) -> None:
         source = self._outer[port] if kind == "out" else self._inner[port]
         target = self._inner[port] if kind == "out" else self._outer[port]
         for _ in range(_BURST):
@@ -130,7 +130,7 @@ class PacketSwitch:
             else:
                 link.put(frame, time.monotonic())
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self.counts = self.read_counts()
         for (port, _), link in self._links.items():
             for frame in link.drain():
@@ -154,20 +154,20 @@ def main() -> int:
     switch = PacketSwitch(sys.argv[1])
     switch.watch(sys.stdin)
     while True:
-        if not switch.turn():
+        if not switch.poll():
             continue
         line = sys.stdin.buffer.readline()  # the harness sends one command at a time
         if not line:
             return 0
         command = json.loads(line)
-        answer: dict[str, Any] = {}
+        response: dict[str, Any] = {}
         try:
             if "links" in command:
                 switch.configure(command["ports"], command["links"])
-            answer["counts"] = switch.read_counts()
+            response["counts"] = switch.read_counts()
         except OSError as error:
-            answer["error"] = str(error)
-        sys.stdout.write(json.dumps(answer) + "\n")
+            response["error"] = str(error)
+        sys.stdout.write(json.dumps(response) + "\n")
         sys.stdout.flush()
 
 

@@ -69,18 +69,18 @@ class _Side(asyncio.Protocol):
     def pause_writing(self) -> None:
         if self.other is not None:
             self.other.full = True
-            self.other.settle()
+            self.other.update_reading()
 
     def resume_writing(self) -> None:
         if self.other is not None:
             self.other.full = False
-            self.other.settle()
+            self.other.update_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.ended = True
         self.link.ended(self)
 
-    def settle(self) -> None:
+    def update_reading(self) -> None:
         """Pause reading if the other side is full, unconnected or cut off; otherwise resume."""
         if self.transport is None or self.transport.is_closing():
             return
@@ -95,10 +95,10 @@ class _Side(asyncio.Protocol):
         if sock is None or sock.fileno() < 0:
             return 0
         try:
-            answer = fcntl.ioctl(sock.fileno(), termios.FIONREAD, b"\0\0\0\0")
+            result = fcntl.ioctl(sock.fileno(), termios.FIONREAD, b"\0\0\0\0")
         except OSError:
             return 0
-        return int(struct.unpack("i", answer)[0])
+        return int(struct.unpack("i", result)[0])
 
     def abort(self) -> None:
         """Reset the connection."""
@@ -143,9 +143,9 @@ class _Link:
         if side.direction != self.pair:
             return  # the proxy's own connection to the target
         self._near.add(side)
-        side.settle()
+        side.update_reading()
         if self.is_blocked():
-            self._proxies.held += 1
+            self._proxies.blocked_connections += 1
         else:
             self._connect(side)
 
@@ -165,8 +165,8 @@ class _Link:
             far.abort()
             return
         near.other, far.other = far, near
-        near.settle()
-        far.settle()
+        near.update_reading()
+        far.update_reading()
 
     def ended(self, side: _Side) -> None:
         self._near.discard(side)
@@ -175,7 +175,7 @@ class _Link:
             return
         # A close travels in the same direction as that side's data.
         if self.is_cut(side.direction):
-            self._proxies.late_ends.append(other)
+            self._proxies.deferred_closes.append(other)
         elif other.transport is not None:
             other.transport.close()
 
@@ -191,8 +191,8 @@ class _Link:
                 near.abort()
                 far.abort()
                 continue
-            near.settle()
-            far.settle()
+            near.update_reading()
+            far.update_reading()
 
     def waiting_bytes(self) -> int:
         total = 0
@@ -216,9 +216,9 @@ class _Proxies:
 
     def __init__(self) -> None:
         self.cuts: frozenset[Pair] = frozenset()
-        self.held = 0
-        self.late_ends: list[_Side] = []
-        self._kept_back = 0
+        self.blocked_connections = 0
+        self.deferred_closes: list[_Side] = []
+        self._blocked_bytes = 0
         self._since: dict[Pair, float] = {}
         self._links: list[_Link] = []
 
@@ -229,23 +229,23 @@ class _Proxies:
 
     async def cut(self, pairs: frozenset[Pair]) -> None:
         now = time.monotonic()
-        self._kept_back += self._waiting()
+        self._blocked_bytes += self._waiting()
         healed = self.cuts - pairs
         long_cut = frozenset(p for p in healed if now - self._since.pop(p, now) > _LONG_CUT_S)
         for pair in pairs - self.cuts:
             self._since[pair] = now
         self.cuts = pairs
-        late, self.late_ends = self.late_ends, []
+        late, self.deferred_closes = self.deferred_closes, []
         for side in late:
             if side.other is not None and side.other.direction in pairs:
-                self.late_ends.append(side)
+                self.deferred_closes.append(side)
             elif side.transport is not None:
                 side.transport.close()
         for link in self._links:
             link.cuts_changed(long_cut)
 
     async def dropped(self) -> int:
-        return self.held + self._kept_back + self._waiting()
+        return self.blocked_connections + self._blocked_bytes + self._waiting()
 
     async def close(self) -> None:
         for link in self._links:
@@ -310,14 +310,14 @@ class ProxyNetwork:
         self._loop.close()
 
 
-def free_ports(count: int, chance: random.Random) -> list[int]:
+def free_ports(count: int, rng: random.Random) -> list[int]:
     """Return `count` unused ports below the ephemeral range.
 
     Raises:
         HarnessError: There are not enough free ports.
     """
     found: list[int] = []
-    for port in chance.sample(range(*_PORTS), 20 * count):
+    for port in rng.sample(range(*_PORTS), 20 * count):
         with socket.socket() as probe:
             try:
                 probe.bind((LOOPBACK, port))

@@ -14,7 +14,7 @@ class Recovery:
     """
 
     def __init__(self) -> None:
-        self._wanted: dict[str, int] = {}
+        self._target_indexes: dict[str, int] = {}
 
     def is_done(self, status: ClusterStatus) -> bool:
         """Process one status poll and return whether the cluster has recovered."""
@@ -24,5 +24,7 @@ class Recovery:
     def _has_caught_up(self, group: GroupStatus) -> bool:
         if group.leader is None or not all(replica.answers for replica in group.replicas):
             return False
-        wanted = self._wanted.setdefault(group.name, group.replica(group.leader).commit_index or 0)
+        wanted = self._target_indexes.setdefault(
+            group.name, group.replica(group.leader).commit_index or 0
+        )
         return all((replica.applied_index or 0) >= wanted for replica in group.replicas)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from jepsen_tests.mutants.checks import Checks
     from jepsen_tests.mutants.mutations import Mutant
 
-PLACES: Final = (
+TARGET_PATHS: Final = (
     "dledger/raft",
     "store",
     "broker/replicated",
@@ -32,15 +32,15 @@ PLACES: Final = (
     "broker/messages",
 )
 _INTERNAL_ERROR: Final = 3  # pytest exit code
-_HARDER: Final = 5
-_SEEDS_KNOWN: Final = 20  # per layer; a mutant runs only the seeds that cover its line
+_RETRY_FACTOR: Final = 5
+_SEEDS_MEASURED: Final = 20  # per layer; a mutant runs only the seeds that cover its line
 TESTS: Final = tuple(
     f"tests/{kind}/{part}/test_*.py"
     for kind in ("unit", "property")
     for part in ("store", "raft", "broker")
 )
 # Integration tests, for code that is reached only over real sockets.
-SLOWER: Final = tuple(
+INTEGRATION_TESTS: Final = tuple(
     f"tests/integration/{name}.py"
     for name in (
         "broker/test_pop",
@@ -71,15 +71,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     from jepsen_tests.mutants.checks import with_checks
 
-    files = sorted(path for pattern in (*TESTS, *SLOWER) for path in glob(pattern))
+    files = sorted(path for pattern in (*TESTS, *INTEGRATION_TESTS) for path in glob(pattern))
     survivors: list[str] = []
-    status = with_checks(files, PLACES, lambda checks: survivors.extend(_try_all(checks, options)))
+    status = with_checks(
+        files, TARGET_PATHS, lambda checks: survivors.extend(_test_mutants(checks, options))
+    )
     return status if status == _INTERNAL_ERROR else int(bool(survivors))
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m jepsen_tests.mutants", description=__doc__)
-    parser.add_argument("places", nargs="*", default=PLACES, metavar="PLACE")
+    parser.add_argument("places", nargs="*", default=TARGET_PATHS, metavar="PLACE")
     parser.add_argument("--count", type=int, default=300, help="number of mutants to sample")
     parser.add_argument("--seed", type=int, default=1, help="seed for sampling mutants")
     parser.add_argument("--seeds", type=int, default=3, help="simulation seeds per mutant")
@@ -95,41 +97,48 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     return parser.parse_args(arguments)
 
 
-def _try_all(checks: Checks, options: argparse.Namespace) -> list[str]:
+def _test_mutants(checks: Checks, options: argparse.Namespace) -> list[str]:
     """Test the mutants that have no cached verdict and return all survivors."""
     from jepsen_tests.mutants.checks import sources
-    from jepsen_tests.mutants.coverage import reaches
-    from jepsen_tests.mutants.results import EQUIVALENT, Results, equal_ones, survivors, table
-    from jepsen_tests.mutants.trial import Limits, chosen, verdicts
+    from jepsen_tests.mutants.coverage import measure_coverage
+    from jepsen_tests.mutants.results import EQUIVALENT, Results, load_equivalents, survivors, table
+    from jepsen_tests.mutants.trial import Limits, select_checks, verdicts
 
     options.out.mkdir(parents=True, exist_ok=True)
-    mutants = _drawn(options)
+    mutants = _sample_mutants(options)
     results = Results(options.out / "verdicts.jsonl")
     known = dict(results.found)
     if options.again:
-        options.seeds, options.seconds = _HARDER * options.seeds, _HARDER * options.seconds
+        options.seeds, options.seconds = (
+            _RETRY_FACTOR * options.seeds,
+            _RETRY_FACTOR * options.seconds,
+        )
         for name in survivors(known, known):
             del known[name]
-    known.update(dict.fromkeys(equal_ones(), EQUIVALENT))
+    known.update(dict.fromkeys(load_equivalents(), EQUIVALENT))
     wanted = [mutant for mutant in mutants if mutant.name not in known]
-    say(f"{len(mutants)} mutants, {len(wanted)} to test")
+    print_line(f"{len(mutants)} mutants, {len(wanted)} to test")
     if wanted:
         file = options.out / "reach.jsonl"
-        reaching = reaches(checks, sources(PLACES), _SEEDS_KNOWN, file, say)
+        covering = measure_coverage(
+            checks, sources(TARGET_PATHS), _SEEDS_MEASURED, file, print_line
+        )
         limits = Limits(options.seeds, options.seconds)
-        trials = [(mutant, chosen(mutant, reaching, limits)) for mutant in wanted]
+        trials = [(mutant, select_checks(mutant, covering, limits)) for mutant in wanted]
         for number, verdict in enumerate(verdicts(checks, trials, options.jobs), 1):
             results.add(verdict)
             known[verdict.mutant.name] = verdict.found
             found = f"{verdict.found} ({verdict.seconds:.1f} s)"
-            say(f"{number}/{len(wanted)} {verdict.mutant}: {found}")
+            print_line(f"{number}/{len(wanted)} {verdict.mutant}: {found}")
     names = [mutant.name for mutant in mutants]
     left = survivors(known, names)
-    say("\n".join(("", *left, "", table({name: known[name] for name in names}, PLACES))))
+    print_line(
+        "\n".join(("", *left, "", table({name: known[name] for name in names}, TARGET_PATHS)))
+    )
     return left
 
 
-def _drawn(options: argparse.Namespace) -> list[Mutant]:
+def _sample_mutants(options: argparse.Namespace) -> list[Mutant]:
     """Sample mutants by hash, so that the sample is stable across small code changes."""
     from jepsen_tests.mutants.checks import sources
     from jepsen_tests.mutants.mutations import mutants_of
@@ -144,7 +153,7 @@ def _drawn(options: argparse.Namespace) -> list[Mutant]:
     return found[: options.count]
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     """Print a line and flush."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()

@@ -52,7 +52,7 @@ class Checks:
         for name in names:
             began_s = time.process_time()
             if name.startswith(SIMULATION):
-                found = _wrong_in_seed(name)
+                found = _seed_failure(name)
             else:
                 self._failed.clear()
                 item = self._items[name]
@@ -67,7 +67,7 @@ class Checks:
             self._failed.append(report.nodeid)
 
 
-def _wrong_in_seed(name: str) -> str:
+def _seed_failure(name: str) -> str:
     _, layer, seed = name.split("::")
     with contextlib.redirect_stderr(io.StringIO()):
         result = run_seed(Job(layer=layer), int(seed))  # type: ignore[arg-type]
@@ -90,7 +90,7 @@ def with_checks(files: Sequence[str], places: Sequence[str], then: Callable[[Che
             for path in sources(places):
                 importlib.import_module(re.sub(r"/", ".", path.removesuffix(".py")))
             for layer in ("raft", "broker"):
-                _wrong_in_seed(f"{SIMULATION}::{layer}::0")
+                _seed_failure(f"{SIMULATION}::{layer}::0")
             then(Checks(session.items))
             return True
 

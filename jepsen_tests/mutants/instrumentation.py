@@ -14,12 +14,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-_MARKS: Final = "__marks__"
+_PROBES: Final = "__marks__"
 _IS_FUNCTION: Final = 0x0002  # CO_NEWLOCALS: set for functions, not for classes or modules
 _BLOCKS: Final = ("body", "orelse", "finalbody")
 
 
-class Marks:
+class Probes:
     """The blocks that any thread has executed since the last `take`."""
 
     def __init__(self, blocks: Mapping[str, Mapping[int, int]]) -> None:
@@ -38,14 +38,14 @@ class Marks:
 
 
 @contextmanager
-def marking(paths: Sequence[str]) -> Iterator[Marks]:
+def instrumented(paths: Sequence[str]) -> Iterator[Probes]:
     """Instrument the functions of the given files for the duration of the context."""
     trees, blocks = {}, {}
     for path in paths:
         trees[path] = ast.parse(Path(path).read_text())
-        blocks[path] = _mark(path, trees[path])
-    marks = Marks(blocks)
-    setattr(builtins, _MARKS, marks.seen)
+        blocks[path] = _insert_probes(path, trees[path])
+    marks = Probes(blocks)
+    setattr(builtins, _PROBES, marks.seen)
     before = replace_code(trees)
     try:
         yield marks
@@ -93,7 +93,7 @@ def _outermost(code: types.CodeType) -> Iterator[types.CodeType]:
                 yield from _outermost(each)
 
 
-def _mark(path: str, tree: ast.Module) -> dict[int, int]:
+def _insert_probes(path: str, tree: ast.Module) -> dict[int, int]:
     """Insert a probe into each block and map each line to its block's first line."""
     blocks: dict[int, int] = {}
     for node in ast.walk(tree):  # breadth first, so inner blocks override outer blocks
@@ -105,6 +105,6 @@ def _mark(path: str, tree: ast.Module) -> dict[int, int]:
                 first = block[0].lineno
                 for line in range(first, (block[-1].end_lineno or first) + 1):
                     blocks[line] = first
-                mark = ast.parse(f"{_MARKS}.add(({path!r}, {first}))").body[0]
+                mark = ast.parse(f"{_PROBES}.add(({path!r}, {first}))").body[0]
                 block.insert(0, mark)
     return blocks

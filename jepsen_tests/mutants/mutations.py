@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-_OTHER: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
+_REPLACEMENTS: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.Lt: ast.LtE,
     ast.LtE: ast.Lt,
     ast.Gt: ast.GtE,
@@ -26,8 +26,8 @@ _OTHER: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.IsNot: ast.Is,
 }
 _DROPPED: Final = (ast.Expr, ast.Assign, ast.AugAssign, ast.Raise, ast.Delete, ast.Continue)
-_UNNOTICED: Final = ("logger", "_logger", "audit", "invariant")
-_FOR_PEOPLE: Final = ("__repr__", "__str__")
+_IGNORED_CALLS: Final = ("logger", "_logger", "audit", "invariant")
+_IGNORED_METHODS: Final = ("__repr__", "__str__")
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -98,23 +98,23 @@ def _sites(tree: ast.Module) -> Iterator[_Site]:
             if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
         )
         names.update(node.arg for node in ast.walk(function) if isinstance(node, ast.arg))
-        for node in _noticed(function):
+        for node in _walk_mutable(function):
             for field in ("body", "orelse", "finalbody"):
                 block = getattr(node, field, None)
                 if isinstance(block, list) and not isinstance(node, ast.ClassDef):
-                    yield from _of_block(block, name, names)
-            yield from _of_condition(node, name)
+                    yield from _statement_sites(block, name, names)
+            yield from _condition_sites(node, name)
 
 
 def _functions(body: list[ast.stmt], at: str) -> Iterator[tuple[str, _Function]]:
     for node in body:
         if isinstance(node, ast.ClassDef):
             yield from _functions(node.body, f"{at}{node.name}.")
-        elif isinstance(node, _Function) and node.name not in _FOR_PEOPLE:
+        elif isinstance(node, _Function) and node.name not in _IGNORED_METHODS:
             yield f"{at}{node.name}", node
 
 
-def _noticed(node: ast.AST) -> Iterator[ast.AST]:
+def _walk_mutable(node: ast.AST) -> Iterator[ast.AST]:
     """Yield a node and its descendants, skipping messages and annotations."""
     yield node
     for field, value in ast.iter_fields(node):
@@ -123,25 +123,25 @@ def _noticed(node: ast.AST) -> Iterator[ast.AST]:
         ):
             continue
         for child in value if isinstance(value, list) else [value]:
-            if isinstance(child, ast.AST) and not _is_unnoticed(child):
-                yield from _noticed(child)
+            if isinstance(child, ast.AST) and not _is_ignored(child):
+                yield from _walk_mutable(child)
 
 
-def _of_block(block: list[ast.stmt], name: str, names: Counter[str]) -> Iterator[_Site]:
+def _statement_sites(block: list[ast.stmt], name: str, names: Counter[str]) -> Iterator[_Site]:
     for at, statement in enumerate(block):
-        if not isinstance(statement, ast.stmt) or _is_unnoticed(statement):
+        if not isinstance(statement, ast.stmt) or _is_ignored(statement):
             continue
-        if _can_be_left_out(statement, name, names):
+        if _can_drop(statement, name, names):
 
             def drop(at: int = at) -> None:
                 # `if False:` removes the code but preserves the scope of its names.
                 never = ast.If(ast.Constant(False), [block[at]], [])
                 block[at] = ast.copy_location(never, block[at])
 
-            yield _Site(statement, name, f"leaves out `{_shown(statement)}`", drop)
-        follows = at + 1 < len(block) and not _is_unnoticed(block[at + 1])
+            yield _Site(statement, name, f"leaves out `{_snippet(statement)}`", drop)
+        follows = at + 1 < len(block) and not _is_ignored(block[at + 1])
         if follows and isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Await):
-            text = f"does `{_shown(block[at + 1])}` before `{_shown(statement)}`"
+            text = f"does `{_snippet(block[at + 1])}` before `{_snippet(statement)}`"
 
             def swap(at: int = at) -> None:
                 block[at], block[at + 1] = block[at + 1], block[at]
@@ -149,7 +149,7 @@ def _of_block(block: list[ast.stmt], name: str, names: Counter[str]) -> Iterator
             yield _Site(statement, name, text, swap)
 
 
-def _can_be_left_out(statement: ast.stmt, name: str, names: Counter[str]) -> bool:
+def _can_drop(statement: ast.stmt, name: str, names: Counter[str]) -> bool:
     if isinstance(statement, ast.Return):
         return statement.value is None
     if isinstance(statement, ast.Assign):
@@ -167,22 +167,22 @@ def _is_abstract(statement: ast.stmt) -> bool:
     )
 
 
-def _of_condition(node: ast.AST, name: str) -> Iterator[_Site]:
+def _condition_sites(node: ast.AST, name: str) -> Iterator[_Site]:
     if isinstance(node, ast.Compare):
         for at, operator in enumerate(node.ops):
-            other = _OTHER[type(operator)]
+            other = _REPLACEMENTS[type(operator)]
 
             def compare(at: int = at, other: type[ast.cmpop] = other) -> None:
                 node.ops[at] = other()
 
-            yield _Site(node, name, f"has {other.__name__} in `{_shown(node)}`", compare)
+            yield _Site(node, name, f"has {other.__name__} in `{_snippet(node)}`", compare)
     elif isinstance(node, ast.BoolOp):
         other_word = ast.Or if isinstance(node.op, ast.And) else ast.And
 
         def join() -> None:
             node.op = other_word()
 
-        yield _Site(node, name, f"has {other_word.__name__} in `{_shown(node)}`", join)
+        yield _Site(node, name, f"has {other_word.__name__} in `{_snippet(node)}`", join)
     elif isinstance(node, (ast.If, ast.While, ast.IfExp)) and isinstance(node.test, ast.UnaryOp):
         negated = node.test
 
@@ -190,10 +190,10 @@ def _of_condition(node: ast.AST, name: str) -> Iterator[_Site]:
             node.test = negated.operand
 
         if isinstance(negated.op, ast.Not):
-            yield _Site(negated, name, f"forgets the not in `{_shown(negated)}`", affirm)
+            yield _Site(negated, name, f"forgets the not in `{_snippet(negated)}`", affirm)
 
 
-def _is_unnoticed(node: ast.AST) -> bool:
+def _is_ignored(node: ast.AST) -> bool:
     """Return whether a node is a docstring, log call, f-string or invariant check."""
     if isinstance(node, ast.JoinedStr):
         return True
@@ -202,8 +202,8 @@ def _is_unnoticed(node: ast.AST) -> bool:
     value = node.value
     if isinstance(value, ast.Constant):
         return True
-    return isinstance(value, ast.Call) and ast.unparse(value.func).split(".")[0] in _UNNOTICED
+    return isinstance(value, ast.Call) and ast.unparse(value.func).split(".")[0] in _IGNORED_CALLS
 
 
-def _shown(node: ast.AST) -> str:
+def _snippet(node: ast.AST) -> str:
     return ast.unparse(node).partition("\n")[0][:80]

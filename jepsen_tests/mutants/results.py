@@ -15,7 +15,7 @@ from jepsen_tests.mutants.trial import NOT_APPLIED, SURVIVED, UNREACHED, Verdict
 EQUIVALENT: Final = "equivalent"
 HANGS: Final = "hangs"
 # One entry per line: `mutant  # reason why it is equivalent`
-EQUAL_ONES: Final = Path(__file__).with_name("equivalent.txt")
+EQUIVALENTS_FILE: Final = Path(__file__).with_name("equivalent.txt")
 _COLUMNS: Final = ("unit", "property", "integration", SIMULATION, HANGS, EQUIVALENT, SURVIVED)
 
 
@@ -39,9 +39,9 @@ class Results:
             file.write(json.dumps(line) + "\n")
 
 
-def equal_ones() -> dict[str, str]:
+def load_equivalents() -> dict[str, str]:
     """Return the names of the equivalent mutants, each with its reason."""
-    lines = EQUAL_ONES.read_text().splitlines()
+    lines = EQUIVALENTS_FILE.read_text().splitlines()
     return dict(line.split("  # ", 1) for line in lines if line)
 
 

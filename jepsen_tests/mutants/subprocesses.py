@@ -15,13 +15,13 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
-Tell = Callable[[Any], None]
-Work = Callable[[Tell], None]
+Reporter = Callable[[Any], None]
+Work = Callable[[Reporter], None]
 T = TypeVar("T")
 
-QUIET_S: Final = 60.0  # a child that is silent for this long counts as hung
-_SOONER_S: Final = 5.0  # CPU allowance per step, on top of ten times its expected time
-_FAULT: Final = "mutation harness failed: "
+TIMEOUT_S: Final = 60.0  # a child that is silent for this long counts as hung
+_CPU_MARGIN_S: Final = 5.0  # CPU allowance per step, on top of ten times its expected time
+_HARNESS_ERROR: Final = "mutation harness failed: "
 
 
 class Child(Generic[T]):
@@ -30,8 +30,8 @@ class Child(Generic[T]):
     def __init__(self, subject: T, work: Work) -> None:
         """Fork the process and start `work`."""
         self.subject = subject
-        self.told: list[Any] = []
-        self.began_s = self.heard_s = time.monotonic()
+        self.reports: list[Any] = []
+        self.began_s = self.last_report_s = time.monotonic()
         self.pipe, writing = os.pipe()
         self._rest = b""
         self._folder = tempfile.mkdtemp(prefix="dledger-mutants-")
@@ -43,10 +43,10 @@ class Child(Generic[T]):
     def is_done(self) -> bool:
         """Read the available reports and return whether the child has finished."""
         data = os.read(self.pipe, 1 << 20)
-        self.heard_s = time.monotonic()
+        self.last_report_s = time.monotonic()
         *lines, self._rest = (self._rest + data).split(b"\n")
-        self.told += [json.loads(line) for line in lines]
-        return not data or (bool(self.told) and self.told[-1] is None)
+        self.reports += [json.loads(line) for line in lines]
+        return not data or (bool(self.reports) and self.reports[-1] is None)
 
     def end(self) -> list[Any]:
         """Kill the child's process group and return its reports.
@@ -61,13 +61,17 @@ class Child(Generic[T]):
             os.killpg(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         shutil.rmtree(self._folder, ignore_errors=True)
-        if self.told and isinstance(self.told[-1], str) and self.told[-1].startswith(_FAULT):
-            raise RuntimeError(self.told[-1])
-        return self.told
+        if (
+            self.reports
+            and isinstance(self.reports[-1], str)
+            and self.reports[-1].startswith(_HARNESS_ERROR)
+        ):
+            raise RuntimeError(self.reports[-1])
+        return self.reports
 
 
-def work_through(
-    works: Iterable[tuple[T, Work]], jobs: int, quiet_s: float = QUIET_S
+def run_forked(
+    works: Iterable[tuple[T, Work]], jobs: int, timeout_s: float = TIMEOUT_S
 ) -> Iterator[Child[T]]:
     """Run up to `jobs` children at a time and yield each when it ends or hangs."""
     waiting = iter(works)
@@ -82,7 +86,7 @@ def work_through(
                 return
             ready, _, _ = select.select([child.pipe for child in running], [], [], 1.0)
             for child in list(running):
-                hangs = time.monotonic() - child.heard_s > quiet_s
+                hangs = time.monotonic() - child.last_report_s > timeout_s
                 if child.is_done() if child.pipe in ready else hangs:
                     running.remove(child)
                     yield child
@@ -92,17 +96,17 @@ def work_through(
             child.end()
 
 
-def allow(seconds: float) -> None:
+def set_cpu_limit(seconds: float) -> None:
     """Set the CPU limit to allow a step that normally takes `seconds`."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
-    most = int(usage.ru_utime + usage.ru_stime + _SOONER_S + 10 * seconds) + 1
+    most = int(usage.ru_utime + usage.ru_stime + _CPU_MARGIN_S + 10 * seconds) + 1
     resource.setrlimit(resource.RLIMIT_CPU, (most, resource.getrlimit(resource.RLIMIT_CPU)[1]))
 
 
 def _work(work: Work, pipe: int, folder: str) -> None:
     """Run `work` in the child, then exit the process."""
 
-    def tell(what: Any) -> None:
+    def report(what: Any) -> None:
         os.write(pipe, json.dumps(what).encode() + b"\n")
 
     try:
@@ -113,9 +117,9 @@ def _work(work: Work, pipe: int, folder: str) -> None:
             os.dup2(nowhere, number)
         os.environ["TMPDIR"] = os.environ["PYTEST_DEBUG_TEMPROOT"] = tempfile.tempdir = folder
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        work(tell)
-        tell(None)
+        work(report)
+        report(None)
     except BaseException as error:
-        tell(f"{_FAULT}{error!r}")
+        report(f"{_HARNESS_ERROR}{error!r}")
     finally:
         os._exit(0)

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from jepsen_tests.mutants.checks import SIMULATION, Checks
-from jepsen_tests.mutants.coverage import Reach
+from jepsen_tests.mutants.coverage import Coverage
 from jepsen_tests.mutants.instrumentation import replace_code
 from jepsen_tests.mutants.mutations import Mutant, changed_tree
-from jepsen_tests.mutants.subprocesses import Tell, Work, allow, work_through
+from jepsen_tests.mutants.subprocesses import Reporter, Work, run_forked, set_cpu_limit
 
 SURVIVED: Final = "survived"
 UNREACHED: Final = "nothing reaches it"
@@ -43,12 +43,12 @@ class Verdict(NamedTuple):
     seconds: float
 
 
-def chosen(mutant: Mutant, reaches: Iterable[Reach], limits: Limits) -> list[Reach]:
+def select_checks(mutant: Mutant, coverages: Iterable[Coverage], limits: Limits) -> list[Coverage]:
     """Return the first checks that cover the mutant's lines and fit the budget."""
     lines = range(mutant.line, mutant.last_line + 1)
     found = []
     seconds, seeds = limits.seconds, limits.seeds
-    for each in reaches:
+    for each in coverages:
         if each.lines.get(mutant.path, _NONE).isdisjoint(lines):
             continue
         if each.name.startswith(SIMULATION):
@@ -65,18 +65,18 @@ _NONE: Final[frozenset[int]] = frozenset()
 
 
 def verdicts(
-    checks: Checks, trials: Iterable[tuple[Mutant, Sequence[Reach]]], jobs: int
+    checks: Checks, trials: Iterable[tuple[Mutant, Sequence[Coverage]]], jobs: int
 ) -> Iterator[Verdict]:
     """Run the trials and yield each verdict as soon as it is available."""
     works = []
     seconds = {}
-    for mutant, reaching in trials:
-        seconds.update({each.name: each.seconds for each in reaching})
-        if reaching:
-            works.append((mutant, _trial(checks, mutant, reaching)))
+    for mutant, covering in trials:
+        seconds.update({each.name: each.seconds for each in covering})
+        if covering:
+            works.append((mutant, _trial(checks, mutant, covering)))
         else:
             yield Verdict(mutant, UNREACHED, 0.0)
-    for child in work_through(works, jobs):
+    for child in run_forked(works, jobs):
         *ran, found = child.end() or ["before the first check"]
         if found is None:  # the child completed; its last report is the verdict
             found = ran.pop()
@@ -86,28 +86,28 @@ def verdicts(
         yield Verdict(child.subject, found, sum(seconds.get(name, 0.0) for name in ran))
 
 
-def _trial(checks: Checks, mutant: Mutant, reaching: Sequence[Reach]) -> Work:
-    def work(tell: Tell) -> None:
+def _trial(checks: Checks, mutant: Mutant, covering: Sequence[Coverage]) -> Work:
+    def work(report: Reporter) -> None:
         try:
-            put_in(mutant)
+            apply_mutant(mutant)
         except (ValueError, SyntaxError, LookupError):
-            tell(NOT_APPLIED)
+            report(NOT_APPLIED)
             return
-        allow(reaching[0].seconds)
-        tell(reaching[0].name)
-        for at, (_, _, found) in enumerate(checks.run([each.name for each in reaching]), 1):
+        set_cpu_limit(covering[0].seconds)
+        report(covering[0].name)
+        for at, (_, _, found) in enumerate(checks.run([each.name for each in covering]), 1):
             if found:
-                tell(found)
+                report(found)
                 return
-            if at < len(reaching):
-                allow(reaching[at].seconds)
-                tell(reaching[at].name)
-        tell(SURVIVED)
+            if at < len(covering):
+                set_cpu_limit(covering[at].seconds)
+                report(covering[at].name)
+        report(SURVIVED)
 
     return work
 
 
-def put_in(mutant: Mutant) -> None:
+def apply_mutant(mutant: Mutant) -> None:
     """Apply a mutant to the live functions of this process.
 
     Raises:

@@ -14,7 +14,7 @@ from jepsen_tests.hosts.cluster import ClusterUnderTest
 from jepsen_tests.hosts.network import NamespaceNetwork, Network, Pair
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.hosts.volumes import ImageVolumes
-from jepsen_tests.nemeses.leader_monitor import Monitor
+from jepsen_tests.nemeses.leader_monitor import LeaderMonitor
 
 LEADER, FOLLOWER, MINORITY, MAJORITY, ALL = "leader", "follower", "minority", "majority", "all"
 CLIENT = "client"  # a client process; only some nemeses support this target
@@ -51,7 +51,7 @@ class CutTable:
 
 
 @dataclass
-class Bench:
+class NemesisContext:
     """The cluster, network and clients that nemeses act on.
 
     Attributes:
@@ -64,8 +64,8 @@ class Bench:
     cluster: ClusterUnderTest
     network: Network
     capabilities: Capabilities
-    monitor: Monitor
-    chance: random.Random
+    monitor: LeaderMonitor
+    rng: random.Random
     run_id: str
     client_hosts: Sequence[str]
     worker_pids: Callable[[], Mapping[str, int]]
@@ -77,7 +77,7 @@ class Bench:
 
     def group(self) -> str:
         """Return a random broker group."""
-        return self.chance.choice(self.cluster.plan.group_names())
+        return self.rng.choice(self.cluster.plan.group_names())
 
     def members(self, group: str) -> list[str]:
         """Return a broker group's replicas."""
@@ -99,7 +99,7 @@ class Bench:
         members = self.members(group)
         leader = self.leader(group)
         others = [member for member in members if member != leader]
-        self.chance.shuffle(others)
+        self.rng.shuffle(others)
         size = len(members)
         match target:
             case "leader":
@@ -107,9 +107,9 @@ class Bench:
             case "follower":
                 return others[:1]
             case "minority":
-                everybody = [leader, *others]
-                self.chance.shuffle(everybody)
-                return everybody[: max(1, (size - 1) // 2)]
+                candidates = [leader, *others]
+                self.rng.shuffle(candidates)
+                return candidates[: max(1, (size - 1) // 2)]
             case "majority":
                 return [leader, *others[: size // 2]]
             case "all":
@@ -160,14 +160,14 @@ class Nemesis(ABC):
         """Return why this nemesis cannot run on this machine, or "" if it can."""
         return ""
 
-    def choose_target(self, bench: Bench) -> str:
+    def choose_target(self, context: NemesisContext) -> str:
         """Return the target of the next injection."""
-        if bench.target:
-            return bench.target
-        return bench.chance.choice(self.targets)
+        if context.target:
+            return context.target
+        return context.rng.choice(self.targets)
 
     @abstractmethod
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Inject the fault.
 
         Raises:
@@ -175,11 +175,11 @@ class Nemesis(ABC):
         """
 
     @abstractmethod
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Heal the fault and set `injection.proof` and `injection.took_effect`."""
 
 
-def wire_proof(injection: Injection, before: int, after: int) -> None:
+def record_dropped_packets(injection: Injection, before: int, after: int) -> None:
     """Record the number of dropped packets as proof that a partition took effect."""
     injection.proof["packetsDropped"] = after - before
     injection.took_effect = after > before

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from jepsen_tests.hosts.skewed_clock import set_offset_ms
-from jepsen_tests.nemeses.base import ALL, FOLLOWER, LEADER, Bench, Injection, Nemesis
+from jepsen_tests.nemeses.base import ALL, FOLLOWER, LEADER, Injection, Nemesis, NemesisContext
 
 _JUMP_MAX_S = 300.0
 _JUMP_MIN_S = 1.0
 _STROBE_S = (0.02, 0.25)
 _TOLERANCE_MS = 400  # response time on a busy machine; less than half the smallest jump
-_LOOKS_MAX = 40
+_SAMPLES_MAX = 40
 
 
 class Strobe:
@@ -55,56 +55,57 @@ class ClockNemesis(Nemesis):
     needs_clock = True
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._injections = 0
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Jump or strobe the target's wall clocks."""
-        group, target = bench.group(), self.choose_target(bench)
-        chosen = bench.pick(group, target)
-        chance = bench.chance
-        jump_s = math.exp(chance.uniform(math.log(_JUMP_MIN_S), math.log(_JUMP_MAX_S)))
-        jump_ms = int(1000 * jump_s) * chance.choice((1, -1))
-        self._turn += 1
-        how = "strobe" if self._turn % 2 == 0 else "jump"
+        group, target = context.group(), self.choose_target(context)
+        chosen = context.pick(group, target)
+        rng = context.rng
+        jump_s = math.exp(rng.uniform(math.log(_JUMP_MIN_S), math.log(_JUMP_MAX_S)))
+        jump_ms = int(1000 * jump_s) * rng.choice((1, -1))
+        self._injections += 1
+        how = "strobe" if self._injections % 2 == 0 else "jump"
         injection = Injection(f"clock {how} {jump_ms / 1000:+.1f} s on {target}", chosen, group)
         injection.proof["offsetMs"] = jump_ms
-        paths = [bench.cluster.clock_file(replica) for replica in chosen]
+        paths = [context.cluster.clock_file(replica) for replica in chosen]
         if how == "jump":
             for path in paths:
                 set_offset_ms(path, jump_ms)
-            seen = {replica: [bench.cluster.wall_offset_ms(replica)] for replica in chosen}
+            seen = {replica: [context.cluster.wall_offset_ms(replica)] for replica in chosen}
             wanted: tuple[int, ...] = (jump_ms,)
         else:
-            period_s = chance.uniform(*_STROBE_S)
+            period_s = rng.uniform(*_STROBE_S)
             injection.proof["periodMs"] = round(1000 * period_s)
             injection.details["strobe"] = Strobe(paths, jump_ms, period_s)
             wanted = (0, jump_ms)
-            seen = {replica: _watch(bench, replica, wanted) for replica in chosen}
+            seen = {replica: _watch(context, replica, wanted) for replica in chosen}
         injection.proof["seenMs"] = seen
         injection.took_effect = all(_shows(offsets, wanted) for offsets in seen.values())
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Reset the clocks."""
         strobe = injection.details.pop("strobe", None)
         if strobe is not None:
             strobe.stop()
         for replica in injection.targets:
-            set_offset_ms(bench.cluster.clock_file(replica), 0)
+            set_offset_ms(context.cluster.clock_file(replica), 0)
 
 
-def _watch(bench: Bench, replica: str, wanted: Sequence[int]) -> list[int | None]:
+def _watch(context: NemesisContext, replica: str, wanted: Sequence[int]) -> list[int | None]:
     """Sample a strobing clock until all `wanted` offsets were seen, and return the samples."""
     seen: list[int | None] = []
-    for look in range(_LOOKS_MAX):
-        seen.append(bench.cluster.wall_offset_ms(replica))
+    for sample in range(_SAMPLES_MAX):
+        seen.append(context.cluster.wall_offset_ms(replica))
         if _shows(seen, wanted):
             break
-        time.sleep(0.01 + 0.003 * (look % 7))  # vary the interval to avoid aliasing
+        time.sleep(0.01 + 0.003 * (sample % 7))  # vary the interval to avoid aliasing
     return seen
 
 
 def _shows(seen: Sequence[int | None], wanted: Sequence[int]) -> bool:
     return all(
-        any(ms is not None and abs(ms - place) < _TOLERANCE_MS for ms in seen) for place in wanted
+        any(ms is not None and abs(ms - expected) < _TOLERANCE_MS for ms in seen)
+        for expected in wanted
     )

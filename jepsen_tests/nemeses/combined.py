@@ -6,7 +6,7 @@ import time
 
 from dledger.errors import DLedgerError
 from jepsen_tests.hosts.capabilities import Capabilities
-from jepsen_tests.nemeses.base import LEADER, Bench, Injection, Nemesis
+from jepsen_tests.nemeses.base import LEADER, Injection, Nemesis, NemesisContext
 from jepsen_tests.nemeses.disks import PowerNemesis
 from jepsen_tests.nemeses.links import LinkNemesis
 from jepsen_tests.nemeses.partitions import IsolateNemesis, TopologyNemesis, both_ways
@@ -35,17 +35,17 @@ class MixNemesis(Nemesis):
     hold_s = (3.0, 5.0)
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._injections = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
         """Return why disk images are unavailable, or ""."""
         return capabilities.loop
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Inject two random faults or start a majority shift."""
-        self._turn += 1
-        if self._turn % 3 == 1:
-            return self._begin_dance(bench)
+        self._injections += 1
+        if self._injections % 3 == 1:
+            return self._begin_majority_shift(context)
         kinds: list[type[Nemesis]] = [
             IsolateNemesis,
             TopologyNemesis,
@@ -54,11 +54,11 @@ class MixNemesis(Nemesis):
             LinkNemesis,
             PowerNemesis,
         ]
-        first, second = (kind() for kind in bench.chance.sample(kinds, 2))
-        parts = [(first, first.begin(bench))]
+        first, second = (kind() for kind in context.rng.sample(kinds, 2))
+        parts = [(first, first.begin(context))]
         time.sleep(_SECOND_AFTER_S)
         try:
-            parts.append((second, second.begin(bench)))
+            parts.append((second, second.begin(context)))
         except DLedgerError:
             # For example, the first fault left no leader to target. Continue with one fault.
             parts[0][1].details["alone"] = True
@@ -69,55 +69,55 @@ class MixNemesis(Nemesis):
             {"parts": parts},
         )
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Heal the faults in reverse order, or complete the majority shift."""
         if "dance" in injection.details:
-            self._end_dance(bench, injection)
+            self._end_majority_shift(context, injection)
             return
         parts = injection.details.pop("parts")
         for nemesis, part in reversed(parts):
-            nemesis.end(bench, part)
+            nemesis.end(context, part)
             injection.proof[nemesis.name] = {"bit": part.took_effect, **part.proof}
-        for replica in bench.cluster.replicas:
-            bench.cluster.start(replica)
+        for replica in context.cluster.replicas:
+            context.cluster.start(replica)
         injection.took_effect = all(part.took_effect for _, part in parts)
 
     # --- majority shift ---
 
-    def _begin_dance(self, bench: Bench) -> Injection:
-        group = bench.group()
-        old = bench.leader(group)
-        seen = bench.monitor.current(group)
-        peers = [member for member in bench.members(group) if member != old]
+    def _begin_majority_shift(self, context: NemesisContext) -> Injection:
+        group = context.group()
+        old = context.leader(group)
+        seen = context.monitor.current(group)
+        peers = [member for member in context.members(group) if member != old]
         injection = Injection("majority shift", [old], group, {"dance": old})
-        injection.details["droppedBefore"] = bench.network.dropped()
-        injection.details["token"] = bench.cuts.add(both_ways([old], peers))
+        injection.details["droppedBefore"] = context.network.dropped()
+        injection.details["token"] = context.cuts.add(both_ways([old], peers))
         term = seen.term if seen is not None else 0
-        new = bench.cluster.wait_leader_change(group, term, 5.0)
+        new = context.cluster.wait_leader_change(group, term, 5.0)
         injection.details["new"] = new.id if new is not None else None
         time.sleep(_PILE_UP_S)
         return injection
 
-    def _end_dance(self, bench: Bench, injection: Injection) -> None:
+    def _end_majority_shift(self, context: NemesisContext, injection: Injection) -> None:
         details = injection.details
         old, new = details.pop("dance"), details.pop("new")
-        dropped = bench.network.dropped() - details.pop("droppedBefore")
+        dropped = context.network.dropped() - details.pop("droppedBefore")
         injection.proof = {"packetsDropped": dropped, "newLeader": new}
         if new is None:
-            bench.cuts.remove(details.pop("token"))
+            context.cuts.remove(details.pop("token"))
             injection.took_effect = False
             return
         injection.targets.append(new)
         power = PowerNemesis()
-        loss = _take_power(bench, power, new, injection.group)
-        bench.cuts.remove(details.pop("token"))
-        third = bench.cluster.wait_leader_change(injection.group, 0, 6.0)
+        loss = _cut_power(context, power, new, injection.group)
+        context.cuts.remove(details.pop("token"))
+        third = context.cluster.wait_leader_change(injection.group, 0, 6.0)
         injection.proof |= loss.proof
         injection.proof["thenLed"] = third.id if third is not None else None
         injection.proof["oldLeader"] = old
-        power.end(bench, loss)
+        power.end(context, loss)
         injection.took_effect = dropped > 0 and loss.took_effect is True
 
 
-def _take_power(bench: Bench, power: PowerNemesis, replica: str, group: str) -> Injection:
-    return power.begin_on(bench, [replica], Injection(f"power loss of {replica}", [], group))
+def _cut_power(context: NemesisContext, power: PowerNemesis, replica: str, group: str) -> Injection:
+    return power.begin_on(context, [replica], Injection(f"power loss of {replica}", [], group))

@@ -17,9 +17,9 @@ from jepsen_tests.nemeses.base import (
     LEADER,
     MAJORITY,
     MINORITY,
-    Bench,
     Injection,
     Nemesis,
+    NemesisContext,
 )
 from jepsen_tests.nemeses.processes import stop_all
 
@@ -95,49 +95,49 @@ class DiskNemesis(Nemesis):
     _shapes: ClassVar[tuple[str, ...]] = ("full", "EIO on sync", "slow sync")
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._injections = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
         """Return why disk images or strace are unavailable, or ""."""
         return capabilities.loop or capabilities.strace
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Inject the next kind of disk fault on one replica."""
-        group, target = bench.group(), self.choose_target(bench)
-        replica = bench.pick(group, target)[0]
-        shape = self._shapes[self._turn % len(self._shapes)]
-        self._turn += 1
+        group, target = context.group(), self.choose_target(context)
+        replica = context.pick(group, target)[0]
+        shape = self._shapes[self._injections % len(self._shapes)]
+        self._injections += 1
         injection = Injection(f"{shape} of {target}", [replica], group, {"shape": shape})
         if shape == "full":
-            injection.proof["freeBytes"] = bench.images.fill(replica)
+            injection.proof["freeBytes"] = context.images.fill(replica)
             return injection
-        pid = bench.cluster.pid(replica)
+        pid = context.cluster.pid(replica)
         if pid is None:
             raise HarnessError(f"{replica} is not running")
-        delay = bench.chance.choice((50, 150, 500))
+        delay = context.rng.choice((50, 150, 500))
         inject = "error=EIO" if shape.startswith("EIO") else f"delay_enter={delay * 1000}"
-        log = bench.cluster.directory / replica / "strace.log"
+        log = context.cluster.directory / replica / "strace.log"
         injection.details["tracer"] = Tracer(pid, _SYNCS, inject, log)
         if shape == "slow sync":
             injection.proof["delayMs"] = delay
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Heal the disk and restart the replica if it has exited, as it must after EIO."""
         shape, replica = injection.details.pop("shape"), injection.targets[0]
         if shape == "full":
-            injection.proof["refusals"] = _log_count(bench, replica, ("disk", "space"))
-            bench.images.drain(replica)
+            injection.proof["refusals"] = _log_count(context, replica, ("disk", "space"))
+            context.images.drain(replica)
             injection.took_effect = injection.proof["freeBytes"] < 4096
-            if bench.cluster.pid(replica) is None:
-                injection.proof["stopped"] = bench.cluster.log_tail(replica)
+            if context.cluster.pid(replica) is None:
+                injection.proof["stopped"] = context.cluster.log_tail(replica)
         elif shape == "slow sync":
             tracer = injection.details.pop("tracer")
             tracer.detach()
             injection.proof["syncsDelayed"] = tracer.delayed()
             injection.took_effect = tracer.delayed() > 0
         else:
-            code = bench.cluster.wait_gone(replica, 5.0)
+            code = context.cluster.wait_gone(replica, 5.0)
             tracer = injection.details.pop("tracer")
             tracer.detach()
             injection.proof["syncsFailed"] = tracer.injected()
@@ -145,12 +145,12 @@ class DiskNemesis(Nemesis):
             if code is None:
                 injection.proof["still runs after a failed sync"] = True
             injection.took_effect = tracer.injected() > 0 and code is not None
-        bench.cluster.start(replica)
+        context.cluster.start(replica)
 
 
-def _log_count(bench: Bench, replica: str, words: tuple[str, ...]) -> int:
+def _log_count(context: NemesisContext, replica: str, words: tuple[str, ...]) -> int:
     with contextlib.suppress(OSError):
-        text = bench.cluster.log_path(replica).read_text(errors="replace").lower()
+        text = context.cluster.log_path(replica).read_text(errors="replace").lower()
         return sum(any(word in line for word in words) for line in text.splitlines())
     return 0
 
@@ -172,15 +172,17 @@ class PowerNemesis(Nemesis):
         """Return why disk images are unavailable, or ""."""
         return capabilities.loop
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Cut the power of the target."""
-        group, target = bench.group(), self.choose_target(bench)
-        chosen = bench.pick(group, target)
-        return self.begin_on(bench, chosen, Injection(f"power loss of {target}", chosen, group))
+        group, target = context.group(), self.choose_target(context)
+        chosen = context.pick(group, target)
+        return self.begin_on(context, chosen, Injection(f"power loss of {target}", chosen, group))
 
-    def begin_on(self, bench: Bench, chosen: list[str], injection: Injection) -> Injection:
+    def begin_on(
+        self, context: NemesisContext, chosen: list[str], injection: Injection
+    ) -> Injection:
         """Cut the power of the `chosen` replicas."""
-        images, cluster = bench.images, bench.cluster
+        images, cluster = context.images, context.cluster
         injection.targets = list(chosen)
         # Each synced canary is written first, so that its sync cannot persist the unsynced canary.
         canaries = {replica: images.write_canaries(replica) for replica in chosen}
@@ -203,13 +205,13 @@ class PowerNemesis(Nemesis):
                 path.unlink(missing_ok=True)
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Restart the replicas."""
         for replica in injection.targets:
-            bench.cluster.start(replica)
+            context.cluster.start(replica)
 
 
-class RotNemesis(Nemesis):
+class BitFlipNemesis(Nemesis):
     """Log corruption (F11): one bit flips in the log of a stopped follower.
 
     The replica must detect the corruption, report its position and refuse to start. The bit is then
@@ -221,55 +223,55 @@ class RotNemesis(Nemesis):
     targets = (FOLLOWER,)
     hold_s = (1.0, 2.0)
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Kill a follower, flip a bit inside its newest segment, and restart it."""
-        group = bench.group()
-        replica = bench.pick(group, FOLLOWER)[0]
-        bench.cluster.kill(replica)
+        group = context.group()
+        replica = context.pick(group, FOLLOWER)[0]
+        context.cluster.kill(replica)
         injection = Injection("bit flip on a follower", [replica], group)
-        directory = bench.cluster.volumes.directory(replica) / "log"
-        place = _flip_bit(bench, directory)
-        if place is None:
-            bench.cluster.start(replica)
+        directory = context.cluster.volumes.directory(replica) / "log"
+        flipped = _flip_bit(context, directory)
+        if flipped is None:
+            context.cluster.start(replica)
             raise HarnessError(f"cannot flip a bit: the log in {directory} is too short")
-        path, position, mask = place
+        path, position, mask = flipped
         injection.details["flip"] = (str(path), position, mask)
         injection.proof["flipped"] = f"{path.name} at {position}"
-        bench.cluster.start(replica)
+        context.cluster.start(replica)
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Record whether the replica refused to start, then restore the bit and restart it."""
         replica = injection.targets[0]
         path, position, mask = injection.details.pop("flip")
-        code = _wait_decided(bench, replica)
+        code = _wait_exit_or_serving(context, replica)
         injection.proof["exitCode"] = code
-        injection.proof["said"] = bench.cluster.log_tail(replica).splitlines()[-1:]
+        injection.proof["said"] = context.cluster.log_tail(replica).splitlines()[-1:]
         if code is None:
-            answers = bench.cluster.wall_offset_ms(replica) is not None
-            injection.proof["started with a flipped bit"] = answers
-            bench.cluster.kill(replica)
+            responds = context.cluster.wall_offset_ms(replica) is not None
+            injection.proof["started with a flipped bit"] = responds
+            context.cluster.kill(replica)
         _xor(Path(path), position, mask)
-        bench.cluster.start(replica)
+        context.cluster.start(replica)
         injection.took_effect = code == 1
 
 
-def _wait_decided(bench: Bench, replica: str) -> int | None:
+def _wait_exit_or_serving(context: NemesisContext, replica: str) -> int | None:
     """Wait until a starting replica exits or serves; return its exit code, or None.
 
     On a busy machine, startup alone takes seconds.
     """
     deadline = time.monotonic() + _START_S
     while time.monotonic() < deadline:
-        code = bench.cluster.wait_gone(replica, 0.5)
+        code = context.cluster.wait_gone(replica, 0.5)
         if code is not None:
             return code
-        if bench.cluster.wall_offset_ms(replica) is not None:
+        if context.cluster.wall_offset_ms(replica) is not None:
             break
     return None
 
 
-def _flip_bit(bench: Bench, directory: Path) -> tuple[Path, int, int] | None:
+def _flip_bit(context: NemesisContext, directory: Path) -> tuple[Path, int, int] | None:
     """Flip a bit well before the end of the written data, so that valid records follow it."""
     segments = [path for path in sorted(directory.iterdir()) if path.name.isdigit()]
     if not segments:
@@ -280,8 +282,8 @@ def _flip_bit(bench: Bench, directory: Path) -> tuple[Path, int, int] | None:
     used = len(data.rstrip(b"\0"))
     if used < 4096:
         return None
-    position = bench.chance.randrange(used // 4, used // 2)
-    mask = 1 << bench.chance.randrange(8)
+    position = context.rng.randrange(used // 4, used // 2)
+    mask = 1 << context.rng.randrange(8)
     _xor(path, position, mask)
     return path, position, mask
 

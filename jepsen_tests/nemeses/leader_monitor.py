@@ -25,7 +25,7 @@ class LeaderSeen:
     term: int
 
 
-class Monitor:
+class LeaderMonitor:
     """A thread that polls all replicas several times per second."""
 
     def __init__(self, cluster: ClusterUnderTest, write: Callable[[Note], None]) -> None:

@@ -12,7 +12,7 @@ from dledger.client.sync.admin import Admin
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.membership import GroupMember
 from jepsen_tests.hosts.shell import HarnessError
-from jepsen_tests.nemeses.base import FOLLOWER, LEADER, Bench, Injection, Nemesis
+from jepsen_tests.nemeses.base import FOLLOWER, LEADER, Injection, Nemesis, NemesisContext
 
 T = TypeVar("T")
 
@@ -37,61 +37,65 @@ class MembershipNemesis(Nemesis):
     hold_s = (2.0, 3.5)
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._injections = 0
 
-    def choose_target(self, bench: Bench) -> str:
+    def choose_target(self, context: NemesisContext) -> str:
         """Alternate between follower and leader, unless the run fixes the target."""
-        return bench.target or self.targets[self._turn % len(self.targets)]
+        return context.target or self.targets[self._injections % len(self.targets)]
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Remove the target from its broker group."""
-        group, target = bench.group(), self.choose_target(bench)
-        replica = bench.pick(group, target)[0]
-        turn, self._turn = self._turn, self._turn + 1
-        if len(bench.members(group)) < 3:
+        group, target = context.group(), self.choose_target(context)
+        replica = context.pick(group, target)[0]
+        number, self._injections = self._injections, self._injections + 1
+        if len(context.members(group)) < 3:
             raise HarnessError(
                 f"cannot remove a replica from {group}: at least 3 replicas are required"
             )
-        how = (_REMOVED, _DIED)[turn // 2 % 2]
-        before = _ask(bench, group, lambda members: members.configuration().member(replica))
+        how = (_REMOVED, _DIED)[number // 2 % 2]
+        before = _call_with_retry(
+            context, group, lambda members: members.configuration().member(replica)
+        )
         if before is None:
             raise HarnessError(f"{replica} is not a member of {group}")
         if how == _DIED:
-            bench.cluster.kill(replica)
+            context.cluster.kill(replica)
         try:
-            after = _ask(bench, group, lambda members: members.remove(replica))
+            after = _call_with_retry(context, group, lambda members: members.remove(replica))
         except DLedgerError:
-            bench.cluster.start(replica)
+            context.cluster.start(replica)
             raise
-        if how == _REMOVED and bench.cluster.pid(replica) is not None:
-            bench.cluster.kill(replica)
-        details = {"incarnation": before.incarnation, "dies": turn % 2 == 1}
+        if how == _REMOVED and context.cluster.pid(replica) is not None:
+            context.cluster.kill(replica)
+        details = {"incarnation": before.incarnation, "dies": number % 2 == 1}
         injection = Injection(f"{target} {how}", [replica], group, details)
         injection.proof["removed"] = after.member(replica) is None
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Add the replica back with an empty disk and wait until it is a voter."""
         replica, group = injection.targets[0], injection.group
         dies = injection.details.pop("dies")
-        place = _place(bench, group, replica)
-        directory = bench.cluster.volumes.directory(replica)
+        addresses = _replica_addresses(context, group, replica)
+        directory = context.cluster.volumes.directory(replica)
         began = time.monotonic()
-        joined: GroupMember = _ask(
-            bench,
+        joined: GroupMember = _call_with_retry(
+            context,
             group,
             lambda members: members.join(
-                replica, place["address"], place["raft_address"], directory
+                replica, addresses["address"], addresses["raft_address"], directory
             ),
         )
-        bench.cluster.start(replica)
+        context.cluster.start(replica)
         if dies:
             time.sleep(0.5)
-            bench.cluster.kill(replica)
-            bench.cluster.start(replica)
+            context.cluster.kill(replica)
+            context.cluster.start(replica)
             injection.proof["killedWhileCatchingUp"] = True
         try:
-            now = _ask(bench, group, lambda members: members.wait_voter(joined, _JOIN_S))
+            now = _call_with_retry(
+                context, group, lambda members: members.wait_voter(joined, _JOIN_S)
+            )
         except CommandError as error:
             raise HarnessError(str(error)) from error
         member = now.member(replica)
@@ -105,9 +109,9 @@ class MembershipNemesis(Nemesis):
         injection.took_effect = injection.proof["removed"] and votes and new > old
 
 
-def _ask(bench: Bench, group: str, action: Callable[[GroupMembers], T]) -> T:
+def _call_with_retry(context: NemesisContext, group: str, action: Callable[[GroupMembers], T]) -> T:
     """Run a membership action from the control host, retrying errors for up to `_TRY_S`."""
-    nameserver = bench.cluster.addressing.control(bench.cluster.nameserver_host)
+    nameserver = context.cluster.addressing.control(context.cluster.nameserver_host)
 
     def run() -> T:
         with Admin(nameserver=nameserver) as admin:
@@ -116,14 +120,14 @@ def _ask(bench: Bench, group: str, action: Callable[[GroupMembers], T]) -> T:
     deadline = time.monotonic() + _TRY_S
     while True:
         try:
-            return bench.network.call(run)
+            return context.network.call(run)
         except DLedgerError:
             if time.monotonic() >= deadline:
                 raise
             time.sleep(0.3)
 
 
-def _place(bench: Bench, group: str, replica: str) -> dict[str, Any]:
-    settings = bench.cluster.addressing.broker_settings(replica, bench.members(group))
+def _replica_addresses(context: NemesisContext, group: str, replica: str) -> dict[str, Any]:
+    settings = context.cluster.addressing.broker_settings(replica, context.members(group))
     found: dict[str, Any] = next(r for r in settings["replicas"] if r["id"] == replica)
     return found

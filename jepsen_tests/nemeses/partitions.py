@@ -11,10 +11,10 @@ from jepsen_tests.nemeses.base import (
     FOLLOWER,
     LEADER,
     MINORITY,
-    Bench,
     Injection,
     Nemesis,
-    wire_proof,
+    NemesisContext,
+    record_dropped_packets,
 )
 
 
@@ -27,17 +27,19 @@ def both_ways(left: Iterable[str], right: Iterable[str]) -> list[Pair]:
 class _Cut(Nemesis):
     """Base class for nemeses that cut a set of links."""
 
-    def start_cut(self, bench: Bench, injection: Injection, pairs: Sequence[Pair]) -> Injection:
-        injection.details["droppedBefore"] = bench.network.dropped()
-        injection.details["token"] = bench.cuts.add(pairs)
+    def start_cut(
+        self, context: NemesisContext, injection: Injection, pairs: Sequence[Pair]
+    ) -> Injection:
+        injection.details["droppedBefore"] = context.network.dropped()
+        injection.details["token"] = context.cuts.add(pairs)
         injection.details["pairs"] = len(pairs)
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Heal the partition and record the dropped packets."""
-        after = bench.network.dropped()
-        bench.cuts.remove(injection.details.pop("token"))
-        wire_proof(injection, injection.details.pop("droppedBefore"), after)
+        after = context.network.dropped()
+        context.cuts.remove(injection.details.pop("token"))
+        record_dropped_packets(injection, injection.details.pop("droppedBefore"), after)
 
 
 class IsolateNemesis(_Cut):
@@ -47,16 +49,16 @@ class IsolateNemesis(_Cut):
     title = "partition: isolate"
     targets = (LEADER, LEADER, FOLLOWER, MINORITY)
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Isolate the target."""
-        group, target = bench.group(), self.choose_target(bench)
-        alone = bench.pick(group, target)
-        rest = [member for member in bench.cluster.replicas if member not in alone]
-        everybody = bench.chance.random() < 0.5
-        if everybody:
-            rest += [bench.cluster.nameserver_host, *bench.client_hosts]
-        variant = f"isolate {target}" + (" from all hosts" if everybody else " from its peers")
-        return self.start_cut(bench, Injection(variant, alone, group), both_ways(alone, rest))
+        group, target = context.group(), self.choose_target(context)
+        alone = context.pick(group, target)
+        rest = [member for member in context.cluster.replicas if member not in alone]
+        all_hosts = context.rng.random() < 0.5
+        if all_hosts:
+            rest += [context.cluster.nameserver_host, *context.client_hosts]
+        variant = f"isolate {target}" + (" from all hosts" if all_hosts else " from its peers")
+        return self.start_cut(context, Injection(variant, alone, group), both_ways(alone, rest))
 
 
 class TopologyNemesis(_Cut):
@@ -66,18 +68,18 @@ class TopologyNemesis(_Cut):
     title = "partition: bridge, ring, one-way"
     targets = (LEADER, LEADER, FOLLOWER)
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Create a partition with a random topology."""
-        group = bench.group()
-        target = self.choose_target(bench)
-        first = bench.pick(group, target)[0]
-        others = [member for member in bench.members(group) if member != first]
-        bench.chance.shuffle(others)
+        group = context.group()
+        target = self.choose_target(context)
+        first = context.pick(group, target)[0]
+        others = [member for member in context.members(group) if member != first]
+        context.rng.shuffle(others)
         # Followers do not talk to each other, so a cut has an effect only on the leader's links.
         # Sort the leader first: every topology cuts the links of `first` and `others[0]`.
-        leader = bench.leader(group)
+        leader = context.leader(group)
         others.sort(key=lambda member: member != leader)
-        shape = bench.chance.choice(["bridge", "deaf", "mute", "ring", "half-deaf"])
+        shape = context.rng.choice(["bridge", "deaf", "mute", "ring", "half-deaf"])
         pairs: list[Pair]
         if shape == "bridge":
             # The middle host reaches both sides, which cannot reach each other.
@@ -105,7 +107,7 @@ class TopologyNemesis(_Cut):
         else:
             pairs = [(first, other) for other in others]
             variant = f"{target} sends to no peer"
-        return self.start_cut(bench, Injection(variant, [first], group), pairs)
+        return self.start_cut(context, Injection(variant, [first], group), pairs)
 
 
 class ClientCutNemesis(_Cut):
@@ -115,44 +117,46 @@ class ClientCutNemesis(_Cut):
     title = "partition: clients, Raft port"
     targets = (LEADER, LEADER, FOLLOWER)
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Create a random kind of partition."""
-        group, target = bench.group(), self.choose_target(bench)
-        alone = bench.pick(group, target)
-        rest = [member for member in bench.cluster.replicas if member not in alone]
-        client = bench.chance.choice(list(bench.client_hosts))
-        others = [host for host in bench.client_hosts if host != client]
+        group, target = context.group(), self.choose_target(context)
+        alone = context.pick(group, target)
+        rest = [member for member in context.cluster.replicas if member not in alone]
+        client = context.rng.choice(list(context.client_hosts))
+        others = [host for host in context.client_hosts if host != client]
         shapes = ["client with the minority", "client alone"]
-        if bench.capabilities.backend is not Backend.PROXY:
+        if context.capabilities.backend is not Backend.PROXY:
             shapes.append("raft port only")  # requires a packet filter
-        shape = bench.chance.choice(shapes)
+        shape = context.rng.choice(shapes)
         injection = Injection(f"{shape} ({target})", [*alone], group)
         if shape == "client with the minority":
-            far = [*rest, bench.cluster.nameserver_host, *others]
+            far = [*rest, context.cluster.nameserver_host, *others]
             injection.targets.append(client)
-            return self.start_cut(bench, injection, both_ways([*alone, client], far))
+            return self.start_cut(context, injection, both_ways([*alone, client], far))
         if shape == "client alone":
             injection.targets = [client]
-            far = [*bench.cluster.replicas, bench.cluster.nameserver_host]
-            return self.start_cut(bench, injection, both_ways([client], far))
-        self.start_cut(bench, injection, [])
-        bench.namespaces.cut_port(alone, RAFT_PORT)
+            far = [*context.cluster.replicas, context.cluster.nameserver_host]
+            return self.start_cut(context, injection, both_ways([client], far))
+        self.start_cut(context, injection, [])
+        context.namespaces.cut_port(alone, RAFT_PORT)
         injection.details["port"] = RAFT_PORT
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Heal the partition and unblock the Raft port."""
-        super().end(bench, injection)
+        super().end(context, injection)
         if "port" in injection.details:
-            bench.namespaces.cut_port([], RAFT_PORT)
+            context.namespaces.cut_port([], RAFT_PORT)
 
 
-class ToothlessNemesis(IsolateNemesis):
+class IneffectiveNemesis(IsolateNemesis):
     """A partition that has no effect: the positive control K19 of the harness itself."""
 
     title = "partition without effect"
 
-    def start_cut(self, bench: Bench, injection: Injection, pairs: Sequence[Pair]) -> Injection:
+    def start_cut(
+        self, context: NemesisContext, injection: Injection, pairs: Sequence[Pair]
+    ) -> Injection:
         """Cut a link that carries no traffic."""
-        nobody = (bench.cluster.nameserver_host, bench.cluster.nameserver_host)
-        return super().start_cut(bench, injection, [nobody])
+        unused_link = (context.cluster.nameserver_host, context.cluster.nameserver_host)
+        return super().start_cut(context, injection, [unused_link])

@@ -16,9 +16,9 @@ from jepsen_tests.nemeses.base import (
     FOLLOWER,
     LEADER,
     MAJORITY,
-    Bench,
     Injection,
     Nemesis,
+    NemesisContext,
 )
 
 
@@ -30,23 +30,23 @@ class KillNemesis(Nemesis):
     targets = (LEADER, LEADER, FOLLOWER, MAJORITY, ALL)
     hold_s = (0.5, 3.0)
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Kill the target."""
-        group, target = bench.group(), self.choose_target(bench)
-        chosen = bench.pick(group, target)
+        group, target = context.group(), self.choose_target(context)
+        chosen = context.pick(group, target)
         injection = Injection(f"kill {target}", chosen, group)
-        pids = {replica: bench.cluster.pid(replica) for replica in chosen}
+        pids = {replica: context.cluster.pid(replica) for replica in chosen}
         for replica in chosen:
-            bench.cluster.signal(replica, signal.SIGKILL)
+            context.cluster.signal(replica, signal.SIGKILL)
         for replica in chosen:
-            bench.cluster.wait_gone(replica, 10.0)
+            context.cluster.wait_gone(replica, 10.0)
         injection.details["pids"] = pids
-        injection.proof["gone"] = all(bench.cluster.pid(replica) is None for replica in chosen)
+        injection.proof["gone"] = all(context.cluster.pid(replica) is None for replica in chosen)
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Restart the target."""
-        new = {replica: bench.cluster.start(replica) for replica in injection.targets}
+        new = {replica: context.cluster.start(replica) for replica in injection.targets}
         old = injection.details.pop("pids")
         injection.proof["pids"] = {replica: [old[replica], new[replica]] for replica in new}
         injection.took_effect = bool(injection.proof["gone"]) and all(
@@ -54,7 +54,7 @@ class KillNemesis(Nemesis):
         )
 
 
-class Signalled(Protocol):
+class SignalSender(Protocol):
     """The part of a cluster that sends signals to replicas."""
 
     def signal(self, replica: str, number: signal.Signals) -> int:
@@ -62,7 +62,7 @@ class Signalled(Protocol):
         ...
 
 
-def stop_all(cluster: Signalled, replicas: Sequence[str]) -> dict[str, int]:
+def stop_all(cluster: SignalSender, replicas: Sequence[str]) -> dict[str, int]:
     """Pause either all or none of `replicas` with SIGSTOP, and return their pids.
 
     Raises:
@@ -90,26 +90,26 @@ class PauseNemesis(Nemesis):
     title = "SIGSTOP and SIGCONT"
     targets = (LEADER, LEADER, FOLLOWER, MAJORITY, CLIENT)
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Pause the target."""
-        target = self.choose_target(bench)
+        target = self.choose_target(context)
         if target == CLIENT:
-            return self._begin_client(bench)
-        group = bench.group()
-        chosen = bench.pick(group, target)
-        pids = stop_all(bench.cluster, chosen)
+            return self._begin_client(context)
+        group = context.group()
+        chosen = context.pick(group, target)
+        pids = stop_all(context.cluster, chosen)
         return Injection(f"pause {target}", chosen, group, {"pids": pids})
 
     @staticmethod
-    def _begin_client(bench: Bench) -> Injection:
-        pids = bench.worker_pids()
+    def _begin_client(context: NemesisContext) -> Injection:
+        pids = context.worker_pids()
         if not pids:
             raise HarnessError("no client process is running")
-        host = bench.chance.choice(sorted(pids))
+        host = context.rng.choice(sorted(pids))
         os.kill(pids[host], signal.SIGSTOP)
         return Injection(f"pause client {host}", [host], "", {"pids": {host: pids[host]}})
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Resume the target."""
         pids = injection.details.pop("pids")
         states = {name: process_state(pid) for name, pid in pids.items()}

@@ -9,7 +9,7 @@ from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.nemeses.base import Nemesis
 from jepsen_tests.nemeses.clocks import ClockNemesis
 from jepsen_tests.nemeses.combined import MixNemesis
-from jepsen_tests.nemeses.disks import DiskNemesis, PowerNemesis, RotNemesis
+from jepsen_tests.nemeses.disks import BitFlipNemesis, DiskNemesis, PowerNemesis
 from jepsen_tests.nemeses.links import LinkNemesis
 from jepsen_tests.nemeses.membership import MembershipNemesis
 from jepsen_tests.nemeses.partitions import ClientCutNemesis, IsolateNemesis, TopologyNemesis
@@ -30,7 +30,7 @@ NEMESES: Mapping[str, type[Nemesis]] = {
         ClockNemesis,
         DiskNemesis,
         PowerNemesis,
-        RotNemesis,
+        BitFlipNemesis,
         LimitNemesis,
         MembershipNemesis,
         MixNemesis,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from jepsen_tests.hosts.capabilities import Capabilities
 from jepsen_tests.hosts.shell import HarnessError, run_tool
-from jepsen_tests.nemeses.base import ALL, FOLLOWER, LEADER, Bench, Injection, Nemesis
+from jepsen_tests.nemeses.base import ALL, FOLLOWER, LEADER, Injection, Nemesis, NemesisContext
 
 _CGROUP = Path("/sys/fs/cgroup")
 _PERIOD_US = 100_000
@@ -29,22 +29,22 @@ class LimitNemesis(Nemesis):
     hold_s = (4.0, 6.0)
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._injections = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
         """Return why cgroups or prlimit are unavailable, or ""."""
         return capabilities.cgroup or capabilities.prlimit
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Apply the next kind of limit to the target."""
-        group, target = bench.group(), self.choose_target(bench)
-        shape = ("cpu", "descriptors", "memory")[self._turn % 3]
-        self._turn += 1
+        group, target = context.group(), self.choose_target(context)
+        shape = ("cpu", "descriptors", "memory")[self._injections % 3]
+        self._injections += 1
         if shape == "memory" and target == ALL:
             target = LEADER
-        chosen = bench.pick(group, target)
+        chosen = context.pick(group, target)
         injection = Injection(f"{shape} limit on {target}", chosen, group, {"shape": shape})
-        pids = {replica: _pid(bench, replica) for replica in chosen}
+        pids = {replica: _pid(context, replica) for replica in chosen}
         if shape == "descriptors":
             for pid in pids.values():
                 run_tool(["prlimit", "--pid", str(pid), f"--nofile={_DESCRIPTORS}:"])
@@ -54,7 +54,7 @@ class LimitNemesis(Nemesis):
             injection.details["pids"] = pids
             return injection
         for replica, pid in pids.items():
-            path = _group_path(bench, shape, replica)
+            path = _cgroup_path(context, shape, replica)
             path.mkdir(exist_ok=True)
             if shape == "cpu":
                 (path / "cpu.cfs_period_us").write_text(str(_PERIOD_US))
@@ -65,38 +65,38 @@ class LimitNemesis(Nemesis):
             (path / "cgroup.procs").write_text(str(pid))
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Remove the limits and restart the replicas that have exited."""
         shape = injection.details.pop("shape")
         if shape == "descriptors":
-            self._end_descriptors(bench, injection)
+            self._end_descriptors(context, injection)
         else:
             evidence = {}
             for replica in injection.targets:
-                path = _group_path(bench, shape, replica)
+                path = _cgroup_path(context, shape, replica)
                 evidence[replica] = _throttled(path) if shape == "cpu" else _hits(path)
-                _leave(path)
+                _remove_cgroup(path)
             name = "periodsThrottled" if shape == "cpu" else "memoryLimitHits"
             injection.proof[name] = evidence
             # A throttled leader sends so little that its followers may stay below their limit.
             injection.took_effect = any(evidence.values())
         for replica in injection.targets:
-            if bench.cluster.pid(replica) is None:
-                injection.proof[f"{replica} ended"] = bench.cluster.wait_gone(replica, 0.1)
-            bench.cluster.start(replica)
+            if context.cluster.pid(replica) is None:
+                injection.proof[f"{replica} ended"] = context.cluster.wait_gone(replica, 0.1)
+            context.cluster.start(replica)
 
     @staticmethod
-    def _end_descriptors(bench: Bench, injection: Injection) -> None:
+    def _end_descriptors(context: NemesisContext, injection: Injection) -> None:
         """Prove that new connections get no response, then raise the descriptor limit."""
         from cli.cluster import probe
 
         silent = {}
         for replica in injection.targets:
-            address = bench.cluster.addressing.control(replica)
-            answer = bench.network.call(
+            address = context.cluster.addressing.control(replica)
+            response = context.network.call(
                 lambda address=address: probe.broker_runtime(address, timeout_s=0.5)  # type: ignore[misc]
             )
-            silent[replica] = answer is None
+            silent[replica] = response is None
         for pid in injection.details.pop("pids").values():
             with contextlib.suppress(HarnessError):
                 run_tool(["prlimit", "--pid", str(pid), "--nofile=4096:"])
@@ -104,15 +104,15 @@ class LimitNemesis(Nemesis):
         injection.took_effect = all(silent.values())
 
 
-def _pid(bench: Bench, replica: str) -> int:
-    pid = bench.cluster.pid(replica)
+def _pid(context: NemesisContext, replica: str) -> int:
+    pid = context.cluster.pid(replica)
     if pid is None:
         raise HarnessError(f"{replica} is not running")
     return pid
 
 
-def _group_path(bench: Bench, controller: str, replica: str) -> Path:
-    return _CGROUP / controller / f"dl{bench.run_id}-{replica}"
+def _cgroup_path(context: NemesisContext, controller: str, replica: str) -> Path:
+    return _CGROUP / controller / f"dl{context.run_id}-{replica}"
 
 
 def _descriptors(pid: int) -> int:
@@ -129,13 +129,13 @@ def _hits(path: Path) -> int:
     return int((path / "memory.failcnt").read_text(encoding="ascii"))
 
 
-def remove_groups(run_id: str) -> None:
+def remove_cgroups(run_id: str) -> None:
     """Remove the cgroups of a run."""
     for path in _CGROUP.glob(f"*/dl{run_id}-*"):
-        _leave(path)
+        _remove_cgroup(path)
 
 
-def _leave(path: Path) -> None:
+def _remove_cgroup(path: Path) -> None:
     """Move a cgroup's processes to its parent and remove the cgroup."""
     deadline = time.monotonic() + 3.0
     while path.exists() and time.monotonic() < deadline:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from jepsen_tests.hosts.capabilities import Backend, Capabilities
-from jepsen_tests.nemeses.base import FOLLOWER, LEADER, Bench, Injection, Nemesis
+from jepsen_tests.nemeses.base import FOLLOWER, LEADER, Injection, Nemesis, NemesisContext
 from jepsen_tests.nemeses.partitions import both_ways
 
 SEGMENT_BYTES = 128 * 1024
@@ -52,98 +52,102 @@ class SnapshotNemesis(Nemesis):
     }
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._injections = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
         """Return "": this nemesis runs on every backend."""
         return ""
 
-    def choose_target(self, bench: Bench) -> str:
+    def choose_target(self, context: NemesisContext) -> str:
         """Alternate between leader and follower, unless the run fixes the target."""
-        return bench.target or self.targets[self._turn % len(self.targets)]
+        return context.target or self.targets[self._injections % len(self.targets)]
 
-    def begin(self, bench: Bench) -> Injection:
+    def begin(self, context: NemesisContext) -> Injection:
         """Partition, pause or kill the target."""
-        group, target = bench.group(), self.choose_target(bench)
-        replica = bench.pick(group, target)[0]
-        turn, self._turn = self._turn, self._turn + 1
-        how = _CUT if target == LEADER else (_PAUSE, _KILL, _CUT)[turn // 2 % 3]
-        meanwhile = (_CALM, _NARROW, _KILLED, _LEADER_CUT)[turn % 4]
-        if meanwhile == _NARROW and bench.capabilities.backend is Backend.PROXY:
+        group, target = context.group(), self.choose_target(context)
+        replica = context.pick(group, target)[0]
+        number, self._injections = self._injections, self._injections + 1
+        how = _CUT if target == LEADER else (_PAUSE, _KILL, _CUT)[number // 2 % 3]
+        meanwhile = (_CALM, _NARROW, _KILLED, _LEADER_CUT)[number % 4]
+        if meanwhile == _NARROW and context.capabilities.backend is Backend.PROXY:
             meanwhile = _CALM
         variant = " ".join(("snapshot for a", target, how, meanwhile)).strip()
-        details = {"how": how, "meanwhile": meanwhile, "installed": len(_installs(bench, replica))}
+        details = {
+            "how": how,
+            "meanwhile": meanwhile,
+            "installed": len(_installs(context, replica)),
+        }
         injection = Injection(variant, [replica], group, details)
         if how == _CUT:
-            peers = [member for member in bench.members(group) if member != replica]
-            details["token"] = bench.cuts.add(both_ways([replica], peers))
+            peers = [member for member in context.members(group) if member != replica]
+            details["token"] = context.cuts.add(both_ways([replica], peers))
         elif how == _PAUSE:
-            bench.cluster.signal(replica, signal.SIGSTOP)
+            context.cluster.signal(replica, signal.SIGSTOP)
         else:
-            bench.cluster.kill(replica)
+            context.cluster.kill(replica)
         return injection
 
-    def end(self, bench: Bench, injection: Injection) -> None:
+    def end(self, context: NemesisContext, injection: Injection) -> None:
         """Wait for compaction, reconnect the target, and disrupt the snapshot transfer."""
         replica, details = injection.targets[0], injection.details
         before = details.pop("installed")
         try:
-            too_short = _wait(lambda: _is_beyond(bench, injection), _TRIM_S)
+            too_short = _wait(lambda: _needs_snapshot(context, injection), _TRIM_S)
         finally:
-            self._let_back(bench, replica, details)
+            self._reconnect(context, replica, details)
         injection.proof["logTooShort"] = too_short
         if too_short:
-            self._disturb(bench, injection, details.pop("meanwhile"))
-        _wait(lambda: len(_installs(bench, replica)) > before, _INSTALL_S)
-        self._calm(bench, injection)
-        installs = _installs(bench, replica)[before:]
+            self._disturb(context, injection, details.pop("meanwhile"))
+        _wait(lambda: len(_installs(context, replica)) > before, _INSTALL_S)
+        self._remove_rate_limit(context, injection)
+        installs = _installs(context, replica)[before:]
         injection.proof["snapshotsInstalled"] = installs
         injection.took_effect = bool(installs)
 
     @staticmethod
-    def _let_back(bench: Bench, replica: str, details: dict[str, Any]) -> None:
+    def _reconnect(context: NemesisContext, replica: str, details: dict[str, Any]) -> None:
         how = details.pop("how")
         if how == _CUT:
-            bench.cuts.remove(details.pop("token"))
+            context.cuts.remove(details.pop("token"))
         elif how == _PAUSE:
-            bench.cluster.signal(replica, signal.SIGCONT)
+            context.cluster.signal(replica, signal.SIGCONT)
         else:
-            bench.cluster.start(replica)
+            context.cluster.start(replica)
 
     @staticmethod
-    def _disturb(bench: Bench, injection: Injection, meanwhile: str) -> None:
+    def _disturb(context: NemesisContext, injection: Injection, meanwhile: str) -> None:
         replica = injection.targets[0]
-        leader = bench.cluster.leader(injection.group)
+        leader = context.cluster.leader(injection.group)
         if meanwhile == _NARROW and leader not in (None, replica):
-            bench.namespaces.set_rate(str(leader), _SENDING_RATE)
+            context.namespaces.set_rate(str(leader), _SENDING_RATE)
             injection.details["narrow"] = leader
         elif meanwhile in (_KILLED, _LEADER_CUT):
-            seen = len(_lines(bench, replica, _RECEIVING))
-            _wait(lambda: len(_lines(bench, replica, _RECEIVING)) > seen, 3.0)
+            seen = len(_lines(context, replica, _RECEIVING))
+            _wait(lambda: len(_lines(context, replica, _RECEIVING)) > seen, 3.0)
             if meanwhile == _KILLED:
-                bench.cluster.kill(replica)
-                bench.cluster.start(replica)
+                context.cluster.kill(replica)
+                context.cluster.start(replica)
             elif leader not in (None, replica):
-                peers = [member for member in bench.members(injection.group) if member != leader]
-                token = bench.cuts.add(both_ways([str(leader)], peers))
+                peers = [member for member in context.members(injection.group) if member != leader]
+                token = context.cuts.add(both_ways([str(leader)], peers))
                 time.sleep(2.0)
-                bench.cuts.remove(token)
+                context.cuts.remove(token)
         injection.proof["meanwhile"] = meanwhile
 
     @staticmethod
-    def _calm(bench: Bench, injection: Injection) -> None:
+    def _remove_rate_limit(context: NemesisContext, injection: Injection) -> None:
         narrow = injection.details.pop("narrow", None)
         if narrow is not None:
-            bench.namespaces.set_rate(narrow, "")
+            context.namespaces.set_rate(narrow, "")
 
 
-def _is_beyond(bench: Bench, injection: Injection) -> bool:
+def _needs_snapshot(context: NemesisContext, injection: Injection) -> bool:
     """Return whether the leader's log starts after the end of the target's log."""
     replica = injection.targets[0]
-    leader = bench.cluster.leader(injection.group)
+    leader = context.cluster.leader(injection.group)
     if leader in (None, replica):
         return False
-    theirs, ours = _segments(bench, str(leader)), _segments(bench, replica)
+    theirs, ours = _segments(context, str(leader)), _segments(context, replica)
     if not theirs or not ours:
         return False
     injection.proof["leaderBegins"], injection.proof["targetEndsBefore"] = (
@@ -153,22 +157,22 @@ def _is_beyond(bench: Bench, injection: Injection) -> bool:
     return theirs[0] >= ours[-1] + SEGMENT_BYTES
 
 
-def _segments(bench: Bench, replica: str) -> list[int]:
+def _segments(context: NemesisContext, replica: str) -> list[int]:
     """Return the sorted base offsets of a replica's segments."""
-    directory = bench.cluster.volumes.directory(replica) / "log"
+    directory = context.cluster.volumes.directory(replica) / "log"
     with contextlib.suppress(OSError):
         return sorted(int(path.name) for path in directory.iterdir() if path.name.isdigit())
     return []
 
 
-def _installs(bench: Bench, replica: str) -> list[int]:
-    return _lines(bench, replica, _INSTALLED)
+def _installs(context: NemesisContext, replica: str) -> list[int]:
+    return _lines(context, replica, _INSTALLED)
 
 
-def _lines(bench: Bench, replica: str, pattern: re.Pattern[str]) -> list[int]:
+def _lines(context: NemesisContext, replica: str, pattern: re.Pattern[str]) -> list[int]:
     """Return the applied indexes from the replica's log lines that match `pattern`."""
     with contextlib.suppress(OSError):
-        text = bench.cluster.log_path(replica).read_text(encoding="utf-8", errors="replace")
+        text = context.cluster.log_path(replica).read_text(encoding="utf-8", errors="replace")
         return [int(found) for found in pattern.findall(text)]
     return []
 

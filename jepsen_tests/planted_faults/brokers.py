@@ -23,13 +23,13 @@ from broker.delays.delivery import TimerDelivery
 from broker.messages import half_messages
 from broker.offsets.commit_batcher import Committed, OffsetCommits
 from broker.offsets.handlers import OffsetProcessor
-from broker.replicated.attached_commands import Rider
+from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.messages_command import EncodedMessage, Messages, SendIdentity
 from broker.replicated.queue_locks import LockQueues
 from broker.replicated.state_machine import ON_ROWS
-from broker.replicated.uniform_messages import MessageRun
+from broker.replicated.uniform_messages import UniformMessages
 from broker.server import Broker
-from broker.transactions.service import End, TransactionService
+from broker.transactions.service import EndRequest, TransactionService
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, NotLeaderError
 from dledger.model import TopicConfig
@@ -118,7 +118,7 @@ class ForgetsProducers(Appender):
         self._mine = set()
         super().on_serving(term)
 
-    def _repeats(
+    def _deduplicate(
         self,
         topic_id: int,
         queue_id: int,
@@ -128,7 +128,7 @@ class ForgetsProducers(Appender):
     ) -> bool:
         known = (topic_id, queue_id, identity)
         if known in self._mine:
-            return super()._repeats(topic_id, queue_id, identity, count, callback)
+            return super()._deduplicate(topic_id, queue_id, identity, count, callback)
         self._mine.add(known)
         return False
 
@@ -164,14 +164,14 @@ kept: dict[tuple[str, str, int], int] = {}  # per process, and thus per replica
 class CommitsRolledBack(TransactionService):
     """K16: a transaction service that delivers some rolled-back messages."""
 
-    async def end(self, end: End) -> None:
+    async def end(self, end: EndRequest) -> None:
         """Treat one rollback in twenty as a commit."""
         if not end.is_commit and random.random() < 1 / _ONE_IN:
             end = replace(end, is_commit=True)
         await super().end(end)
 
 
-class ShowsHalves(TransactionService):
+class ShowsHalfMessages(TransactionService):
     """K16: a transaction service that makes some half messages visible immediately."""
 
     def open(self, header: Any, body: bytes, **more: Any) -> None:
@@ -225,13 +225,19 @@ class TearsBatches(Appender):
         callback: AppendCallback,
         identity: SendIdentity | None = None,
         *,
-        rider: Rider | None = None,
-        leave: Callable[[], None] | None = None,
+        attached: AttachedCommand | None = None,
+        flush_response: Callable[[], None] | None = None,
     ) -> bool:
         """Append the first message now, and each further one after its predecessor is stored."""
-        if len(messages) < 2 or rider is not None:
+        if len(messages) < 2 or attached is not None:
             return super().append(
-                topic, queue_id, messages, callback, identity, rider=rider, leave=leave
+                topic,
+                queue_id,
+                messages,
+                callback,
+                identity,
+                attached=attached,
+                flush_response=flush_response,
             )
         messages = _one_by_one(messages)
         places: list[int] = []
@@ -260,7 +266,7 @@ class TearsBatches(Appender):
 
 def _one_by_one(messages: Messages) -> Sequence[EncodedMessage]:
     """Split a uniform batch into individually encoded messages."""
-    if not isinstance(messages, MessageRun):
+    if not isinstance(messages, UniformMessages):
         return messages
     positions = messages.positions(0)
     stored = b"".join(messages.pieces(0, positions, 0))
@@ -322,9 +328,9 @@ PLANTS: Mapping[str, Callable[[], MakeBroker]] = {
     "K15": _grants_every_lock,
     "K15-locks": _grants_every_lock,
     "K16": lambda: _put(TransactionService, CommitsRolledBack),
-    "K16-half": lambda: _put(TransactionService, ShowsHalves),
+    "K16-half": lambda: _put(TransactionService, ShowsHalfMessages),
     "K17": lambda: _put(TimerDelivery, DeliversEarly),
     "K18": lambda: _put(Appender, TearsBatches),
-    "K21": topics.forgets_beginnings,
-    "K22": topics.forgets_lives,
+    "K21": topics.forgets_initial_offsets,
+    "K22": topics.forgets_generations,
 }

@@ -16,12 +16,12 @@ class CommitsFirst(Member):
 
     async def process(self, consumer: AsyncPushConsumer, name: str, delivery: Delivery) -> None:
         """Acknowledge the message, then process it."""
-        value = self.note_delivered(name, delivery)
+        value = self.record_delivered(name, delivery)
         consumer.reader.deliveries.finish(delivery)
         if delivery.message.queue_offset % 64 == 0:
             await consumer.commit()
         await asyncio.sleep(0.002)
-        self.note_done(name, delivery, value, is_done=True)
+        self.record_done(name, delivery, value, is_done=True)
 
 
 class CallsUnknownFailed(Recorder):

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from jepsen_tests.checkers import Verdict, judge_file
+from jepsen_tests.checkers import Verdict, check_file
 from jepsen_tests.history import Append, Fault, HistoryWriter, Meta, Read
 from jepsen_tests.hosts.shell import HarnessError
 
@@ -67,7 +67,7 @@ def run_stock(folder: Path, python: Path, say: Callable[[str], None]) -> Verdict
         run.execute()
     finally:
         run.stop()
-    return judge_file(folder / "history.jsonl")
+    return check_file(folder / "history.jsonl")
 
 
 class _Node:
@@ -84,13 +84,13 @@ class _Node:
             env={name: value for name, value in os.environ.items() if name != "PYTHONSAFEPATH"},
         )
 
-    def ask(self, question: dict[str, Any]) -> dict[str, Any]:
+    def request(self, payload: dict[str, Any]) -> dict[str, Any]:
         """Send a request and return the response, or an error if the process is gone."""
         child = self._child
         if child.stdin is None or child.stdout is None:
             return {"error": "no pipes"}
         try:
-            child.stdin.write(json.dumps(question) + "\n")
+            child.stdin.write(json.dumps(payload) + "\n")
             child.stdin.flush()
             line = child.stdout.readline()
         except OSError:
@@ -178,7 +178,7 @@ class _StockRun:
         names = {address: name for name, address in self._addresses.items()}
         deadline = time.monotonic() + _LEADER_S
         while time.monotonic() < deadline:
-            seen = {node.ask({"look": True}).get("leader") for node in self._nodes.values()}
+            seen = {node.request({"look": True}).get("leader") for node in self._nodes.values()}
             leader = names.get(str(seen.pop())) if len(seen) == 1 else None
             if leader in self._nodes:
                 return str(leader)
@@ -197,18 +197,18 @@ class _StockRun:
                 node=node,
             )
             self._next_value += 1
-            answer = self._nodes[node].ask({"append": record.value})
+            response = self._nodes[node].request({"append": record.value})
             record.ret = time.monotonic_ns()
-            if "offset" in answer:
-                record.status, record.offset = "ok", answer["offset"]
+            if "offset" in response:
+                record.status, record.offset = "ok", response["offset"]
             else:
-                record.error = str(answer)
+                record.error = str(response)
             self._writer.write(record)
 
     def _wait_equal(self) -> None:
         deadline = time.monotonic() + _EQUAL_S
         while time.monotonic() < deadline:
-            seen = [node.ask({"look": True}).get("values") for node in self._nodes.values()]
+            seen = [node.request({"look": True}).get("values") for node in self._nodes.values()]
             if seen[0] and all(values == seen[0] for values in seen):
                 return
             time.sleep(_PAUSE_S)
@@ -216,7 +216,7 @@ class _StockRun:
     def _final(self) -> None:
         for name, node in self._nodes.items():
             inv = time.monotonic_ns()
-            values = node.ask({"look": True}).get("values", [])
+            values = node.request({"look": True}).get("values", [])
             read = Read(
                 process=0,
                 queue=QUEUE,

@@ -16,7 +16,7 @@ from typing import Any
 
 from pysyncobj import SyncObj, SyncObjConf, replicated
 
-_ANSWER_S = 2.0
+_RESPONSE_TIMEOUT_S = 2.0
 
 
 class ReplicatedList(SyncObj):  # type: ignore[misc]
@@ -46,9 +46,9 @@ def main() -> None:
     me, peers, journal = sys.argv[1:4]
     replica = ReplicatedList(me, peers.split(","), journal)
     for line in sys.stdin:
-        question = json.loads(line)
-        answer = _append(replica, question["append"]) if "append" in question else _look(replica)
-        sys.stdout.write(json.dumps(answer) + "\n")
+        request = json.loads(line)
+        response = _append(replica, request["append"]) if "append" in request else _status(replica)
+        sys.stdout.write(json.dumps(response) + "\n")
         sys.stdout.flush()
 
 
@@ -62,11 +62,11 @@ def _append(replica: ReplicatedList, value: int) -> dict[str, Any]:
         done.set()
 
     replica.append(value, callback=answered)
-    done.wait(_ANSWER_S)
+    done.wait(_RESPONSE_TIMEOUT_S)
     return dict(found)
 
 
-def _look(replica: ReplicatedList) -> dict[str, Any]:
+def _status(replica: ReplicatedList) -> dict[str, Any]:
     leader = replica._getLeader()
     term = getattr(replica, "raftCurrentTerm", getattr(replica, "_SyncObj__raftCurrentTerm", 0))
     return {

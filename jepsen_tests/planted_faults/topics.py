@@ -9,16 +9,16 @@ from broker.server import Broker
 from broker.topics import catalog, changes
 
 
-def forgets_beginnings() -> type[Broker]:
+def forgets_initial_offsets() -> type[Broker]:
     """K21: omit the initial offsets of existing consumer groups in a topic's new queues."""
     for module in (catalog, changes):
-        _replace(module, "encode_beginnings", lambda *_: [])
+        _replace(module, "encode_initial_offsets", lambda *_: [])
     return Broker
 
 
-def forgets_lives() -> type[Broker]:
+def forgets_generations() -> type[Broker]:
     """K22: restart a re-created topic at offset 0, ignoring its previous generation."""
-    _replace(state_machine, "begin_life", lambda *_: None)
+    _replace(state_machine, "begin_generation", lambda *_: None)
     return Broker
 
 

@@ -28,7 +28,7 @@ NS_PER_S = 1_000_000_000
 BUCKET_NS = NS_PER_S // 4
 GAP_MIN_NS = NS_PER_S // 4
 GAPS_SHOWN = 40
-TROUBLES_MAX = 3000
+UNACKNOWLEDGED_MAX = 3000
 
 
 @dataclass
@@ -76,7 +76,7 @@ class Series:
     end_ns: int = 0
     buckets: list[Bucket] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
-    troubles: list[tuple[int, float, str]] = field(default_factory=list)
+    unacknowledged: list[tuple[int, float, str]] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
     leaders: list[Note] = field(default_factory=list)
@@ -139,10 +139,10 @@ def _append(
         bucket.latencies_ns.append(record.ret - record.inv)
         acks.append(record.ret)
         return
-    _trouble(series, bucket, record.status, record.error)
-    if len(series.troubles) < TROUBLES_MAX:
+    _record_error(series, bucket, record.status, record.error)
+    if len(series.unacknowledged) < UNACKNOWLEDGED_MAX:
         ms = (record.ret - record.inv) / 1e6
-        series.troubles.append((record.ret, ms, record.status))
+        series.unacknowledged.append((record.ret, ms, record.status))
 
 
 def _read(series: Series, record: Read) -> None:
@@ -154,10 +154,10 @@ def _read(series: Series, record: Read) -> None:
     if record.status == "ok":
         bucket.reads += 1
     else:
-        _trouble(series, bucket, record.status, record.error)
+        _record_error(series, bucket, record.status, record.error)
 
 
-def _trouble(series: Series, bucket: Bucket, status: str, error: str) -> None:
+def _record_error(series: Series, bucket: Bucket, status: str, error: str) -> None:
     if status == "info":
         bucket.info += 1
     else:

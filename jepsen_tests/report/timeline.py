@@ -113,7 +113,7 @@ class Timeline:
                 path.append(f"{'L' if drawing else 'M'}{x} {y}")
                 drawing = True
             self._add(f'<path class="line {kind}" d="{"".join(path)}"/>')
-        for ret, ms, status in self._series.troubles:
+        for ret, ms, status in self._series.unacknowledged:
             x, y = self._x(self._series.at(ret)), self._latency_y(ms)
             self._add(f'<circle class="{status}" cx="{x}" cy="{y}" r="1.6"/>')
 
@@ -138,11 +138,11 @@ class Timeline:
             group = str(note.details.get("group", ""))
             entry = (self._series.at(note.t), note.node, int(note.details.get("term", 0)))
             by_group.setdefault(group, []).append(entry)
-        for reigns in by_group.values():
-            for (begin, node, term), following in zip(reigns, [*reigns[1:], None], strict=True):
-                self._reign(begin, following[0] if following else self._seconds, node, term)
+        for terms in by_group.values():
+            for (begin, node, term), following in zip(terms, [*terms[1:], None], strict=True):
+                self._leader_term(begin, following[0] if following else self._seconds, node, term)
 
-    def _reign(self, begin: float, end: float, node: str, term: int) -> None:
+    def _leader_term(self, begin: float, end: float, node: str, term: int) -> None:
         if node not in self._replicas or end <= 0:
             return
         y = self._lanes_top + self._replicas.index(node) * LANE_H

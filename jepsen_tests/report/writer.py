@@ -28,7 +28,7 @@ from jepsen_tests.run_result import RunResult
 def write_report(
     result: RunResult,
     options: RunOptions,
-    able: Capabilities,
+    capabilities: Capabilities,
     log: RunLog,
     history: Path,
     replicas: list[str],
@@ -40,17 +40,17 @@ def write_report(
     folder = result.folder
     _write_json(folder / "verdict.json", {**result.to_json(), "ended": dict(series.counts)})
     _write_json(folder / "faults.json", [msgspec.to_builtins(fault) for fault in series.faults])
-    facts = {"options": vars(options), "machine": able.to_json(), "versions": versions}
+    facts = {"options": vars(options), "machine": capabilities.to_json(), "versions": versions}
     _write_json(folder / "versions.json", facts)
     (folder / "gaps.tsv").write_text(_gaps_text(series), encoding="utf-8")
-    page = _page(result, options, able, series, replicas, versions)
+    page = _page(result, options, capabilities, series, replicas, versions)
     (folder / "timeline.html").write_text(page, encoding="utf-8")
 
 
 def _page(
     result: RunResult,
     options: RunOptions,
-    able: Capabilities,
+    capabilities: Capabilities,
     series: Series,
     replicas: list[str],
     versions: dict[str, str],
@@ -72,13 +72,13 @@ def _page(
         title=f"{options.workload.upper()} under {' + '.join(options.nemeses) or 'no fault'}",
         outcome=result.outcome.value,
         subtitle=f"{len(replicas)} replicas in {options.groups} group(s), "
-        f"{options.time_s:g} s of load, seed {options.seed}, hosts: {able.backend.value}",
+        f"{options.time_s:g} s of load, seed {options.seed}, hosts: {capabilities.backend.value}",
         command=command_line(options),
         cards=cards,
         svg=Timeline(series, replicas).render(),
         series=series,
         verdict_lines=lines,
-        facts={**able.to_json(), **versions},
+        facts={**capabilities.to_json(), **versions},
     )
 
 

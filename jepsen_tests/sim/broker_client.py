@@ -83,7 +83,7 @@ class Clients:
         self.world = world
         self.clients = [self.client_class(world, number) for number in range(world.plan.clients)]
         self.queues = [MessageQueue(TOPIC, BROKER_NAME, number) for number in range(QUEUES)]
-        self.away_until = 0.0  # the consumer group is paused until this time
+        self.paused_until = 0.0  # the consumer group is paused until this time
         self._next_process = 0
 
     def process(self) -> int:

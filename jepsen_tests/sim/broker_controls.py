@@ -20,10 +20,10 @@ from store.state.timer_table import TimerReader
 EARLY_MS = 400
 VISIBLE_OF = 8
 
-Surroundings = Callable[[], AbstractContextManager[None]]
+PatchContext = Callable[[], AbstractContextManager[None]]
 
 
-def _exchanged(owner: Any, name: str, part: Any) -> Surroundings:
+def _patched(owner: Any, name: str, part: Any) -> PatchContext:
     """Return a context manager factory that replaces an attribute with `part`."""
 
     @contextmanager
@@ -38,7 +38,7 @@ def _exchanged(owner: Any, name: str, part: Any) -> Surroundings:
     return exchange
 
 
-class _AnswersEarly(OffsetCommits):
+class _AcksCommitsEarly(OffsetCommits):
     """Planted fault: an offset commit is acknowledged before it is replicated."""
 
     def add(
@@ -76,7 +76,7 @@ def _due_early(self: TimerReader, now_ms: int, *arguments: Any, **settings: Any)
     return _due(self, now_ms + EARLY_MS, *arguments, **settings)
 
 
-class _Forgetful:
+class _ProducerStateEraser:
     """A Raft listener that clears the producer state when its replica becomes leader."""
 
     def __init__(self, broker: SimulatedBroker) -> None:
@@ -96,7 +96,7 @@ class _Forgetful:
 class _ForgetsProducers(SimulatedBroker):
     def _make_raft(self, *parts: Any) -> Any:
         node = super()._make_raft(*parts)
-        node.add_listener(_Forgetful(self))
+        node.add_listener(_ProducerStateEraser(self))
         return node
 
 
@@ -106,6 +106,6 @@ class ForgetsProducers(BrokerServer):
     broker_class = _ForgetsProducers
 
 
-commits_early = _exchanged(server, "OffsetCommits", _AnswersEarly)
-shows_halves = _exchanged(SendProcessor, "_append", _append_visibly)
-delivers_early = _exchanged(TimerReader, "due", _due_early)
+commits_early = _patched(server, "OffsetCommits", _AcksCommitsEarly)
+exposes_half_messages = _patched(SendProcessor, "_append", _append_visibly)
+delivers_early = _patched(TimerReader, "due", _due_early)

@@ -30,7 +30,7 @@ from jepsen_tests.sim.broker_server import state_directory
 from jepsen_tests.sim.features import KINDS
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.loop import HostClock, Process
-from jepsen_tests.sim.retention import Dropped, value_of
+from jepsen_tests.sim.retention import DeletionTracker, value_of
 from jepsen_tests.sim.small_limits import small_limits
 from jepsen_tests.sim.state_disk import watched
 from jepsen_tests.sim.world import LivenessError, World, definite
@@ -52,7 +52,7 @@ class BrokerClients(Clients):
         self._features = [KINDS[name](self) for name in self._chosen()]
         self._flooding: list[asyncio.Task[bool]] = []
         world.flood = self.flood
-        self._dropped = Dropped(world, self.topics)
+        self._dropped = DeletionTracker(world, self.topics)
         world.dropped = self._dropped  # type: ignore[attr-defined]
         self._directory = state_directory(world)
         self._files = ExitStack()
@@ -109,17 +109,17 @@ class BrokerClients(Clients):
 
     async def run(self, until: float) -> None:
         """Run all workloads until the virtual time `until`."""
-        lanes = [
-            client.process.spawn(self._lane(client, lane, until))
+        tasks = [
+            client.process.spawn(self._run_worker(client, worker, until))
             for client in self.clients
-            for lane in range(self.world.plan.window)
+            for worker in range(self.world.plan.window)
         ]
-        lanes += [
+        tasks += [
             client.process.spawn(work)
             for feature in self._features
             for client, work in feature.work(until)
         ]
-        await asyncio.gather(*lanes)
+        await asyncio.gather(*tasks)
         if self._flooding:
             await asyncio.wait(self._flooding)
 
@@ -131,10 +131,10 @@ class BrokerClients(Clients):
             except LivenessError as error:
                 self.world.oracle.violated("liveness", str(error))  # the final reads still run
 
-    async def _lane(self, client: Client, lane: int, until: float) -> None:
+    async def _run_worker(self, client: Client, worker: int, until: float) -> None:
         """Run random operations sequentially until `until`."""
         world, plan = self.world, self.world.plan
-        random = Random(f"lane/{plan.seed}/{client.process.name}/{lane}")
+        random = Random(f"lane/{plan.seed}/{client.process.name}/{worker}")
         process, sequence = self.process(), 0
         while world.loop.time() < until:
             await asyncio.sleep(random.expovariate(plan.rate / (plan.clients * plan.window)))
@@ -142,7 +142,7 @@ class BrokerClients(Clients):
             queue = random.randrange(QUEUES)
             if choice < 0.15:
                 await self._length(client, process, queue)
-            elif choice < 0.3 and lane == 0:
+            elif choice < 0.3 and worker == 0:
                 await self._pull(client, process, queue, random)
             else:
                 sequence += 1
@@ -284,7 +284,7 @@ class BrokerClients(Clients):
                 if topic is not None and (topic.topic_id, queue) in store.queues:
                     self._read_queue(host, name, topic, queue)
                 elif ended is not None or (topic is not None and queue < QUEUES):
-                    self._note_read(host, name, queue, ended or 0, ended or 0, [])
+                    self._record_read(host, name, queue, ended or 0, ended or 0, [])
         return str(store.digest())
 
     def _read_queue(self, host: Host, name: str, topic: Any, queue: int) -> None:
@@ -294,9 +294,9 @@ class BrokerClients(Clients):
         values: list[Value] = [
             value_of(log.read(unit.physical_offset, unit.size_bytes)) for unit in units
         ]
-        self._note_read(host, name, queue, low, high, values)
+        self._record_read(host, name, queue, low, high, values)
 
-    def _note_read(
+    def _record_read(
         self, host: Host, name: str, queue: int, low: int, high: int, values: list[Value]
     ) -> None:
         now = self.world.now_ns()

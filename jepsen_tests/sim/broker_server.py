@@ -43,11 +43,11 @@ from jepsen_tests.sim.broker_client import (
 )
 from jepsen_tests.sim.host import Disk, Host, SimulatedSyncWorker
 from jepsen_tests.sim.raft_layer import Listener
-from jepsen_tests.sim.retention import Dropped
-from jepsen_tests.sim.state_disk import guard
+from jepsen_tests.sim.retention import DeletionTracker
+from jepsen_tests.sim.state_disk import intercept_writes
 from jepsen_tests.sim.world import World
-from store.log.commit_log import CommitLog, FrontRemoval
-from store.state.producer_state import LaneLimits
+from store.log.commit_log import CommitLog, SegmentDeletion
+from store.state.producer_state import DeduplicationLimits
 from store.state.snapshots import SnapshotInfo
 
 T = TypeVar("T")
@@ -64,11 +64,11 @@ class SimulatedMaintenance:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
         """Run `work` between two simulated delays and return its result."""
-        async with self._turn:
+        async with self._lock:
             await asyncio.sleep(self._took_s())
             result = work()
             await asyncio.sleep(self._took_s())
@@ -120,7 +120,7 @@ class ObservedMachine:
         self._world = world
         self._process = process
         self._stores = stores
-        self._partly: list[object] = []  # results from before a DiskFullError
+        self._partial_results: list[object] = []  # results from before a DiskFullError
 
     @property
     def applied_index(self) -> int:
@@ -129,19 +129,19 @@ class ObservedMachine:
 
     def apply(self, entries: Sequence[Any]) -> list[object]:
         """Apply entries and report them to the oracle."""
-        dropped: Dropped = self._world.dropped  # type: ignore[attr-defined]
-        results, self._partly = self._partly, []
+        dropped: DeletionTracker = self._world.dropped  # type: ignore[attr-defined]
+        results, self._partial_results = self._partial_results, []
         while len(results) < len(entries):
             # Apply a deleting entry separately, to observe the messages just before it.
             left = entries[len(results) :]
             at = next((at for at, entry in enumerate(left) if dropped.drops(entry)), len(left))
             part = left[: max(at, 1)]
             before = self._machine.applied_index
-            dropped.look(part, self._stores.store, self._stores.log)
+            dropped.record_deletions(part, self._stores.store, self._stores.log)
             try:
                 results = results + self._machine.apply(part)
             except DiskFullError:
-                self._partly = results
+                self._partial_results = results
                 raise
             self._world.oracle.applied(self._process, before, part)
         return results
@@ -178,8 +178,8 @@ class SimulatedBroker(Broker):
             if not begun.is_done:
                 host.resumed += 1
             oracle.installed(host.name, begun.applied_index, is_new=not begun.is_done)
-        guard(opened.store._environment, host.disk.write_state)
-        self._watch_front(opened)
+        intercept_writes(opened.store._environment, host.disk.write_state)
+        self._check_truncation(opened)
         process = host.process
         oracle.opened(
             process.name if process else host.name,
@@ -190,12 +190,12 @@ class SimulatedBroker(Broker):
         )
         return opened
 
-    def _watch_front(self, stores: Stores) -> None:
+    def _check_truncation(self, stores: Stores) -> None:
         """Check that no segment needed by the state or by recovery is deleted."""
         log, store, violated = stores.log, stores.store, self.world.oracle.violated
-        release = log.release_front
+        release = log.detach_old_segments
 
-        def noted_release(physical_offset: int, index_max: int) -> FrontRemoval | None:
+        def noted_release(physical_offset: int, index_max: int) -> SegmentDeletion | None:
             removal = release(physical_offset, index_max)
             newest = stores.snapshots.newest
             covered = 0 if newest is None else newest.applied_index
@@ -209,7 +209,7 @@ class SimulatedBroker(Broker):
                 violated("log-dropped", text)
             return removal
 
-        log.release_front = noted_release  # type: ignore[method-assign]
+        log.detach_old_segments = noted_release  # type: ignore[method-assign]
 
     def _make_installer(self, stores: Stores) -> Installer:
         parts = (self.config.data_directory, stores, self._maintenance)
@@ -308,7 +308,7 @@ def broker_config(world: World, host: Host) -> BrokerConfig:
         limits=LimitsSection(),
         # Producer state expires by the leader's clock until the group clock exists, and clocks can
         # be days off.
-        idempotence=LaneLimits(idle_s=30 * 86_400),
+        idempotence=DeduplicationLimits(idle_s=30 * 86_400),
         timing=TimingSection(
             retention_check_s=min(10.0, plan.retention_s / 4 or 10.0),
             retention_wait_s=plan.retention_s / 2 or 60.0,

@@ -17,7 +17,7 @@ from dledger.errors import DLedgerError
 from dledger.message import Message
 from jepsen_tests.history import Recall, Send, make_value
 from jepsen_tests.sim.broker_client import Client, Clients
-from jepsen_tests.sim.feature import REST_S, Feature, body_of
+from jepsen_tests.sim.feature import BACKOFF_S, Feature, body_of
 from jepsen_tests.sim.world import LivenessError, definite
 
 CHANGING = "sim-changing"
@@ -44,7 +44,7 @@ class ChangingTopic(Feature):
         self._pause_s = seconds * random.uniform(0.1, 0.4) if random.random() < 0.5 else None
         self._queue_count = 2  # final queue count
         self._sent: dict[int, int] = {}  # process by value, until exempted
-        self._is_doubtful = False  # a deletion is in flight or may still apply
+        self._deletion_pending = False  # a deletion is in flight or may still apply
 
     async def start(self) -> None:
         """Create the topic."""
@@ -60,7 +60,7 @@ class ChangingTopic(Feature):
             except DLedgerError as error:
                 if self.world.loop.time() > deadline:
                     raise LivenessError(f"cannot create the topic: {error}") from error
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(BACKOFF_S)
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
         """Return the operator and one producer per client."""
@@ -72,7 +72,7 @@ class ChangingTopic(Feature):
         pause_at = until if self._pause_s is None else loop.time() + self._pause_s
         while loop.time() < pause_at:
             await asyncio.sleep(random.expovariate(0.6))
-            if random.random() < 0.25 and not self._is_doubtful:
+            if random.random() < 0.25 and not self._deletion_pending:
                 await self._delete()
                 await asyncio.sleep(random.choice((0.0, 0.5)))
             try:
@@ -85,7 +85,7 @@ class ChangingTopic(Feature):
     async def _shrink_unread(self, until: float) -> None:
         """Pause the consumer group, then remove queues that hold unconsumed messages."""
         loop = self.world.loop
-        self.clients.away_until = until + 1.0
+        self.clients.paused_until = until + 1.0
         self._queue_count = 1
         for queue_count in (4, 1):
             with contextlib.suppress(DLedgerError):
@@ -94,15 +94,15 @@ class ChangingTopic(Feature):
 
     async def _delete(self) -> None:
         self.world.trace.note("TOPIC", "delete")
-        self._is_doubtful = True
+        self._deletion_pending = True
         try:
             await self._admin.delete_topic(CHANGING)
-            self._is_doubtful = False
+            self._deletion_pending = False
         except DLedgerError:
             pass  # may still apply later, even to the re-created topic
-        self._excuse()
+        self._exempt_sent()
 
-    def _excuse(self) -> None:
+    def _exempt_sent(self) -> None:
         """Exempt messages sent before the end of a deletion from the delivery rule."""
         now = self.world.now_ns()
         for value, process in self._sent.items():
@@ -139,9 +139,9 @@ class ChangingTopic(Feature):
                 record.error = str(error)
                 process, sequence = self.clients.process(), 0
             record.ret = self.world.now_ns()
-            if self._is_doubtful:
-                self._excuse()
-            self.note_due(record)
+            if self._deletion_pending:
+                self._exempt_sent()
+            self.record_due(record)
             self.world.history.append(record)
 
     async def settle(self) -> None:

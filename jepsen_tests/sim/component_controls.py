@@ -14,7 +14,7 @@ from broker.append.appender import Appender
 from broker.delays.delivery import TimerDelivery
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.offsets.commit_batcher import Committed, OffsetCommits
-from broker.pop.pending_acks import PoppedMessageKey, UnderWay
+from broker.pop.pending_acks import PendingChanges, PoppedMessageKey
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Ack, Acked, _AckedQueue, _Checked
 from broker.replicated.pop_table import RunKey, offsets_of, pack_bits, run_row, unpack_bits
@@ -22,7 +22,7 @@ from broker.replicated.pop_table import runs_by_time as runs_of
 from broker.topics.changes import TopicChanges
 from broker.transactions.service import TransactionService
 from dledger.errors import DLedgerError
-from jepsen_tests.sim.regression_controls import FORGETFUL, Mended, aimed, exchanged
+from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched
 from store.log.commit_log import CommitLog
 from store.state.snapshots import SnapshotInfo
 from store.state.timer_table import Timer
@@ -31,7 +31,7 @@ _RUNS_MAX = 100
 
 # --- duplicated effects ---------------------------------------------------------------------------
 
-_end_once: Any = TransactionService._under_way
+_end_once: Any = TransactionService._propose_end
 
 
 async def _end_again(self: TransactionService, half_offset: int, propose: Any) -> None:
@@ -43,24 +43,24 @@ async def _end_again(self: TransactionService, half_offset: int, propose: Any) -
         raise
 
 
-_arrive: Any = TimerDelivery._arrive
+_record_outcome: Any = TimerDelivery._record_outcome
 
 
-def _arrive_whatever(
+def _ignore_timer_error(
     self: TimerDelivery,
     term: int | None,
     timer_keys: Sequence[bytes],
     _error: DLedgerError | None = None,
 ) -> None:
     """Deliver timers again after a delivery with an unknown outcome."""
-    _arrive(self, term, timer_keys)
+    _record_outcome(self, term, timer_keys)
 
 
-_end_known: Any = UnderWay.end
+_end_known: Any = PendingChanges.end
 
 
-def _end_whatever(
-    self: UnderWay, places: Sequence[PoppedMessageKey], _error: DLedgerError | None = None
+def _ignore_pop_error(
+    self: PendingChanges, places: Sequence[PoppedMessageKey], _error: DLedgerError | None = None
 ) -> None:
     """Forget a pending change to a popped message even if its outcome is unknown."""
     _end_known(self, places)
@@ -135,13 +135,13 @@ async def _cover_nothing(self: Snapshotter, _index: int) -> SnapshotInfo:
 _propose: Any = Appender._propose
 
 
-def _answer_when_proposed(self: Appender, gathering: Any) -> None:
+def _ack_when_proposed(self: Appender, gathering: Any) -> None:
     """Acknowledge a send as soon as it is proposed."""
     _propose(self, gathering)
-    self._answer_early(gathering)
+    self._respond_early(gathering)
 
 
-_release_front: Any = CommitLog.release_front
+_release_front: Any = CommitLog.detach_old_segments
 
 
 def _release_all(self: CommitLog, physical_offset: int, _index_max: int) -> Any:
@@ -156,62 +156,62 @@ def _read_wall(self: GroupClock) -> int:
 # The leader keeps leading while its proposals time out with an unknown outcome.
 _UNKNOWN: dict[str, Any] = {"weights": {"stall": 1.0}, "proposal_timeout_ms": 400}
 
-SLIPS: dict[str, Mended] = {
-    "transaction-ends-again": Mended(
+COMPONENT_FAULTS: dict[str, Regression] = {
+    "transaction-ends-again": Regression(
         text="a commit or rollback is proposed again after an unknown outcome",
-        surroundings=exchanged((TransactionService, "_under_way", _end_again)),
+        surroundings=patched((TransactionService, "_propose_end", _end_again)),
         aim=aimed(features=("transactions",), **_UNKNOWN),
     ),
-    "timer-again": Mended(
+    "timer-again": Regression(
         text="a timer delivery is proposed again after an unknown outcome",
-        surroundings=exchanged((TimerDelivery, "_arrive", _arrive_whatever)),
+        surroundings=patched((TimerDelivery, "_record_outcome", _ignore_timer_error)),
         aim=aimed(features=("delays",), **_UNKNOWN),
     ),
-    "dead-letter-again": Mended(
+    "dead-letter-again": Regression(
         text="a message is dead-lettered or delivered again after an unknown outcome",
-        surroundings=exchanged((UnderWay, "end", _end_whatever)),
+        surroundings=patched((PendingChanges, "end", _ignore_pop_error)),
         aim=aimed(features=("pops",), **_UNKNOWN),
     ),
-    "old-handle": Mended(
+    "old-handle": Regression(
         text="a stale receipt handle acknowledges the next delivery",
-        surroundings=exchanged((_AckedQueue, "acknowledge", _acknowledge_any)),
+        surroundings=patched((_AckedQueue, "acknowledge", _acknowledge_any)),
         aim=aimed(features=("pops",)),
     ),
-    "handle-again": Mended(
+    "handle-again": Regression(
         text="two deliveries of a message have the same receipt handle",
-        surroundings=exchanged((_Checked, "_fits", _fits_at_any_time)),
+        surroundings=patched((_Checked, "_fits", _fits_at_any_time)),
         aim=aimed(features=("pops",), weights={"clock-jump": 1.0}),
     ),
-    "first-commit": Mended(
+    "first-commit": Regression(
         text="the first of several batched offset commits wins",
-        surroundings=exchanged((OffsetCommits, "add", _add_first)),
+        surroundings=patched((OffsetCommits, "add", _add_first)),
         aim=aimed(features=("resets",)),
     ),
-    "files-early": Mended(
+    "files-early": Regression(
         text="log segments are deleted before a snapshot covers them",
-        surroundings=exchanged(
+        surroundings=patched(
             (Snapshotter, "covering", _cover_nothing),
-            (CommitLog, "release_front", _release_all),
+            (CommitLog, "detach_old_segments", _release_all),
         ),
     ),
-    "wall-clock-ages": Mended(
+    "wall-clock-ages": Regression(
         text="message age is measured with the leader's wall clock",
-        surroundings=exchanged((GroupClock, "now_ms", _read_wall)),
+        surroundings=patched((GroupClock, "now_ms", _read_wall)),
         aim=aimed(weights={"wrong-days": 1.0, "kill-leader": 1.0}, **FORGETFUL),
     ),
-    "unread-queue-goes": Mended(
+    "unread-queue-goes": Regression(
         text="queues are removed before a consumer group has consumed them",
-        surroundings=exchanged((TopicChanges, "_is_consumed", lambda *_: True)),
+        surroundings=patched((TopicChanges, "_is_consumed", lambda *_: True)),
         aim=aimed(features=("topics",)),
     ),
-    "send-early": Mended(
+    "send-early": Regression(
         text="a send is acknowledged before it is replicated",
-        surroundings=exchanged((Appender, "_propose", _answer_when_proposed)),
+        surroundings=patched((Appender, "_propose", _ack_when_proposed)),
         aim=aimed(weights={"power-majority": 1.0}),
     ),
-    "recall-early": Mended(
+    "recall-early": Regression(
         text="a recall is acknowledged before it is replicated",
-        surroundings=exchanged((TimerDelivery, "cancel", _cancel_early)),
+        surroundings=patched((TimerDelivery, "cancel", _cancel_early)),
         aim=aimed(weights={"power-majority": 1.0}, features=("delays",), rate=1.0),
     ),
 }

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jepsen_tests.sim.loop import Process
-from jepsen_tests.sim.network_state import Medium
+from jepsen_tests.sim.network_state import NetworkState
 
 KERNEL_BUFFER_BYTES = 256 * 1024
 FIN = b"\0FIN"
@@ -23,7 +23,7 @@ class Pipe:
 
     def __init__(
         self,
-        network: Medium,
+        network: NetworkState,
         number: int,
         pair: tuple[str, str],
         source: Endpoint,
@@ -109,7 +109,7 @@ class Pipe:
         if self.stuck_at == stuck_at and not self.source.is_lost:
             self.source.lose(TimeoutError("ETIMEDOUT (simulated)"))
 
-    def hurry(self) -> None:
+    def flush_throttled(self) -> None:
         """Deliver the data queued behind a rate limit immediately."""
         network = self.network
         now = network.loop._now
@@ -160,7 +160,7 @@ class Endpoint(asyncio.Transport):
 
     def __init__(
         self,
-        network: Medium,
+        network: NetworkState,
         process: Process,
         context: contextvars.Context,
         local: tuple[str, int],
@@ -178,7 +178,7 @@ class Endpoint(asyncio.Transport):
         self._remote = remote
         self._closing = False
         self._eof_sent = False
-        self._gone = False  # the owning process is dead
+        self._is_dead = False  # the owning process is dead
         self._inbox: deque[bytes] = deque()
         self._reading = True
         self._high = 64 * 1024
@@ -201,7 +201,7 @@ class Endpoint(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         """Send data."""
-        if self._closing or self.is_lost or self._gone or not data:
+        if self._closing or self.is_lost or self._is_dead or not data:
             return
         self.out.push(bytes(data))
         self._check_high_water()
@@ -212,7 +212,7 @@ class Endpoint(asyncio.Transport):
 
     def write_eof(self) -> None:
         """Close the write side."""
-        if not self._eof_sent and not self.is_lost and not self._gone:
+        if not self._eof_sent and not self.is_lost and not self._is_dead:
             self._eof_sent = True
             self.out.push(FIN)
 
@@ -230,7 +230,7 @@ class Endpoint(asyncio.Transport):
 
     def abort(self) -> None:
         """Reset the connection."""
-        if self.is_lost or self._gone:
+        if self.is_lost or self._is_dead:
             return
         self._closing = True
         self.out.push(RST)
@@ -277,7 +277,7 @@ class Endpoint(asyncio.Transport):
         """Create the accepting side's protocol in the context of its process."""
 
         def accept() -> None:
-            if self.is_lost or self._gone:
+            if self.is_lost or self._is_dead:
                 return
             self.protocol = factory()
             self.protocol.connection_made(self)
@@ -288,7 +288,7 @@ class Endpoint(asyncio.Transport):
     def receive(self, data: bytes) -> None:
         """Handle incoming data, FIN or RST."""
         self.network.delivered += 1
-        if self._gone or self.is_lost or not self.process.is_alive:
+        if self._is_dead or self.is_lost or not self.process.is_alive:
             if data is not RST and data is not FIN and not self.peer.is_lost:
                 self.out.push(RST)
             return
@@ -343,23 +343,23 @@ class Endpoint(asyncio.Transport):
 
     def lose(self, error: Exception | None) -> None:
         """Drop the connection locally and send RST to the peer."""
-        if self.is_lost or self._gone:
+        if self.is_lost or self._is_dead:
             return
         self.out.push(RST)
         self.lose_soon(error)
 
     def lose_soon(self, error: Exception | None) -> None:
         """Drop the connection locally without notifying the peer."""
-        if self.is_lost or self._gone:
+        if self.is_lost or self._is_dead:
             return
         self._schedule_lost(error)
 
-    def vanish(self, *, told: bool) -> None:
+    def mark_dead(self, *, notify_peer: bool) -> None:
         """Mark the process as dead and optionally send RST or FIN, as its kernel would."""
-        if self.is_lost or self._gone:
+        if self.is_lost or self._is_dead:
             return
-        self._gone = True
-        if told:
+        self._is_dead = True
+        if notify_peer:
             self.out.push(RST if self.network.random.random() < 0.5 else FIN)
 
     def _schedule_lost(self, error: Exception | None) -> None:
@@ -367,7 +367,7 @@ class Endpoint(asyncio.Transport):
         self._closing = True
         self.process.endpoints.pop(self.id, None)
         self.network.loop.call_soon(self._report_lost, error, context=self.context)
-        if self.peer.is_lost or self.peer._gone:
+        if self.peer.is_lost or self.peer._is_dead:
             self.network.forget(self.out)
             self.network.forget(self.peer.out)
 
@@ -381,7 +381,7 @@ class Endpoint(asyncio.Transport):
         pipe.unread -= count
         if sender._writing_paused and sender.get_write_buffer_size() <= sender._low:
             sender._writing_paused = False
-            if not sender.is_lost and not sender._gone and sender.protocol is not None:
+            if not sender.is_lost and not sender._is_dead and sender.protocol is not None:
                 self.network.loop.call_soon(sender.protocol.resume_writing, context=sender.context)
 
     def _check_high_water(self) -> None:

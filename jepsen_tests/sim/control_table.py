@@ -66,7 +66,7 @@ def _rows() -> dict[str, list[str]]:
     return {row[0]: row for row in cells}
 
 
-def stated() -> dict[str, tuple[int, float]]:
+def recorded_costs() -> dict[str, tuple[int, float]]:
     """Return the recorded seed count and CPU seconds of each control."""
     return {name: (int(row[3]), float(row[4])) for name, row in _rows().items()}
 

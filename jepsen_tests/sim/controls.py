@@ -17,12 +17,12 @@ from dledger.raft.node import RaftNode
 from jepsen_tests.history import Append
 from jepsen_tests.sim.broker_controls import (
     ForgetsProducers,
-    Surroundings,
+    PatchContext,
     commits_early,
     delivers_early,
-    shows_halves,
+    exposes_half_messages,
 )
-from jepsen_tests.sim.component_controls import SLIPS
+from jepsen_tests.sim.component_controls import COMPONENT_FAULTS
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import (
@@ -31,7 +31,7 @@ from jepsen_tests.sim.raft_layer import (
     RaftClients,
     RaftServer,
 )
-from jepsen_tests.sim.regression_controls import MENDED, aimed, exchanged
+from jepsen_tests.sim.regression_controls import REGRESSIONS, aimed, patched
 from jepsen_tests.sim.scenario import Layer, Settings
 from jepsen_tests.sim.stock_layer import StockServer, repeatable
 from jepsen_tests.sim.world import definite
@@ -179,7 +179,7 @@ class EarlyOffsets(RaftNode):
 _notify_committed = RaftNode.notify_committed
 
 
-def _answer_what_is_written(self: RaftNode, applied: int, _ready: int) -> bool:
+def _notify_uncommitted(self: RaftNode, applied: int, _ready: int) -> bool:
     """Notify proposers up to the end of the log instead of the commit index."""
     return _notify_committed(self, applied, self._log.last_index)
 
@@ -319,7 +319,7 @@ def _no_checksums(settings: Settings) -> None:
     settings.surroundings = without_checksums
 
 
-def _around(surroundings: Surroundings) -> Callable[[Settings], None]:
+def _around(surroundings: PatchContext) -> Callable[[Settings], None]:
     def plant(settings: Settings) -> None:
         settings.surroundings = surroundings
 
@@ -339,7 +339,7 @@ CONTROLS: dict[str, Control] = {
     "stock-pysyncobj": Control("K4: unmodified pysyncobj 0.3.17 in place of our engine", _stock),
     "answers-uncommitted": Control(
         "uncommitted sends are acknowledged along with a committed one",
-        _around(exchanged((RaftNode, "notify_committed", _answer_what_is_written))),
+        _around(patched((RaftNode, "notify_committed", _notify_uncommitted))),
         "broker",
     ),
     "rule-a": Control("(a): a success response moves next_index back", _engine(NextIndexGoesBack)),
@@ -391,7 +391,7 @@ CONTROLS: dict[str, Control] = {
     ),
     "half-visible": Control(
         "K16: one half message in eight is stored as an ordinary message",
-        _around(shows_halves),
+        _around(exposes_half_messages),
         "broker",
     ),
     "delay-early": Control(
@@ -399,7 +399,7 @@ CONTROLS: dict[str, Control] = {
     ),
 }
 
-for _name, _fault in {**MENDED, **SLIPS}.items():
+for _name, _fault in {**REGRESSIONS, **COMPONENT_FAULTS}.items():
     _plant = _engine(_fault.engine) if _fault.engine is not None else _around(_fault.surroundings)
     CONTROLS[_name] = Control(_fault.text, _plant, _fault.layer, _fault.aim)
 

@@ -72,10 +72,10 @@ class Delays(Feature):
             record.status = "fail" if definite(error) else "info"
             record.error = str(error)
         record.ret = self.world.now_ns()
-        self.note_due(record)
+        self.record_due(record)
         self.world.history.append(record)
         if self.world.plan.clocks_jump:
-            self._note_recall(process, value, record.inv, "info")
+            self._record_recall(process, value, record.inv, "info")
         if handle and random.random() < RECALLED_SHARE:
             wait_s = random.uniform(0.0, 1.1 * delay_ms / 1000)
             self._recalls.append(client.process.spawn(self._recall(client, value, handle, wait_s)))
@@ -89,9 +89,9 @@ class Delays(Feature):
             self.world.on_acknowledged()
         except DLedgerError as error:
             status = "fail" if definite(error) else "info"
-        self._note_recall(self.clients.process(), value, begin, status)
+        self._record_recall(self.clients.process(), value, begin, status)
 
-    def _note_recall(self, process: int, value: Value, begin: int, status: Any) -> None:
+    def _record_recall(self, process: int, value: Value, begin: int, status: Any) -> None:
         self.world.trace.note("recall", f"{value} {status}")
         self.world.history.append(
             Recall(process=process, value=value, inv=begin, ret=self.world.now_ns(), status=status)

@@ -28,7 +28,7 @@ from store.state.lmdb_env import LmdbEnvironment
 
 REPOSITORY = Path(__file__).parents[2]
 PRODUCT = ("broker", "dledger", "nameserver", "store")
-WIRES: tuple[tuple[Any, tuple[str, ...]], ...] = (
+NONDETERMINISTIC_CALLS: tuple[tuple[Any, tuple[str, ...]], ...] = (
     (
         time,
         (
@@ -108,21 +108,21 @@ def tripwires() -> Iterator[list[str]]:
 
     def wire(what: str) -> Callable[[], None]:
         def trip() -> None:
-            place = _asking(sys._getframe(2))
+            place = _call_site(sys._getframe(2))
             if place and f"{what} by {place}" not in tripped:
                 tripped.append(f"{what} by {place}")
 
         return trip
 
     with ExitStack() as stack:
-        for owner, names in WIRES:
+        for owner, names in NONDETERMINISTIC_CALLS:
             for name in names:
                 what = f"{owner.__name__}.{name}"
                 stack.enter_context(_wrapped(owner, name, wire(what)))
         yield tripped
 
 
-def _asking(frame: FrameType | None) -> str:
+def _call_site(frame: FrameType | None) -> str:
     """Return the nearest production call site, or "" if the harness made the call."""
     while frame is not None:
         path = Path(frame.f_code.co_filename)

@@ -149,16 +149,16 @@ def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summ
     begin = time.monotonic()
     end = job.first + job.seeds
     starts = iter(range(job.first, end, CHUNK))
-    with _for_workers():
+    with _worker_environment():
         pool = ProcessPoolExecutor(job.jobs, mp_context=multiprocessing.get_context("spawn"))
     interrupted = False
-    with pool, _terminable():
+    with pool, _sigterm_as_interrupt():
         pending: set[Future[list[Result]]] = set()
         wanted = job.jobs * AHEAD
         while True:
             try:
                 while len(pending) < wanted and (start := next(starts, None)) is not None:
-                    with _for_workers(), _deaf_children():  # workers start on submit
+                    with _worker_environment(), _sigint_blocked():  # workers start on submit
                         pending.add(pool.submit(run_seeds, job, start, min(start + CHUNK, end)))
                 if not pending:
                     break
@@ -180,7 +180,7 @@ def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summ
 
 
 @contextmanager
-def _deaf_children() -> Iterator[None]:
+def _sigint_blocked() -> Iterator[None]:
     """Block SIGINT in child processes started in this context, even during startup.
 
     The terminal signals the whole process group, but only the parent should react.
@@ -202,7 +202,7 @@ def _take(
 
 
 @contextmanager
-def _terminable() -> Iterator[None]:
+def _sigterm_as_interrupt() -> Iterator[None]:
     """Treat SIGTERM like SIGINT. No effect outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -249,7 +249,7 @@ def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = No
 
 def replay(job: Job, seed: int) -> Result:
     """Replay a seed in a fresh process, which prints the trace."""
-    with _for_workers():
+    with _worker_environment():
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(1, mp_context=context) as pool:
             return pool.submit(_replay, job, seed).result()
@@ -284,7 +284,7 @@ def _write(file: Any, line: str) -> None:
 
 
 @contextmanager
-def _for_workers() -> Iterator[None]:
+def _worker_environment() -> Iterator[None]:
     """Set `_ENVIRONMENT` for child processes started in this context."""
     before = {name: os.environ.get(name) for name in _ENVIRONMENT}
     os.environ.update(_ENVIRONMENT)

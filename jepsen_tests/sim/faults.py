@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from jepsen_tests.sim.world import World
 
 
-STRANGER = "another service occupies its port"  # value of `Host.refused`
+PORT_TAKEN = "another service occupies its port"  # value of `Host.refused`
 
 
-class _TimeIsOverError(Exception):
+class _FaultPhaseEndedError(Exception):
     """The fault phase has ended, which aborts the running fault schedule."""
 
 
@@ -34,13 +34,13 @@ def serves(host: Host) -> bool:
     return host.is_running and not host.is_paused and host.app.node is not None
 
 
-def _installs(host: Host) -> bool:
+def _is_installing(host: Host) -> bool:
     """Return whether a replica is currently installing a snapshot."""
     incoming = host.app.node._engine._incoming if serves(host) else None
     return incoming is not None and incoming.installing
 
 
-class Stranger(asyncio.Protocol):
+class ForeignService(asyncio.Protocol):
     """A foreign service that sends more data than any Raft handshake contains."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -48,7 +48,7 @@ class Stranger(asyncio.Protocol):
         cast("asyncio.Transport", transport).write(b"HTTP/1.1 400 Bad Request\r\n" * 400)
 
 
-class Chaos(MachineFaults):
+class Nemesis(MachineFaults):
     """The task that injects faults and heals some of them."""
 
     def __init__(self, world: World, random: Random) -> None:
@@ -56,7 +56,7 @@ class Chaos(MachineFaults):
         self._random = random
         self._until = 0.0
         self._schedule: asyncio.Task[None] | None = None
-        self._is_quiet = False  # a schedule has suspended the other faults
+        self._is_suspended = False  # a schedule has suspended the other faults
 
     async def run(self, until: float) -> None:
         """Inject faults until the virtual time `until`."""
@@ -68,7 +68,7 @@ class Chaos(MachineFaults):
             await asyncio.sleep(random.expovariate(1.0 / plan.gap_s))
             if self._world.loop.time() >= until:
                 return
-            if not self._is_quiet:
+            if not self._is_suspended:
                 self.apply(random.choices(kinds, weights)[0])
 
     def apply(self, kind: str, victim: str | None = None) -> None:
@@ -150,7 +150,7 @@ class Chaos(MachineFaults):
             readings = self._random.choice((1, 2, 3, 5, 9, 30))
             seconds = self._random.choice((0.1, 0.5, 1.0, 3.0))
             self._fault("hold-up", f"{host.name} at reading {readings} for {seconds} s")
-            host.hold_up_at(readings, seconds)
+            host.preempt_at(readings, seconds)
 
     def _crash_point(self, host: Host) -> None:
         if not host.is_running:
@@ -186,17 +186,17 @@ class Chaos(MachineFaults):
             return
         self._fault("stranger", host.name, until=host.name)
         world.kill(host)
-        host.refused = STRANGER
+        host.refused = PORT_TAKEN
         if not host.is_on:
             world.network.power_on(host.name)
         stranger = Process(world.loop, host.name, f"{host.name}-stranger")
-        world.network.listen(stranger, Stranger, RAFT_PORT)
+        world.network.listen(stranger, ForeignService, RAFT_PORT)
         host.stranger = stranger
 
         def leave() -> None:
             if host.stranger is stranger:  # not evicted yet
                 world.evict(host)
-                if host.refused == STRANGER:
+                if host.refused == PORT_TAKEN:
                     host.refused = None
                     world.start(host)
 
@@ -218,7 +218,7 @@ class Chaos(MachineFaults):
     def _names(self) -> list[str]:
         return list(self._world.hosts)
 
-    def _everyone(self) -> list[str]:
+    def _all_machines(self) -> list[str]:
         """Return the names of all machines, including clients and nameservers."""
         return list(self._world.network.machines)
 
@@ -230,7 +230,7 @@ class Chaos(MachineFaults):
                     self._world.network.cut(b, a)
 
     def _isolate(self, host: Host) -> None:
-        others = self._everyone() if self._random.random() < 0.5 else self._names()
+        others = self._all_machines() if self._random.random() < 0.5 else self._names()
         self._fault("isolate", f"{host.name} from {len(others) - 1}", until=LINKS)
         self._world.network.isolate(host.name, others)
 
@@ -246,7 +246,7 @@ class Chaos(MachineFaults):
             self._world.network.cut(*pair)
 
     def _halves(self, _host: Host) -> None:
-        names = self._everyone()
+        names = self._all_machines()
         self._random.shuffle(names)
         at = self._random.randrange(1, len(names))
         self._fault("halves", f"{names[:at]} | {names[at:]}", until=LINKS)
@@ -287,7 +287,7 @@ class Chaos(MachineFaults):
                 link.rate = rate
 
     def _reset(self, host: Host) -> None:
-        other = self._random.choice([name for name in self._everyone() if name != host.name])
+        other = self._random.choice([name for name in self._all_machines() if name != host.name])
         count = self._world.network.reset_connections(host.name, other)
         self._fault("reset", f"{host.name} - {other}: {count} connection ends")
 
@@ -336,48 +336,48 @@ class Chaos(MachineFaults):
 
     def _pile_up(self, _host: Host) -> None:
         """Isolate a leader with a long uncommitted tail; the rest proceed and compact."""
-        self._begin(self._pile_up_steps())
+        self._start_schedule(self._pile_up_steps())
 
     def _return(self, _host: Host) -> None:
         """Re-elect a deposed leader while responses from its old term are in flight."""
-        self._begin(self._return_steps())
+        self._start_schedule(self._return_steps())
 
     def _doubt(self, _host: Host) -> None:
         """Leave a replica with committed and conflicting entries it cannot tell apart."""
-        self._begin(self._doubt_steps())
+        self._start_schedule(self._doubt_steps())
 
     def _relapse(self, _host: Host) -> None:
         """Kill a leader during a snapshot installation, then re-elect and isolate it."""
 
         async def alone() -> None:
-            self._is_quiet = True
+            self._is_suspended = True
             try:
                 await self._relapse_steps()
             finally:
-                self._is_quiet = False
+                self._is_suspended = False
 
-        self._begin(alone())
+        self._start_schedule(alone())
 
     def _absence(self, _host: Host) -> None:
         """Take a replica offline beyond the retention time and disrupt its catch-up."""
-        self._begin(self._absence_steps())
+        self._start_schedule(self._absence_steps())
 
-    def _begin(self, steps: Coroutine[Any, Any, None]) -> None:
+    def _start_schedule(self, steps: Coroutine[Any, Any, None]) -> None:
         """Start a fault schedule unless another is running."""
         if self._schedule is None or self._schedule.done():
-            self._schedule = asyncio.ensure_future(self._follow(steps))
+            self._schedule = asyncio.ensure_future(self._run_schedule(steps))
         else:
             steps.close()
 
-    async def _follow(self, steps: Coroutine[Any, Any, None]) -> None:
-        with contextlib.suppress(_TimeIsOverError):
+    async def _run_schedule(self, steps: Coroutine[Any, Any, None]) -> None:
+        with contextlib.suppress(_FaultPhaseEndedError):
             await steps
 
-    async def _beats(self, low: float, high: float) -> None:
+    async def _sleep_heartbeats(self, low: float, high: float) -> None:
         """Sleep for a random number of heartbeat intervals."""
-        await self._seconds(self._random.uniform(low, high) * self._world.plan.heartbeat_ms / 1000)
+        await self._sleep(self._random.uniform(low, high) * self._world.plan.heartbeat_ms / 1000)
 
-    async def _seconds(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         """Sleep, then abort the schedule if the fault phase has ended.
 
         Schedules must not sleep in any other way: a fault injected after the final heal would never
@@ -385,36 +385,36 @@ class Chaos(MachineFaults):
         """
         await asyncio.sleep(seconds)
         if self._world.loop.time() >= self._until:
-            raise _TimeIsOverError
+            raise _FaultPhaseEndedError
 
-    def _with_friend(self) -> tuple[Host, str, list[str]] | None:
+    def _pick_leader_and_follower(self) -> tuple[Host, str, list[str]] | None:
         """Return the leader, a random follower and the remaining replicas."""
         leader = self._world.leader()
         if leader is None:
             return None
         others = [name for name in self._names() if name != leader.name]
-        friend = others.pop(self._random.randrange(len(others)))
-        return leader, friend, others
+        follower = others.pop(self._random.randrange(len(others)))
+        return leader, follower, others
 
     async def _pile_up_steps(self) -> None:
         random, world = self._random, self._world
-        found = self._with_friend()
+        found = self._pick_leader_and_follower()
         if found is None:
             return
-        leader, friend, others = found
-        minority = [leader.name, friend] if random.random() < 0.4 and len(others) > 1 else []
+        leader, follower, others = found
+        minority = [leader.name, follower] if random.random() < 0.4 and len(others) > 1 else []
         minority = minority or [leader.name]
         count = random.choice((20, 60, 160))
         self._fault("pile-up", f"{count} on {minority}", until=LINKS)
         world.flood(leader, random.choice((0, 10)))
-        await self._beats(0.0, 0.1)
+        await self._sleep_heartbeats(0.0, 0.1)
         self._cut_between(minority, [name for name in self._names() if name not in minority])
         world.flood(leader, count)
-        await self._beats(9.0, 20.0)
+        await self._sleep_heartbeats(9.0, 20.0)
         new = world.leader()
         if new is not None and new is not leader:
             world.flood(new, random.choice((0, 5, 60, 60)))
-            await self._beats(0.5, 4.0)
+            await self._sleep_heartbeats(0.5, 4.0)
         if random.random() < 0.7:
             for host in world.hosts.values():
                 if host.name not in minority and serves(host):
@@ -424,19 +424,19 @@ class Chaos(MachineFaults):
 
     async def _return_steps(self) -> None:
         random, world = self._random, self._world
-        found = self._with_friend()
+        found = self._pick_leader_and_follower()
         if found is None:
             return
-        leader, friend, others = found
-        self._fault("return", f"{leader.name} with {friend}", until=LINKS)
-        link = world.network.links[friend, leader.name]
+        leader, follower, others = found
+        self._fault("return", f"{leader.name} with {follower}", until=LINKS)
+        link = world.network.links[follower, leader.name]
         link.delay_s = random.uniform(22.0, 34.0) * world.plan.heartbeat_ms / 1000
-        self._cut_between([leader.name, friend], others)
+        self._cut_between([leader.name, follower], others)
         world.flood(leader, random.choice((20, 60)))
-        await self._beats(8.0, 10.0)
+        await self._sleep_heartbeats(8.0, 10.0)
         # The majority has a new leader, whose entries replace the old leader's tail.
         world.heal_links()
-        await self._beats(0.5, 2.0)
+        await self._sleep_heartbeats(0.5, 2.0)
         # Partition the replicas so that only the old leader can win an election.
         second = world.leader()
         if second is None or second is leader:
@@ -445,16 +445,16 @@ class Chaos(MachineFaults):
         around = [name for name in self._names() if name not in (leader.name, second.name)]
         for name in around:
             self._cut_between([name], around)
-        world.network.cut(leader.name, friend)
+        world.network.cut(leader.name, follower)
         for _ in range(12):
-            await self._beats(1.0, 1.0)
+            await self._sleep_heartbeats(1.0, 1.0)
             if leader in world.serving():
                 break
         # New entries reach at most one follower; the delayed responses could fake a quorum.
-        for name in [name for name in around if name != friend][1:]:
+        for name in [name for name in around if name != follower][1:]:
             world.network.cut(leader.name, name)
         world.flood(leader, random.choice((1, 10)))
-        await self._beats(4.0, 16.0)
+        await self._sleep_heartbeats(4.0, 16.0)
         self._fault("heal", "after a return")
         world.heal_links()
         world.network.calm()
@@ -471,18 +471,18 @@ class Chaos(MachineFaults):
         for host in world.hosts.values():
             host.disk.extra_sync_s = 4 * beat_s
         world.flood(leader, random.choice((15, 30)))
-        await self._beats(1.0, 2.0)
+        await self._sleep_heartbeats(1.0, 2.0)
         # The tail stays on the old leader, which never learns of the earlier commit.
         rest = [name for name in self._names() if name != leader.name]
         self._cut_between([leader.name], rest)
         world.flood(leader, tail)
         for host in world.hosts.values():
             host.disk.extra_sync_s = 0.0
-        await self._beats(10.0, 16.0)
+        await self._sleep_heartbeats(10.0, 16.0)
         new = world.leader()
         if new is not None and new is not leader:
             world.flood(new, 2 * tail)
-            await self._beats(1.0, 3.0)
+            await self._sleep_heartbeats(1.0, 3.0)
             if random.random() < 0.5:  # forces repair by snapshot
                 for name in rest:
                     if serves(world.hosts[name]):
@@ -492,44 +492,44 @@ class Chaos(MachineFaults):
             world.network.reset_connections(leader.name, name)
         self._fault("heal", "after a doubt")
         world.heal_links()
-        await self._beats(4.0, 8.0)
+        await self._sleep_heartbeats(4.0, 8.0)
 
     async def _relapse_steps(self) -> None:
         world = self._world
-        found = self._with_friend()
+        found = self._pick_leader_and_follower()
         if found is None:
             return
-        leader, friend, others = found
-        self._fault("relapse", f"{leader.name}, {friend} gets a snapshot", until=LINKS)
-        world.network.isolate(friend, self._names())
-        await self._beats(0.0, 1.0)
+        leader, follower, others = found
+        self._fault("relapse", f"{leader.name}, {follower} gets a snapshot", until=LINKS)
+        world.network.isolate(follower, self._names())
+        await self._sleep_heartbeats(0.0, 1.0)
         world.flood(leader, 160)
         world.ask(leader, 200)  # advances the read round beyond that of the next incarnation
-        await self._beats(5.0, 10.0)
+        await self._sleep_heartbeats(5.0, 10.0)
         for name in (leader.name, *others):
             if serves(world.hosts[name]):
                 world.hosts[name].app.compact(0)
         # Drop buffered appends, which would make the snapshot unnecessary.
         for name in (leader.name, *others):
-            world.network.reset_connections(name, friend)
+            world.network.reset_connections(name, follower)
         world.heal_links()
         for _ in range(30):
-            await self._beats(0.5, 1.0)
-            if _installs(world.hosts[friend]):
+            await self._sleep_heartbeats(0.5, 1.0)
+            if _is_installing(world.hosts[follower]):
                 break
         world.kill(leader)
         world.restart_later(leader, 0.05)
         for _ in range(30):
-            await self._beats(1.0, 1.0)
+            await self._sleep_heartbeats(1.0, 1.0)
             if world.leader() is leader:
                 break
             self._transfer(leader)
-        await self._seconds(world.plan.install_s)
+        await self._sleep(world.plan.install_s)
         # Late responses have arrived. The isolated leader must still confirm its reads.
         self._fault("isolate", f"{leader.name} after a relapse", until=LINKS)
         world.network.isolate(leader.name, self._names())
         for _ in range(14):
-            await self._beats(1.0, 1.0)
+            await self._sleep_heartbeats(1.0, 1.0)
             new = world.leader()
             if new is not None and new is not leader:
                 world.flood(new, 3)  # clients of the old leader have not switched yet
@@ -549,15 +549,15 @@ class Chaos(MachineFaults):
         if is_dead:
             world.kill(host)
         else:
-            world.network.isolate(host.name, self._everyone())
-        self._is_quiet = True
+            world.network.isolate(host.name, self._all_machines())
+        self._is_suspended = True
         world.absent = host.name
         for _ in range(4):
             for other in world.serving()[:1]:
                 world.flood(other, 16)
             # Wait until retention stops waiting for this replica and deletes messages.
-            await self._seconds(0.6 * world.plan.retention_s + 0.2)
-        self._is_quiet = False
+            await self._sleep(0.6 * world.plan.retention_s + 0.2)
+        self._is_suspended = False
         if random.random() < deadly:
             # Catching up takes dozens of disk operations: files, marker, log and state.
             power = random.random() < 0.5 and world.plan.flush == "sync"
@@ -573,7 +573,7 @@ class Chaos(MachineFaults):
         if "resets" in world.plan.features:
             # Make the replica leader to expose state left over from before the snapshot.
             for _ in range(40):
-                await self._beats(1.0, 1.0)
+                await self._sleep_heartbeats(1.0, 1.0)
                 if world.leader() is host:
                     break
                 self._transfer(host)

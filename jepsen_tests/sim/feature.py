@@ -10,17 +10,17 @@ from typing import Any
 from dledger.model import MessageQueue
 from jepsen_tests.history import Send, queue_name
 from jepsen_tests.sim.broker_client import Client, Clients
-from jepsen_tests.sim.retention import Dropped
+from jepsen_tests.sim.retention import DeletionTracker
 from jepsen_tests.sim.retention import value_of as value_in
 from jepsen_tests.sim.world import World
 
-REST_S = 0.1
+BACKOFF_S = 0.1
 DRAIN_S = 40.0
 _ARRIVING_S = 0.5  # time for delayed data to arrive once its connection resumes
 _DELIVERY_S = 1.5
 
 
-def place(queue: MessageQueue) -> str:
+def history_name(queue: MessageQueue) -> str:
     """Return the name that identifies a queue in the history."""
     return queue_name(queue.topic, queue.broker_name, queue.queue_id)
 
@@ -61,7 +61,7 @@ class Feature:
         """The time by which all data delayed by partitions has arrived."""
         return self.world.network.quiet_at + _ARRIVING_S
 
-    def note_due(self, sent: Send) -> None:
+    def record_due(self, sent: Send) -> None:
         """Record the due time of a completed delayed send."""
         delay_s = sent.delay_ms / 1000
         self._due_s = max(self._due_s, sent.ret / 1e9 + delay_s)
@@ -107,5 +107,5 @@ class Feature:
 
     def dropped(self, topic: str) -> set[int]:
         """Return a topic's values that retention or topic deletion removed."""
-        dropped: Dropped = self.world.dropped  # type: ignore[attr-defined]
+        dropped: DeletionTracker = self.world.dropped  # type: ignore[attr-defined]
         return dropped.values.get(topic, set())

@@ -37,7 +37,7 @@ from jepsen_tests.history import (
 from jepsen_tests.sim.broker_client import Client, Clients
 from jepsen_tests.sim.changing_topic import ChangingTopic
 from jepsen_tests.sim.delays import Delays
-from jepsen_tests.sim.feature import REST_S, Feature, body_of, place, value_of
+from jepsen_tests.sim.feature import BACKOFF_S, Feature, body_of, history_name, value_of
 from jepsen_tests.sim.pops import Pops
 from jepsen_tests.sim.resets import Resets
 from jepsen_tests.sim.world import LivenessError, definite
@@ -84,7 +84,7 @@ class Offsets(Feature):
                 known = await self._fetch(consumer, process, group, queue)
             if not known:
                 process = self.clients.process()
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(BACKOFF_S)
         await consumer.close()
 
     async def _commit(
@@ -98,7 +98,7 @@ class Offsets(Feature):
         record = Commit(
             process=process,
             group=group,
-            queue=place(queue),
+            queue=history_name(queue),
             offset=offset,
             inv=self.world.now_ns(),
             ret=0,
@@ -120,7 +120,7 @@ class Offsets(Feature):
         record = Fetch(
             process=process,
             group=group,
-            queue=place(queue),
+            queue=history_name(queue),
             inv=self.world.now_ns(),
             ret=0,
             status="ok",
@@ -142,7 +142,7 @@ class Transactions(Feature):
     def __init__(self, clients: Clients) -> None:
         super().__init__(clients)
         client = self._client = clients.clients[0]
-        self._unsettled: dict[Value, SendResult] = {}
+        self._unresolved: dict[Value, SendResult] = {}
         self._producer = AsyncTransactionProducer(
             "sim-transactions",
             checker=self._check,
@@ -152,7 +152,7 @@ class Transactions(Feature):
             clock=client.clock,
             unique_keys=client.unique_keys,
         )
-        self._asked = clients.process()
+        self._check_back_process = clients.process()
 
     async def start(self) -> None:
         """Start the producer."""
@@ -180,12 +180,12 @@ class Transactions(Feature):
             if half is not None:
                 state, is_left = self.fate(value)
                 if is_left:
-                    self._unsettled[value] = half
+                    self._unresolved[value] = half
                 elif not await self._finish_soon(process, value, half, state):
                     half = None
             if half is None:
                 process, sequence = self.clients.process(), 0
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(BACKOFF_S)
 
     async def _half(self, process: int, value: int) -> SendResult | None:
         record = Half(
@@ -221,15 +221,15 @@ class Transactions(Feature):
     ) -> bool:
         begin = self.world.now_ns()
         result = await self._producer.finish(half, state)
-        self._note_end(process, value, state, begin, is_ended=result.is_ended)
+        self._record_resolution(process, value, state, begin, is_ended=result.is_ended)
         if result.is_ended:
             self.world.on_acknowledged()
-            self._unsettled.pop(value, None)
+            self._unresolved.pop(value, None)
         else:
-            self._unsettled[value] = half
+            self._unresolved[value] = half
         return result.is_ended
 
-    def _note_end(
+    def _record_resolution(
         self, process: int, value: Value, state: TransactionState, begin: int, *, is_ended: bool
     ) -> None:
         self.world.history.append(
@@ -240,32 +240,32 @@ class Transactions(Feature):
                 inv=begin,
                 ret=self.world.now_ns(),
                 status="ok" if is_ended else "info",
-                check_back=process == self._asked,
+                check_back=process == self._check_back_process,
             )
         )
 
     async def _check(self, message: ReceivedMessage) -> TransactionState:
         value, now = value_of(message.body), self.world.now_ns()
-        self.world.history.append(CheckBack(process=self._asked, value=value, t=now))
+        self.world.history.append(CheckBack(process=self._check_back_process, value=value, t=now))
         state, _ = self.fate(value)
-        self._note_end(self._asked, value, state, now, is_ended=False)
+        self._record_resolution(self._check_back_process, value, state, now, is_ended=False)
         return state
 
     async def settle(self) -> None:
         """Resolve all open transactions."""
 
         async def end_all() -> None:
-            for value, half in sorted(self._unsettled.items(), key=lambda item: str(item[0])):
+            for value, half in sorted(self._unresolved.items(), key=lambda item: str(item[0])):
                 await self._finish(self.clients.process(), value, half, self.fate(value)[0])
 
         deadline = self.deadline()
-        while self._unsettled or self._has_open_halves():
+        while self._unresolved or self._has_open_half_messages():
             if self.world.loop.time() > deadline:
-                raise LivenessError(f"{len(self._unsettled)} transactions remain unresolved")
+                raise LivenessError(f"{len(self._unresolved)} transactions remain unresolved")
             await self._client.process.spawn(end_all())
             await asyncio.sleep(0.5)
 
-    def _has_open_halves(self) -> bool:
+    def _has_open_half_messages(self) -> bool:
         """Return whether a half message may still be waiting for a check-back."""
         hosts = self.world.healthy()
         if not all(host.is_running for host in hosts):
@@ -283,7 +283,7 @@ class Members(Feature):
         self._drained = asyncio.Event()
         self._settling = False
         self._tasks: list[asyncio.Task[None]] = []
-        self._lives = 0
+        self._incarnation = 0
         self._topics: list[str] = []
 
     async def start(self) -> None:
@@ -297,14 +297,14 @@ class Members(Feature):
         random = self.random(client.process.name)
         while not self._drained.is_set():
             leave_at = self.world.loop.time() + random.uniform(3.0, 9.0)
-            await self._live(client, leave_at)
+            await self._run_incarnation(client, leave_at)
             if not self._drained.is_set():
                 await asyncio.sleep(random.uniform(0.2, 1.5))
-            await asyncio.sleep(max(0.0, self.clients.away_until - self.world.loop.time()))
+            await asyncio.sleep(max(0.0, self.clients.paused_until - self.world.loop.time()))
 
-    async def _live(self, client: Client, leave_at: float) -> None:
-        self._lives += 1
-        name = f"{client.process.name}.{self._lives}"
+    async def _run_incarnation(self, client: Client, leave_at: float) -> None:
+        self._incarnation += 1
+        name = f"{client.process.name}.{self._incarnation}"
         consumer = AsyncPushConsumer(
             GROUP,
             subscriptions=dict.fromkeys(self._topics, "*"),
@@ -325,7 +325,7 @@ class Members(Feature):
         while not self._drained.is_set():
             if self.world.loop.time() >= leave_at and not self._settling:
                 break
-            if self.world.loop.time() < self.clients.away_until:
+            if self.world.loop.time() < self.clients.paused_until:
                 break
             delivery = await consumer.reader.deliveries.take(TAKE_S)
             for queue in [queue for queue, window in windows.items() if window.dropped]:
@@ -343,12 +343,14 @@ class Members(Feature):
             if queue in windows:
                 self._revoke(windows, queue, name)
             windows[queue] = delivery.window
-            self.world.history.append(Assign(group=GROUP, consumer=name, queue=place(queue), t=now))
+            self.world.history.append(
+                Assign(group=GROUP, consumer=name, queue=history_name(queue), t=now)
+            )
         message = delivery.message
         common: dict[str, Any] = {
             "group": GROUP,
             "consumer": name,
-            "queue": place(queue),
+            "queue": history_name(queue),
             "offset": message.queue_offset,
             "value": value_of(message.body),
         }
@@ -359,7 +361,7 @@ class Members(Feature):
     def _revoke(self, windows: dict[MessageQueue, Any], queue: MessageQueue, name: str) -> None:
         del windows[queue]
         self.world.history.append(
-            Revoke(group=GROUP, consumer=name, queue=place(queue), t=self.world.now_ns())
+            Revoke(group=GROUP, consumer=name, queue=history_name(queue), t=self.world.now_ns())
         )
 
     async def settle(self) -> None:
@@ -370,34 +372,34 @@ class Members(Feature):
         self._settling = True
         deadline = self.deadline()
         client = self.clients.clients[0]
-        asker = AsyncPullConsumer(
+        observer = AsyncPullConsumer(
             GROUP,
             nameserver=client.nameserver,
             config=PullConsumerConfig(session=client.session_named("asker")),
             clock=client.clock,
         )
-        await client.process.spawn(asker.start())
+        await client.process.spawn(observer.start())
         while self.world.loop.time() < self.arrived_at or not await client.process.spawn(
-            self._is_complete(asker)
+            self._is_complete(observer)
         ):
             if self.world.loop.time() > deadline:
                 raise LivenessError("the consumer group did not consume all messages in time")
             await asyncio.sleep(0.3)
-        await client.process.spawn(asker.close())
+        await client.process.spawn(observer.close())
         self._drained.set()
         await asyncio.wait(self._tasks)
         self.world.history.append(Group(group=GROUP, topics=self._topics, drained=True))
 
-    async def _is_complete(self, asker: AsyncPullConsumer) -> bool:
+    async def _is_complete(self, observer: AsyncPullConsumer) -> bool:
         try:
             for topic in self._topics:
                 try:
-                    queues = await asker.queues(topic)
+                    queues = await observer.queues(topic)
                 except RouteNotFoundError:
                     continue  # the topic was never created
                 for queue in queues:
-                    end = await asker.offset_max(queue)
-                    if end and (await asker.committed(queue) or 0) < end:
+                    end = await observer.offset_max(queue)
+                    if end and (await observer.committed(queue) or 0) < end:
                         return False
         except DLedgerError:
             return False

@@ -13,7 +13,7 @@ from typing import Any
 from dledger.errors import DiskFullError, DLedgerError
 from jepsen_tests.sim.loop import PROCESS, HostClock, Process, VirtualLoop
 from jepsen_tests.sim.network import Network
-from jepsen_tests.sim.state_disk import needs_room, no_room
+from jepsen_tests.sim.state_disk import needs_space, no_space_error
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.log.group_commit import SyncSource, SyncWork, run_work
 
@@ -67,9 +67,9 @@ class Disk:
     def change_file(self, operation: str, path: Path) -> None:
         """Apply disk faults to a change of a real file; see `state_disk`."""
         self._called(operation, path)
-        if self.is_full and needs_room(operation, path):
+        if self.is_full and needs_space(operation, path):
             self.refused += 1
-            raise no_room(path)
+            raise no_space_error(path)
 
     def write_state(self) -> None:
         """Apply disk faults to an LMDB write transaction."""
@@ -227,7 +227,7 @@ class Host:
         self.is_edited = False  # the current process has an edited replica list
         network.add_machine(name, address)
 
-    def hold_up_at(self, readings: int, seconds: float) -> None:
+    def preempt_at(self, readings: int, seconds: float) -> None:
         """Stall the process for `seconds` just before its `readings`-th clock reading."""
         left = readings
 
@@ -239,7 +239,7 @@ class Host:
             left -= 1
             if left <= 0:
                 self.clock.before_reading = None
-                self.loop.hold_up(process, seconds)
+                self.loop.preempt(process, seconds)
 
         self.clock.before_reading = before
 

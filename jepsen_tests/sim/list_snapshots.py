@@ -33,7 +33,7 @@ class ListState:
 
 
 @dataclass
-class Shelf:
+class SnapshotStorage:
     """A host's snapshot storage, modelled as always durable."""
 
     newest: tuple[int, bytes] | None = None
@@ -41,11 +41,11 @@ class Shelf:
     catch_up_index: int = 0
 
 
-def shelf_of(host: Host) -> Shelf:
+def snapshot_storage_of(host: Host) -> SnapshotStorage:
     """Return a host's snapshot storage, creating it if needed."""
-    shelf: Shelf | None = getattr(host, "shelf", None)
+    shelf: SnapshotStorage | None = getattr(host, "shelf", None)
     if shelf is None:
-        shelf = Shelf()
+        shelf = SnapshotStorage()
         host.shelf = shelf  # type: ignore[attr-defined]
     return shelf
 
@@ -54,7 +54,7 @@ def load_state(host: Host) -> ListState:
     """Return a host's applied state, which reverts to the newest snapshot after a power loss."""
     boot, state = getattr(host, "list_state", (-1, None))
     if boot != host.boots or state is None:
-        newest = shelf_of(host).newest
+        newest = snapshot_storage_of(host).newest
         state = ListState(*_decode(newest[1])) if newest else ListState()
         host.list_state = (host.boots, state)  # type: ignore[attr-defined]
     return state  # type: ignore[no-any-return]
@@ -62,7 +62,7 @@ def load_state(host: Host) -> ListState:
 
 def finish_installation(host: Host, directory: Any, config: StoreConfig) -> int | None:
     """Finish an interrupted installation and return its applied index, or None if there is none."""
-    shelf = shelf_of(host)
+    shelf = snapshot_storage_of(host)
     if shelf.installing is None or shelf.newest is None:
         return None
     with store_errors(directory):  # as the broker does
@@ -72,7 +72,7 @@ def finish_installation(host: Host, directory: Any, config: StoreConfig) -> int 
     return state.applied_index
 
 
-def _replace(host: Host, state: ListState, shelf: Shelf) -> None:
+def _replace(host: Host, state: ListState, shelf: SnapshotStorage) -> None:
     newest = shelf.newest
     if newest is not None:
         state.applied_index, state.values = _decode(newest[1])
@@ -139,7 +139,7 @@ class ListSnapshots:
         self._host = host
         self._log = log
         self._state = state
-        self._shelf = shelf_of(host)
+        self._storage = snapshot_storage_of(host)
         self._on_installed = on_installed
         log.subscribe_durable(self._on_durable)
         self._on_durable(log.durable_index)
@@ -147,7 +147,7 @@ class ListSnapshots:
     @property
     def catch_up_index(self) -> int:
         """The highest index at which the state may be ahead of the log; 0 if it may not."""
-        return self._shelf.catch_up_index
+        return self._storage.catch_up_index
 
     def compact(self, keep: int) -> int:
         """Take a snapshot and compact the log, keeping `keep` applied entries.
@@ -156,11 +156,11 @@ class ListSnapshots:
             The number of segments removed.
         """
         log, state = self._log, self._state
-        if not state.applied_index or self._shelf.catch_up_index:
+        if not state.applied_index or self._storage.catch_up_index:
             return 0
         data = msgspec.msgpack.encode((state.applied_index, state.values))
-        self._shelf.newest = (state.applied_index, data)
-        removal = log.release_front(log.offset_end, state.applied_index - keep)
+        self._storage.newest = (state.applied_index, data)
+        removal = log.detach_old_segments(log.offset_end, state.applied_index - keep)
         if removal is None:
             return 0
         removal.run()
@@ -168,7 +168,7 @@ class ListSnapshots:
 
     def open_newest(self) -> Reader | None:
         """Open the newest snapshot, or return None if there is none."""
-        newest = self._shelf.newest
+        newest = self._storage.newest
         return None if newest is None else Reader(*newest)
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> Writer:
@@ -189,7 +189,7 @@ class ListSnapshots:
             if (len(writer.data), zlib.crc32(writer.data)) != (size, crc):
                 done(None, RemoteProtocolError("the snapshot was corrupted in transit"))
                 return
-            shelf = self._shelf
+            shelf = self._storage
             try:
                 if not may_install():
                     raise TransferFailedError(
@@ -207,5 +207,5 @@ class ListSnapshots:
         self._host.loop.call_later(self._install_s, run)
 
     def _on_durable(self, index: int) -> None:
-        if index >= self._shelf.catch_up_index:
-            self._shelf.catch_up_index = 0
+        if index >= self._storage.catch_up_index:
+            self._storage.catch_up_index = 0

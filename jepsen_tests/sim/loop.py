@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 START_S = 1_000.0
 WALL_START_MS = 1_700_000_000_000
-STALL_TURNS_MAX = 200_000
+STALL_ITERATIONS_MAX = 200_000
 TICK_S = 1e-6
 
 
@@ -38,7 +38,7 @@ class Process:
         self.name = name
         self.is_alive = True
         self.is_paused = False
-        self.held: deque[asyncio.Handle] = deque()
+        self.deferred: deque[asyncio.Handle] = deque()
         # Keep tasks alive: garbage collecting a pending coroutine would run its `finally` blocks at
         # a nondeterministic time.
         self.tasks: list[asyncio.Task[Any]] = []
@@ -61,13 +61,13 @@ class Process:
         """Resume the process and schedule its deferred callbacks."""
         self.is_paused = False
         if self.is_alive:
-            self.loop.release(self.held)
-        self.held.clear()
+            self.loop.release(self.deferred)
+        self.deferred.clear()
 
     def kill(self) -> None:
         """Kill the process. The network closes its connections separately."""
         self.is_alive = False
-        self.held.clear()
+        self.deferred.clear()
 
 
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
@@ -127,7 +127,7 @@ class VirtualTask(asyncio.Task[Any]):
 _BaseLoop: Any = asyncio.BaseEventLoop
 
 
-class Connecting(Protocol):
+class NetworkInterface(Protocol):
     """The interface of the simulated network that the loop uses."""
 
     def listen(self, process: Process, factory: Any, port: int) -> Any:
@@ -142,35 +142,35 @@ class Connecting(Protocol):
 class VirtualLoop(_BaseLoop):  # type: ignore[misc]
     """An event loop that jumps to the next timer whenever no callback is ready."""
 
-    network: Connecting
+    network: NetworkInterface
     get_debug = bool  # called by every future; returns False without a Python frame
 
     def __init__(self) -> None:
         super().__init__()
         self._now = START_S
         self._timer_cancelled_count: int = 0
-        self._still_turns = 0
+        self._iterations_without_progress = 0
         self._sequence = 0
-        self._held_up_since: float | None = None
+        self._preempted_at: float | None = None
         self._timers: list[tuple[float, int, Any]] = []
         self.problems: list[str] = []
         self.processes: list[Process] = []
         self._tasks_made = 0
         self.create_future = functools.partial(asyncio.Future, loop=self)
-        self.set_exception_handler(self._note_problem)
+        self.set_exception_handler(self._record_problem)
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
         return self._now
 
-    def hold_up(self, process: Process, seconds: float) -> None:
+    def preempt(self, process: Process, seconds: float) -> None:
         """Preempt a process inside the current callback, as the OS scheduler might.
 
         The rest of the callback and the process's other callbacks run `seconds` later. Other
         processes continue from the current time.
         """
-        if self._held_up_since is None and not process.is_paused:
-            self._held_up_since = self._now
+        if self._preempted_at is None and not process.is_paused:
+            self._preempted_at = self._now
             self._now += seconds
             process.pause()
             self.call_later(0.0, process.resume, context=contextvars.Context())
@@ -263,7 +263,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
                     if not process.is_alive:
                         continue
                     if process.is_paused:
-                        process.held.append(handle)
+                        process.deferred.append(handle)
                         continue
                 try:
                     context.run(handle._callback, *handle._args)
@@ -273,8 +273,8 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
                     self.call_exception_handler(
                         {"message": f"Exception in callback {handle!r}", "exception": error}
                     )
-                if self._held_up_since is not None:
-                    self._now, self._held_up_since = self._held_up_since, None
+                if self._preempted_at is not None:
+                    self._now, self._preempted_at = self._preempted_at, None
             if self._stopping:
                 return
 
@@ -288,13 +288,13 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
             self._timer_cancelled_count -= 1
             heappop(scheduled)[2]._scheduled = False
         if ready:
-            self._still_turns += 1
-            if self._still_turns > STALL_TURNS_MAX:
+            self._iterations_without_progress += 1
+            if self._iterations_without_progress > STALL_ITERATIONS_MAX:
                 raise SimulationStuckError(
                     f"livelock: callbacks are always ready at {self._now:.3f}"
                 )
         elif scheduled:
-            self._still_turns = 0
+            self._iterations_without_progress = 0
             if scheduled[0][0] > self._now:
                 self._now = scheduled[0][0]
         elif not self._stopping:
@@ -325,7 +325,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
     def _write_to_self(self) -> None:
         """Do nothing: the loop never blocks, so it needs no wakeup."""
 
-    def _note_problem(self, _loop: Any, context: dict[str, Any]) -> None:
+    def _record_problem(self, _loop: Any, context: dict[str, Any]) -> None:
         error = context.get("exception")
         process = PROCESS.get()
         if isinstance(error, PowerLossError) or (process is not None and not process.is_alive):

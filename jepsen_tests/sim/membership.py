@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 from dledger.errors import DLedgerError
 from dledger.raft.group_configuration import Configuration
 from jepsen_tests.sim.host import Host
-from jepsen_tests.sim.list_snapshots import Shelf
+from jepsen_tests.sim.list_snapshots import SnapshotStorage
 
 if TYPE_CHECKING:
     from jepsen_tests.sim.world import World
 
 RAFT_PORT = 10_912
-OUT = "not a member of the group"
+NOT_A_MEMBER = "not a member of the group"
 _RETRY_S = 0.1
-_ANSWER_S = 6.0
+_RESPONSE_TIMEOUT_S = 6.0
 REJOIN_BOUND_S = 20.0
 
 
@@ -53,7 +53,7 @@ class Operator:
         world = self._world
         world.trace.fault("rebuild", f"{host.name}, away for {stay_away_s} s")
         world.outside.add(host.name)
-        was_refused, host.refused = host.refused, OUT
+        was_refused, host.refused = host.refused, NOT_A_MEMBER
         if self._random.random() < 0.5:
             world.kill(host)  # otherwise it runs until it learns of its removal
         if not await self._leave(host, until):
@@ -68,7 +68,7 @@ class Operator:
         await self.rejoin(host, until)
 
     async def _leave(self, host: Host, until: float) -> bool:
-        found = await self._ask(
+        found = await self._apply_change(
             lambda node: node.changes.remove(host.name), self._is_out, host, until
         )
         return found is not None
@@ -78,7 +78,7 @@ class Operator:
         world = self._world
         raft_address = f"{host.address}:{RAFT_PORT}"
         # Use only the leader: a lagging replica may still list the old incarnation.
-        joined = await self._ask(
+        joined = await self._apply_change(
             lambda node: node.changes.add(host.name, self.address(host), raft_address),
             self._is_in,
             host,
@@ -108,7 +108,7 @@ class Operator:
         world = self._world
         world.kill(host)
         host.disk.replace(type(host.disk.files)(capacity_bytes=host.disk.files.capacity_bytes))
-        host.shelf = Shelf()  # type: ignore[attr-defined]
+        host.shelf = SnapshotStorage()  # type: ignore[attr-defined]
         host.list_state = (-1, None)  # type: ignore[attr-defined]
         host.damaged = []
         host.refused = None
@@ -122,7 +122,7 @@ class Operator:
             host = world.hosts[name]
             if self._newest().member(name) is not None and not self._votes(host):
                 # After an interrupted rebuild, this incarnation may have lost durable state.
-                host.refused = OUT
+                host.refused = NOT_A_MEMBER
                 await self._leave(host, deadline)
             if not self._votes(host):
                 await self.rejoin(host, deadline)
@@ -154,7 +154,7 @@ class Operator:
             found is not None and found.is_voter and node.identity.incarnation == found.incarnation
         )
 
-    async def _ask(
+    async def _apply_change(
         self,
         change: Callable[[Any], Coroutine[Any, Any, Configuration]],
         is_done: Callable[[Configuration, Host], bool],
@@ -179,7 +179,7 @@ class Operator:
             leader = world.leader()
             if leader is not None and leader.process is not None:
                 task = leader.process.spawn(attempt(leader.app.node))
-                await asyncio.wait({task}, timeout=_ANSWER_S)
+                await asyncio.wait({task}, timeout=_RESPONSE_TIMEOUT_S)
             if not outcome:
                 await asyncio.sleep(_RETRY_S)
         return outcome[0] if outcome else None

@@ -16,12 +16,12 @@ from typing import Any
 
 from jepsen_tests.sim.connection import Endpoint, Pipe
 from jepsen_tests.sim.loop import Process, VirtualLoop
-from jepsen_tests.sim.network_state import LinkState, Listener, Machine, Medium
+from jepsen_tests.sim.network_state import LinkState, Listener, Machine, NetworkState
 
 SYN_RETRY_S = 0.25
 
 
-class Network(Medium):
+class Network(NetworkState):
     """The simulated network, with fault injection and connection setup."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Network(Medium):
             if link.rate:
                 link.rate = 0.0
                 for pipe in list(self.pipes.get(pair, {}).values()):
-                    pipe.hurry()
+                    pipe.flush_throttled()
             if pair[0] != pair[1]:
                 link.delay_s, link.jitter_s = self.delay_s, self.jitter_s
 
@@ -98,7 +98,7 @@ class Network(Medium):
         """Close the sockets of a dead process, as the kernel would."""
         self._unlisten(process)
         for endpoint in list(process.endpoints.values()):
-            endpoint.vanish(told=True)
+            endpoint.mark_dead(notify_peer=True)
         process.endpoints.clear()
 
     def power_off(self, name: str, process: Process | None) -> None:
@@ -108,7 +108,7 @@ class Network(Medium):
         if process is not None:
             self._unlisten(process)
             for endpoint in list(process.endpoints.values()):
-                endpoint.vanish(told=False)
+                endpoint.mark_dead(notify_peer=False)
             process.endpoints.clear()
 
     def power_on(self, name: str) -> None:

@@ -24,7 +24,7 @@ class Stream(Protocol):
         """Resume delivery after `delay_s`."""
         ...
 
-    def hurry(self) -> None:
+    def flush_throttled(self) -> None:
         """Deliver the data queued behind a rate limit immediately."""
         ...
 
@@ -55,7 +55,7 @@ class Machine:
         self.ports: dict[int, Listener] = {}
 
 
-class Medium:
+class NetworkState:
     """The machines, links, streams and delivery statistics of the network."""
 
     def __init__(
@@ -102,7 +102,7 @@ class Listener:
 
     def __init__(
         self,
-        network: Medium,
+        network: NetworkState,
         machine: Machine,
         port: int,
         factory: Callable[[], Any],

@@ -27,7 +27,7 @@ class Oracle:
 
     def __init__(self, loop: VirtualLoop, start_s: float, replicas: Sequence[str]) -> None:
         self._loop = loop
-        self._everybody = tuple(replicas)  # the initial members
+        self._initial_voters = tuple(replicas)  # the initial members
         self._logs: dict[str, Any] = {}  # the log that each replica opened last
         self._boots: dict[str, int] = {}  # the host's boot count when the log was opened
         self._held: dict[str, dict[int, int]] = {}  # per replica: entry index to term
@@ -236,7 +236,7 @@ class Oracle:
         committed = self._committed
         places = [at for at in self._voters if committed.get(at[0], (None,))[0] == at[1]]
         newest = max(places, default=None)
-        found = [self._everybody if newest is None else self._voters[newest]]
+        found = [self._initial_voters if newest is None else self._voters[newest]]
         for held in self._held.values():
             if held.get(index) == term:
                 found += [

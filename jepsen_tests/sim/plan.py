@@ -42,18 +42,18 @@ FAULTS = (
 # `aim`), so they do not change a seed's other faults.
 AIMED = "doubt"
 AIMED_SHARE = 0.25
-UNAWARE_SHARE = 0.25
-BESIDE = {"hold-up": 0.15, "edited-replicas": 0.08, "stranger": 0.05, "bad-start": 0.08}
+DEPOSED_SHARE = 0.25
+EXTRA_FAULT_SHARES = {"hold-up": 0.15, "edited-replicas": 0.08, "stranger": 0.05, "bad-start": 0.08}
 # Self-healing faults of the broker layer; also drawn separately.
 STALL_SHARE = 0.25
 OFF_BY_DAYS = "wrong-days"
 OFF_BY_DAYS_SHARE = 0.08
-FORGETFUL_SHARE = 0.4
+RETENTION_SHARE = 0.4
 CHANGES_SHARE = 0.4
 ASYNC_SHARE = 0.12
-BRIEF = 0.3
+DURATION_FACTOR = 0.3
 NAPS_SHARE = 0.1
-UNBORNE = (
+ASYNC_UNSAFE_FAULTS = (
     "bad-start",
     "power",
     "power-leader",
@@ -168,32 +168,34 @@ def make_plan(
 def plan_for(layer: str, plan: Plan) -> Plan:
     """Add layer-specific faults and options, drawn with separate generators."""
     random = Random(f"beside/{plan.seed}")
-    for name, share in BESIDE.items():
+    for name, share in EXTRA_FAULT_SHARES.items():
         if random.random() < share and plan.weights:
             weight = sum(plan.weights.values()) * random.choice((0.1, 0.5))
             plan = replace(plan, weights={**plan.weights, name: weight})
     if layer == "raft" and random.random() < NAPS_SHARE:
         return replace(plan, weights={"nap": 1.0}, changes_gap_s=0.0)
     if layer == "raft":
-        return replaced_unawares(aim(plan))
-    return written_back(installing(stalling(moving(forgetful(brief(plan))))))
+        return with_deposed_leaders(aim(plan))
+    return with_async_flush(
+        with_install_time(with_stalls(with_resets(with_retention(shortened(plan)))))
+    )
 
 
-def replaced_unawares(plan: Plan) -> Plan:
+def with_deposed_leaders(plan: Plan) -> Plan:
     """For some seeds, add faults that depose a leader without its knowledge.
 
     Also draw the duration of snapshot installations.
     """
     random = Random(f"install/{plan.seed}")
     plan = replace(plan, install_s=random.choice((0.01, 0.01, 0.3, 1.5)))
-    if not plan.weights or random.random() >= UNAWARE_SHARE:
+    if not plan.weights or random.random() >= DEPOSED_SHARE:
         return plan
     kind = random.choice(("sever", "relapse"))
     weights = {**plan.weights, kind: sum(plan.weights.values())}
     return replace(plan, weights=weights, install_s=1.5 if kind == "relapse" else plan.install_s)
 
 
-def brief(plan: Plan) -> Plan:
+def shortened(plan: Plan) -> Plan:
     """Shorten the plan and usually use three replicas, since brokers cost more CPU.
 
     Most bugs show early in a run, so many short runs find more than a few long runs.
@@ -201,7 +203,7 @@ def brief(plan: Plan) -> Plan:
     random = Random(f"brief/{plan.seed}")
     return replace(
         plan,
-        seconds=round(BRIEF * plan.seconds, 1),
+        seconds=round(DURATION_FACTOR * plan.seconds, 1),
         replicas=3 if random.random() < 0.85 else plan.replicas,
         clients=min(plan.clients, 2),
         rate=min(plan.rate, 20.0),
@@ -209,7 +211,7 @@ def brief(plan: Plan) -> Plan:
     )
 
 
-def forgetful(plan: Plan) -> Plan:
+def with_retention(plan: Plan) -> Plan:
     """Add more workloads and, for some seeds, a short retention time.
 
     With short retention, the plan also writes enough data for segments to be deleted, and takes
@@ -224,7 +226,7 @@ def forgetful(plan: Plan) -> Plan:
         snapshot_s=random.choice((1.5, 6.0, 300.0)),
         changes_gap_s=plan.changes_gap_s if random.random() < CHANGES_SHARE else 0.0,
     )
-    if random.random() >= FORGETFUL_SHARE:
+    if random.random() >= RETENTION_SHARE:
         return plan
     weights = dict(plan.weights)
     if weights:
@@ -238,14 +240,14 @@ def forgetful(plan: Plan) -> Plan:
     )
 
 
-def moving(plan: Plan) -> Plan:
+def with_resets(plan: Plan) -> Plan:
     """Add the offset reset workload for some seeds."""
     if Random(f"resets/{plan.seed}").random() >= MORE_SHARE:
         return plan
     return replace(plan, features=(*plan.features, "resets"))
 
 
-def stalling(plan: Plan) -> Plan:
+def with_stalls(plan: Plan) -> Plan:
     """For some seeds, add disk stalls that make proposals time out.
 
     The leader keeps leading, because the followers still respond. Some seeds also get a wall clock
@@ -264,13 +266,13 @@ def stalling(plan: Plan) -> Plan:
     return replace(plan, weights=weights, proposal_timeout_ms=timeout_ms)
 
 
-def installing(plan: Plan) -> Plan:
+def with_install_time(plan: Plan) -> Plan:
     """Draw a snapshot installation time, up to that of a multi-gigabyte snapshot."""
     random = Random(f"install/{plan.seed}")
     return replace(plan, install_s=random.choice((0.01, 0.01, 0.5, 3.0)))
 
 
-def written_back(plan: Plan) -> Plan:
+def with_async_flush(plan: Plan) -> Plan:
     """For some seeds, use `flush = "async"` with only the faults that it tolerates.
 
     These are process crashes, and power loss on one follower at a time while all other replicas are
@@ -282,7 +284,9 @@ def written_back(plan: Plan) -> Plan:
     if random.random() < 0.3:
         weights = {"power-follower": 1.0}
         return replace(plan, flush="async", weights=weights, delay_s=0.001, jitter_s=0.001)
-    weights = {name: weight for name, weight in plan.weights.items() if name not in UNBORNE}
+    weights = {
+        name: weight for name, weight in plan.weights.items() if name not in ASYNC_UNSAFE_FAULTS
+    }
     return replace(plan, flush="async", weights=weights, changes_gap_s=0.0)
 
 

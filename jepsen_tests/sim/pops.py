@@ -34,7 +34,7 @@ from dledger.message import Message, Property, ReceivedMessage, decode_receipt
 from dledger.model import GroupConfig
 from jepsen_tests.history import Append, make_value, queue_name
 from jepsen_tests.sim.broker_client import BROKER_NAME, Client, Clients
-from jepsen_tests.sim.feature import REST_S, Feature, body_of, value_of
+from jepsen_tests.sim.feature import BACKOFF_S, Feature, body_of, value_of
 from jepsen_tests.sim.world import LivenessError, definite
 
 POPS = "sim-pops"
@@ -43,11 +43,11 @@ TAGS = ("a", "b")
 CLOCK_S = 0.002  # rounding error of two millisecond clocks
 PAUSE_S = 0.05
 
-Place = tuple[int, int]  # (queue ID, offset)
+MessageKey = tuple[int, int]  # (queue ID, offset)
 
 
 @dataclass(slots=True)
-class Out:
+class Lease:
     """The latest delivery of a message, definitely leased in `[begin_s, end_s)`.
 
     While its ack is in flight, the message must not be redelivered, but later messages may be
@@ -57,93 +57,97 @@ class Out:
     begin_s: float
     end_s: float
     attempt: int
-    is_ending: bool = False
+    is_acking: bool = False
 
 
 @dataclass(slots=True)
-class Judge:
+class PopOracle:
     """The oracle for P1, P2, P3 and P5, which tracks leases and acknowledgements."""
 
     violated: Any
     in_order: bool
-    out: dict[Place, Out] = field(default_factory=dict)
-    done: dict[Place, float] = field(default_factory=dict)
-    handles: dict[Place, list[int]] = field(default_factory=dict)  # pop times
+    out: dict[MessageKey, Lease] = field(default_factory=dict)
+    done: dict[MessageKey, float] = field(default_factory=dict)
+    handles: dict[MessageKey, list[int]] = field(default_factory=dict)  # pop times
 
-    def handed(self, place: Place, pop_ms: int) -> None:
+    def record_handle(self, key: MessageKey, pop_ms: int) -> None:
         """Record a new receipt handle and check that it is unique (P5)."""
-        known = self.handles.setdefault(place, [])
+        known = self.handles.setdefault(key, [])
         if pop_ms in known:
-            self.violated("P5", f"{place}: two deliveries share the receipt handle {pop_ms}")
+            self.violated("P5", f"{key}: two deliveries share the receipt handle {pop_ms}")
         known.append(pop_ms)
 
-    def is_old(self, place: Place, pop_ms: int) -> bool:
+    def is_stale(self, key: MessageKey, pop_ms: int) -> bool:
         """Return whether the message has a newer receipt handle."""
-        return pop_ms < max(self.handles[place])
+        return pop_ms < max(self.handles[key])
 
-    def ended_by_old(self, place: Place, asked_s: float, now_s: float) -> None:
+    def check_stale_ack(self, key: MessageKey, requested_s: float, now_s: float) -> None:
         """Check that an accepted ack with a stale handle did not end a lease (P5)."""
-        out = self.out.get(place)
-        is_out = out is not None and out.begin_s <= asked_s and now_s < out.end_s - CLOCK_S
-        if out is not None and is_out and not out.is_ending:
-            self.violated("P5", f"a stale handle acknowledged delivery {out.attempt} of {place}")
+        out = self.out.get(key)
+        is_out = out is not None and out.begin_s <= requested_s and now_s < out.end_s - CLOCK_S
+        if out is not None and is_out and not out.is_acking:
+            self.violated("P5", f"a stale handle acknowledged delivery {out.attempt} of {key}")
 
-    def given(self, place: Place, asked_s: float, now_s: float, invisible_s: float) -> None:
+    def record_delivery(
+        self, key: MessageKey, requested_s: float, now_s: float, invisible_s: float
+    ) -> None:
         """Record a delivery and check P1, P2 and P3."""
-        before = self.out.get(place)
-        if before is not None and before.begin_s <= asked_s and now_s < before.end_s - CLOCK_S:
+        before = self.out.get(key)
+        if before is not None and before.begin_s <= requested_s and now_s < before.end_s - CLOCK_S:
             self.violated(
                 "P1",
                 (
-                    f"{place} was redelivered by a pop from {asked_s:.3f} to {now_s:.3f} "
+                    f"{key} was redelivered by a pop from {requested_s:.3f} to {now_s:.3f} "
                     f"while leased until {before.end_s:.3f}"
                 ),
             )
-        done_s = self.done.get(place)
-        if done_s is not None and done_s < asked_s:
-            self.violated("P2", f"{place} was redelivered after its ack at {done_s:.3f}")
+        done_s = self.done.get(key)
+        if done_s is not None and done_s < requested_s:
+            self.violated("P2", f"{key} was redelivered after its ack at {done_s:.3f}")
         if self.in_order:
             for (queue, offset), earlier in self.out.items():
-                holds = queue == place[0] and offset < place[1] and not earlier.is_ending
-                if holds and earlier.begin_s <= asked_s and now_s < earlier.end_s - CLOCK_S:
-                    self.violated("P3", f"{place} was delivered while offset {offset} was leased")
+                holds = queue == key[0] and offset < key[1] and not earlier.is_acking
+                if holds and earlier.begin_s <= requested_s and now_s < earlier.end_s - CLOCK_S:
+                    self.violated("P3", f"{key} was delivered while offset {offset} was leased")
         attempt = 1 if before is None else before.attempt + 1
-        self.out[place] = Out(now_s, asked_s + invisible_s, attempt)
+        self.out[key] = Lease(now_s, requested_s + invisible_s, attempt)
 
-    def unknown(self, place: Place) -> None:
+    def mark_uncertain(self, key: MessageKey) -> None:
         """Mark a lease as uncertain because a request may make the message visible."""
-        if place in self.out:
-            self.out[place].end_s = 0.0
+        if key in self.out:
+            self.out[key].end_s = 0.0
 
-    def kept(self, place: Place, asked_s: float, now_s: float, invisible_s: float) -> None:
+    def record_renewal(
+        self, key: MessageKey, requested_s: float, now_s: float, invisible_s: float
+    ) -> None:
         """Record a lease renewal."""
-        if place in self.out:
-            self.out[place] = Out(now_s, asked_s + invisible_s, self.out[place].attempt)
+        if key in self.out:
+            self.out[key] = Lease(now_s, requested_s + invisible_s, self.out[key].attempt)
 
-    def ending(self, place: Place) -> None:
+    def record_ack_sent(self, key: MessageKey) -> None:
         """Record that an ack is in flight."""
-        if place in self.out:
-            self.out[place].is_ending = True
+        if key in self.out:
+            self.out[key].is_acking = True
 
-    def acknowledged(self, place: Place, now_s: float) -> bool:
+    def acknowledged(self, key: MessageKey, now_s: float) -> bool:
         """Record an ack and return whether the message was still definitely leased.
 
         After the lease expires, the message may already be dead-lettered, which is also valid.
         """
-        self.done.setdefault(place, now_s)
-        out = self.out.pop(place, None)
+        self.done.setdefault(key, now_s)
+        out = self.out.pop(key, None)
         return out is not None and now_s < out.end_s - CLOCK_S
 
 
 class _OrderedPopper(Popper):
     """A popper that requests ordered delivery, as FIFO consumers do."""
 
-    async def _ask(
+    async def _request(
         self, source: Any, code: RequestCode, ext: dict[str, str], **times: float
     ) -> Any:
         if code in (RequestCode.POP_MESSAGE, RequestCode.NOTIFICATION):
             ext = {**ext, "order": "true"}
-        return await super()._ask(source, code, ext, **times)
+        return await super()._request(source, code, ext, **times)
 
 
 class Pops(Feature):
@@ -164,11 +168,11 @@ class Pops(Feature):
                 if rule in ("P2", "P5"):
                     self.world.oracle.violated(rule, text)
 
-        self._judge = Judge(violated, self._in_order)
+        self._oracle = PopOracle(violated, self._in_order)
         self._sent: dict[int, str] = {}  # tag of each acknowledged send, by value
         self._seen: set[int] = set()  # values that may have been acked
         self._acknowledged: set[int] = set()  # values definitely acked
-        self._old: list[ReceivedMessage] = []  # copies that keep their old handles
+        self._stale: list[ReceivedMessage] = []  # copies that keep their old handles
         self._settling = False
         self._is_over = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -197,7 +201,7 @@ class Pops(Feature):
                 except DLedgerError:
                     if self.world.loop.time() > deadline:
                         raise
-                    await asyncio.sleep(REST_S)
+                    await asyncio.sleep(BACKOFF_S)
         finally:
             await admin.close()
 
@@ -258,17 +262,17 @@ class Pops(Feature):
                 await consumer.start()
                 break
             except DLedgerError:
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(BACKOFF_S)
         while not self._is_over:
             invisible_s = 6.0 if self._settling else random.choice((0.3, 1.0, 4.0))
             try:
                 found = await self._receive(consumer, random.choice((1, 4, 32)), invisible_s)
             except DLedgerError:
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(BACKOFF_S)
                 continue
             for message in found:
                 await self._handle(consumer, message, random)
-            await self._try_old(consumer)
+            await self._try_stale_ack(consumer)
             await asyncio.sleep(PAUSE_S)
         await consumer.close()
 
@@ -276,12 +280,12 @@ class Pops(Feature):
         self, consumer: AsyncSimpleConsumer, count: int, invisible_s: float
     ) -> list[ReceivedMessage]:
         """Receive messages; leases count from the start of the last pop request."""
-        loop, asked_s = self.world.loop, 0.0
+        loop, requested_s = self.world.loop, 0.0
         pop = consumer._popper.pop
 
         async def noted(*arguments: Any, **settings: Any) -> Any:
-            nonlocal asked_s
-            asked_s = loop.time()
+            nonlocal requested_s
+            requested_s = loop.time()
             return await pop(*arguments, **settings)
 
         consumer._popper.pop = noted  # type: ignore[method-assign]
@@ -290,54 +294,58 @@ class Pops(Feature):
         finally:
             consumer._popper.pop = pop  # type: ignore[method-assign]
         for message in found:
-            self._judge.given(_place(message), asked_s, loop.time(), invisible_s)
-            self._judge.handed(_place(message), _pop_ms(message))
+            self._oracle.record_delivery(
+                _message_key(message), requested_s, loop.time(), invisible_s
+            )
+            self._oracle.record_handle(_message_key(message), _pop_ms(message))
         return found
 
-    async def _try_old(self, consumer: AsyncSimpleConsumer) -> None:
+    async def _try_stale_ack(self, consumer: AsyncSimpleConsumer) -> None:
         """Try to acknowledge a message with a stale receipt handle."""
-        judge, loop = self._judge, self.world.loop
-        old = next((had for had in self._old if judge.is_old(_place(had), _pop_ms(had))), None)
+        judge, loop = self._oracle, self.world.loop
+        old = next(
+            (had for had in self._stale if judge.is_stale(_message_key(had), _pop_ms(had))), None
+        )
         if old is None:
             return
-        self._old.remove(old)
-        asked_s = loop.time()
+        self._stale.remove(old)
+        requested_s = loop.time()
         with contextlib.suppress(DLedgerError):  # must fail unless the message is finished
             await consumer.ack(old)
-            judge.ended_by_old(_place(old), asked_s, loop.time())
+            judge.check_stale_ack(_message_key(old), requested_s, loop.time())
 
     async def _handle(
         self, consumer: AsyncSimpleConsumer, message: ReceivedMessage, random: Random
     ) -> None:
-        loop, place, choice = self.world.loop, _place(message), random.random()
+        loop, key, choice = self.world.loop, _message_key(message), random.random()
         if not self._settling:
             if choice < 0.4:
                 had = msgspec.structs.replace(message, properties=dict(message.properties))
-                self._old.append(had)
+                self._stale.append(had)
             if choice < 0.2:
                 return  # no ack, so the message is redelivered
             if choice < 0.4:
                 seconds = random.choice((0.0, 0.5, 3.0))
-                asked_s = loop.time()
-                self._judge.unknown(place)
+                requested_s = loop.time()
+                self._oracle.mark_uncertain(key)
                 try:
                     await consumer.change_invisible_duration(message, seconds)
                 except DLedgerError:
                     return
-                self._judge.kept(place, asked_s, loop.time(), seconds)
-                self._judge.handed(place, _pop_ms(message))
+                self._oracle.record_renewal(key, requested_s, loop.time(), seconds)
+                self._oracle.record_handle(key, _pop_ms(message))
                 if choice < 0.3:
                     return
-        self._judge.ending(place)
+        self._oracle.record_ack_sent(key)
         try:
             await consumer.ack(message)
             self.world.on_acknowledged()
         except DLedgerError as error:
-            self._judge.unknown(place)
+            self._oracle.mark_uncertain(key)
             if not definite(error):
                 self._seen.add(value_of(message.body))  # the ack may have applied
             return
-        if self._judge.acknowledged(place, loop.time()):
+        if self._oracle.acknowledged(key, loop.time()):
             self._acknowledged.add(value_of(message.body))
         self._seen.add(value_of(message.body))
 
@@ -371,7 +379,7 @@ class Pops(Feature):
         return missing and missing - self.values_in(DEAD_LETTER_PREFIX + GROUP) - self.dropped(POPS)
 
 
-def _place(message: ReceivedMessage) -> Place:
+def _message_key(message: ReceivedMessage) -> MessageKey:
     return message.queue_id, message.queue_offset
 
 

@@ -313,7 +313,7 @@ class RaftClients:
             self.acknowledged += 1
             self.progress_at = world.loop.time()
             world.on_acknowledged()
-            self._ask_others(host)
+            self._read_from_stale_leaders(host)
         except DLedgerError as exc:
             status, error = ("fail" if definite(exc) else "info"), str(exc)
         except TimeoutError:
@@ -335,7 +335,7 @@ class RaftClients:
         )
         return bool(status != "info")
 
-    def _ask_others(self, leader: Host) -> None:
+    def _read_from_stale_leaders(self, leader: Host) -> None:
         """Read from any other self-declared leader, which lacks the write just acknowledged."""
 
         async def ask(host: Host) -> None:

@@ -25,10 +25,10 @@ from store.state.feature_tables import RowReader
 from store.state.lmdb_env import DATA_FILE
 from store.state.state_store import MARK_FILE, StateStore
 
-Surroundings = Callable[[], AbstractContextManager[None]]
+PatchContext = Callable[[], AbstractContextManager[None]]
 
 
-def exchanged(*parts: tuple[Any, str, Any]) -> Surroundings:
+def patched(*parts: tuple[Any, str, Any]) -> PatchContext:
     """Return a context manager factory that applies `(owner, name, replacement)` patches."""
 
     @contextmanager
@@ -75,7 +75,7 @@ class KeepsConfirmed(Engine):
         super()._on_append_response(node, message)
 
 
-class AsksBefore(Engine):
+class AcceptsPreviousRound(Engine):
     """A leader that confirms a read with responses to the previous heartbeat round."""
 
     def round_confirmed(self, number: int) -> bool:  # noqa: D102
@@ -100,7 +100,7 @@ def _save_own_vote(self: CommitLog, term: int, voted_for: str | None) -> None:
 _on_replaced: Any = RowReader.on_replaced
 
 
-def _tell_all_but_resets(self: RowReader, callback: Any) -> None:
+def _subscribe_all_but_resets(self: RowReader, callback: Any) -> None:
     if not isinstance(getattr(callback, "__self__", None), PendingResets):
         _on_replaced(self, callback)
 
@@ -111,7 +111,9 @@ _make_resets: Any = ResetProcessor.__init__
 def _make_hasty_resets(self: ResetProcessor, *parts: Any) -> None:
     """Initialize a reset handler that does not flush pending offset commits first."""
     _make_resets(self, *parts)
-    hasty: Any = SimpleNamespace(flush=lambda: None, overtaken=self._commits.overtaken)
+    hasty: Any = SimpleNamespace(
+        flush=lambda: None, discard_proposed=self._commits.discard_proposed
+    )
     self._commits = hasty
 
 
@@ -121,22 +123,22 @@ def _commit_any(self: OffsetProcessor, group: str, topic: str, queue_id: int, of
         self._commits.add(group, topic, queue_id, offset)
 
 
-class _DiesOfStrangers(transport._Outgoing):
+class _CancelsOnForeignServer(transport._Outgoing):
     def data_received(self, data: bytes) -> None:
-        if len(self._answer) + len(data) > HELLO_BYTES_MAX:
+        if len(self._response) + len(data) > HELLO_BYTES_MAX:
             self.accepted.cancel()
         else:
             super().data_received(data)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mended:
+class Regression:
     """A fixed bug: its description and how to plant it again."""
 
     text: str
     layer: Layer = "broker"
     engine: type[Engine] | None = None
-    surroundings: Surroundings = nullcontext
+    surroundings: PatchContext = nullcontext
     aim: Callable[[Plan], Plan] = lambda plan: plan
 
 
@@ -147,69 +149,69 @@ def aimed(**changes: Any) -> Callable[[Plan], Plan]:
 
 FORGETFUL = {"retention_s": 0.5, "body_bytes": 3_000, "rate": 20.0, "replicas": 3}
 
-MENDED: dict[str, Mended] = {
-    "restore-forgotten": Mended(
+REGRESSIONS: dict[str, Regression] = {
+    "restore-forgotten": Regression(
         text="an interrupted restore is not resumed",
-        surroundings=exchanged((StateStore, "open", _open_without_restoring)),
+        surroundings=patched((StateStore, "open", _open_without_restoring)),
         aim=aimed(weights={"bad-start": 1.0}, gap_s=0.5, snapshot_s=0.5, **FORGETFUL),
     ),
-    "halves-dropped": Mended(
+    "halves-dropped": Regression(
         text="open transactions lose their messages to retention",
-        surroundings=exchanged((retention, "keep_open_halves", _keep_nothing)),
+        surroundings=patched((retention, "preserve_half_messages", _keep_nothing)),
     ),
-    "confirmed-kept": Mended(
+    "confirmed-kept": Regression(
         text="entries that a follower lost still count as acknowledged (flush = async)",
         engine=KeepsConfirmed,
         aim=aimed(weights={"power-follower": 1.0}, flush="async", delay_s=0.001, jitter_s=0.001),
     ),
-    "resets-kept": Mended(
+    "resets-kept": Regression(
         text="stale pending resets survive a snapshot installation",
-        surroundings=exchanged((RowReader, "on_replaced", _tell_all_but_resets)),
+        surroundings=patched((RowReader, "on_replaced", _subscribe_all_but_resets)),
         aim=aimed(
             weights={"absence": 1.0}, seconds=9.0, gap_s=0.5, features=("resets",), **FORGETFUL
         ),
     ),
-    "reset-overtaken": Mended(
+    "reset-overtaken": Regression(
         text="an offset commit from before a reset is appended after it",
-        surroundings=exchanged(
+        surroundings=patched(
             (ResetProcessor, "__init__", _make_hasty_resets),
-            (state_machine, "without_overtaken", lambda _batch, offsets: offsets),
+            (state_machine, "without_stale_commits", lambda _batch, offsets: offsets),
         ),
     ),
-    "pulls-go-back": Mended(
+    "pulls-go-back": Regression(
         text="a delayed pull rewinds a newer committed offset",
-        surroundings=exchanged((OffsetProcessor, "commit_from_pull", _commit_any)),
+        surroundings=patched((OffsetProcessor, "commit_from_pull", _commit_any)),
         aim=aimed(features=("resets",)),
     ),
-    "replicas-adopted": Mended(
+    "replicas-adopted": Regression(
         text="editing [[replicas]] changes the voters",
         layer="raft",
-        surroundings=exchanged(
+        surroundings=patched(
             (membership, "_with_configured_addresses", lambda _known, told: told),
             (membership, "_founders", lambda _configuration: ()),
         ),
     ),
-    "round-of-before": Mended(
+    "round-of-before": Regression(
         text="a read is confirmed by the previous heartbeat round",
         layer="raft",
-        engine=AsksBefore,
+        engine=AcceptsPreviousRound,
     ),
-    "round-of-another-life": Mended(
+    "round-of-another-life": Regression(
         text="heartbeat rounds restart at 0 with the leader, and late responses count",
         layer="raft",
-        surroundings=exchanged(
+        surroundings=patched(
             (engine, "ROUNDS_PER_TERM", 0),
             (Engine, "_echoed_round", _repeats_any_round),
         ),
     ),
-    "vote-in-memory": Mended(
+    "vote-in-memory": Regression(
         text="a vote for another replica is kept in memory only",
         layer="raft",
-        surroundings=exchanged((CommitLog, "save_vote", _save_own_vote)),
+        surroundings=patched((CommitLog, "save_vote", _save_own_vote)),
     ),
-    "dialling-ends": Mended(
+    "dialling-ends": Regression(
         text="a foreign server at a peer's address stops reconnection permanently",
         layer="raft",
-        surroundings=exchanged((transport, "_Outgoing", _DiesOfStrangers)),
+        surroundings=patched((transport, "_Outgoing", _CancelsOnForeignServer)),
     ),
 }

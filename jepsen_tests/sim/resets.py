@@ -19,14 +19,14 @@ from dledger.remoting.bodies import decode_offset_table
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from jepsen_tests.sim.broker_client import PORT, TOPIC, Client, Clients
-from jepsen_tests.sim.feature import REST_S, Feature
+from jepsen_tests.sim.feature import BACKOFF_S, Feature
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.world import definite
 from store.state.feature_tables import OFFSET_RESETS
 from store.state.keys import group_prefix
 
-ANSWER_S = 3.0
-LOOK_S = 0.3
+RESPONSE_TIMEOUT_S = 3.0
+PULL_TIMEOUT_S = 0.3
 EARLIEST, LATEST = 0, -1
 
 
@@ -53,7 +53,7 @@ class Resets(Feature):
             with contextlib.suppress(DLedgerError):
                 await self._commit(1)
                 await self._use()
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(BACKOFF_S)
         await self._remoting.close()
 
     def _is_over(self) -> bool:
@@ -66,7 +66,7 @@ class Resets(Feature):
         while not self._is_over():
             # An absent replica must miss the end of a reset, with no later reset to correct it.
             if not self.world.absent and random.random() < 0.4:
-                await self._move()
+                await self._reset()
             elif random.random() < 0.3:
                 await self._pull_late()
             elif random.random() < 0.4:
@@ -75,10 +75,10 @@ class Resets(Feature):
                 await self._commit(self._stored + random.randrange(1, 20))
             await self._check()
             if self.world.absent:
-                await self._look(self.world.hosts[self.world.absent])
+                await self._probe(self.world.hosts[self.world.absent])
             await asyncio.sleep(random.expovariate(8.0))
 
-    async def _move(self) -> None:
+    async def _reset(self) -> None:
         """Reset the offset right behind a commit, then complete the reset after a delay."""
         random = self._random
         host = self._any()
@@ -87,25 +87,25 @@ class Resets(Feature):
         fields = {"group": self._group, "topic": TOPIC, "queueId": 0, "isForce": "true"}
         fields["timestamp"] = random.choice((EARLIEST, LATEST))
         try:
-            answer = await self._ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, fields, host)
+            response = await self._request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, fields, host)
         finally:
             await asyncio.wait({before})
             before.exception()  # mark as retrieved, even if the reset failed
         before.result()
-        [self._stored] = decode_offset_table(answer.body).values()
+        [self._stored] = decode_offset_table(response.body).values()
         await self._check()
-        await asyncio.gather(*map(self._look, self.world.hosts.values()))
+        await asyncio.gather(*map(self._probe, self.world.hosts.values()))
         if random.random() < 0.5:
             await self._send_commit(self._stored + 5)  # a consumer unaware of the reset
         for _ in range(random.randrange(30)):
             if not self.world.absent:
                 await asyncio.sleep(0.05)
-        await self._follow()
+        await self._complete_reset()
 
-    async def _follow(self) -> None:
+    async def _complete_reset(self) -> None:
         """Complete the reset by pulling from the new offset, or else by committing it."""
         tries = 0
-        while not self._has_followed():
+        while not self._is_reset_complete():
             if self._is_over():
                 raise DLedgerError("the offset reset did not complete before the load ended")
             tries += 1
@@ -128,24 +128,26 @@ class Resets(Feature):
         offsets = [self._stored + self._random.randrange(20) for _ in range(2)]
         sent = []
         for offset in offsets:
-            fields = {**self._place(), "commitOffset": offset}
+            fields = {**self._queue_fields(), "commitOffset": offset}
             request = self._remoting.request(
                 f"{leader.address}:{PORT}",
                 RequestCode.UPDATE_CONSUMER_OFFSET,
                 fields,
                 b"",
-                ANSWER_S,
+                RESPONSE_TIMEOUT_S,
             )
             sent.append(asyncio.ensure_future(request))
             await asyncio.sleep(0)
-        answers = await asyncio.gather(*sent, return_exceptions=True)
-        if any(isinstance(answer, BaseException) or answer.code for answer in answers):
+        responses = await asyncio.gather(*sent, return_exceptions=True)
+        if any(isinstance(response, BaseException) or response.code for response in responses):
             raise DLedgerError("the outcome of two concurrent commits is unknown")
         self._stored = offsets[-1]
 
     async def _send_commit(self, offset: int, host: Host | None = None) -> None:
-        await self._ask(
-            RequestCode.UPDATE_CONSUMER_OFFSET, {**self._place(), "commitOffset": offset}, host
+        await self._request(
+            RequestCode.UPDATE_CONSUMER_OFFSET,
+            {**self._queue_fields(), "commitOffset": offset},
+            host,
         )
 
     async def _pull_late(self) -> None:
@@ -154,7 +156,7 @@ class Resets(Feature):
         if leader is not None and self._stored:
             await self._pull(leader, self._group, committed=self._stored - 1)
 
-    async def _look(self, host: Host) -> None:
+    async def _probe(self, host: Host) -> None:
         """Pull from a replica to make it consult its pending resets."""
         with contextlib.suppress(DLedgerError):
             await self._pull(host, "sim-onlookers")
@@ -176,11 +178,11 @@ class Resets(Feature):
             "subVersion": 0,
         }
         address = f"{host.address}:{PORT}"
-        await self._remoting.request(address, RequestCode.PULL_MESSAGE, fields, b"", LOOK_S)
+        await self._remoting.request(address, RequestCode.PULL_MESSAGE, fields, b"", PULL_TIMEOUT_S)
 
     async def _check(self) -> None:
-        answer = await self._ask(RequestCode.QUERY_CONSUMER_OFFSET, self._place())
-        found = int(answer.ext["offset"])
+        response = await self._request(RequestCode.QUERY_CONSUMER_OFFSET, self._queue_fields())
+        found = int(response.ext["offset"])
         self.world.trace.note("resets", f"{self._group} is at {found}")
         if found != self._stored:
             self.world.oracle.violated(
@@ -188,7 +190,7 @@ class Resets(Feature):
             )
             self._stored = found
 
-    def _has_followed(self) -> bool:
+    def _is_reset_complete(self) -> bool:
         """Return whether the leader has no pending reset, so commits apply again."""
         leader = self.world.leader()
         if leader is None:
@@ -196,14 +198,14 @@ class Resets(Feature):
         rows = leader.app.broker.store.rows
         return not rows.scan(OFFSET_RESETS, group_prefix(self._group.encode()), limit=1)
 
-    def _place(self) -> dict[str, object]:
+    def _queue_fields(self) -> dict[str, object]:
         return {"consumerGroup": self._group, "topic": TOPIC, "queueId": 0}
 
     def _any(self) -> Host:
         hosts = [host for host in self.world.hosts.values() if host.name != self.world.absent]
         return self._random.choice(hosts)
 
-    async def _ask(
+    async def _request(
         self, code: RequestCode, fields: dict[str, object], host: Host | None = None
     ) -> Command:
         """Send a request to a replica, which forwards it to the leader.
@@ -214,13 +216,15 @@ class Resets(Feature):
         while True:
             address = f"{(host or self._any()).address}:{PORT}"
             try:
-                answer = await self._remoting.request(address, code, fields, b"", ANSWER_S)
+                response = await self._remoting.request(
+                    address, code, fields, b"", RESPONSE_TIMEOUT_S
+                )
             except DLedgerError as error:
                 if self._is_over() or not definite(error):
                     raise
-                await asyncio.sleep(REST_S)  # the request was definitely not applied
+                await asyncio.sleep(BACKOFF_S)  # the request was definitely not applied
                 host = None
             else:
-                if answer.code:
-                    raise DLedgerError(f"{code.name}: {answer.remark}")
-                return answer
+                if response.code:
+                    raise DLedgerError(f"{code.name}: {response.remark}")
+                return response

@@ -24,7 +24,7 @@ from store.state.keys import CHUNK_UNITS
 
 _DROPPING = (CommandType.TRIM_QUEUES, CommandType.DELETE_TOPIC)
 HOLES = 1 << 26  # first process ID of the synthetic appends that fill offset gaps
-_LOOK_S = 0.2  # precision of the log growth samples
+_SAMPLE_S = 0.2  # precision of the log growth samples
 
 
 def value_of(data: memoryview) -> int:
@@ -37,7 +37,7 @@ def _value_of(data: bytes) -> int:
     return int.from_bytes(decode_stored(data, verify_crc=True).body[:8], "big")
 
 
-class Dropped:
+class DeletionTracker:
     """An observer of deleting entries, run before the first replica applies them."""
 
     def __init__(self, world: World, topics: Callable[[], Sequence[str]]) -> None:
@@ -45,28 +45,28 @@ class Dropped:
         self._world = world
         self._topics = topics
         self._newest = 0  # index of the last deleting entry seen
-        self._grown: list[tuple[int, float]] = []  # (log end offset, time) samples
+        self._log_growth: list[tuple[int, float]] = []  # (log end offset, time) samples
         self.count = 0
         self.ended: dict[str, int] = {}  # next offset of each deleted queue
         self._holes = 0
         self.values: dict[str, set[int]] = {}  # by topic
-        self._is_judged = "disk-full" not in world.plan.weights  # a full disk deletes early
+        self._checks_age = "disk-full" not in world.plan.weights  # a full disk deletes early
         if world.plan.retention_s:
             world.watchers.append(self._sample)
 
     def _sample(self) -> None:
         ends = [host.app.log.offset_end for host in self._world.hosts.values() if _has_log(host)]
         end = max(ends, default=0)
-        if end and (not self._grown or end > self._grown[-1][0]):
-            self._grown.append((end, self._world.loop.time()))
-        elif self._grown and end == self._grown[-1][0]:
-            self._grown[-1] = (end, self._world.loop.time())
+        if end and (not self._log_growth or end > self._log_growth[-1][0]):
+            self._log_growth.append((end, self._world.loop.time()))
+        elif self._log_growth and end == self._log_growth[-1][0]:
+            self._log_growth[-1] = (end, self._world.loop.time())
 
     def drops(self, entry: Any) -> bool:
         """Return whether an entry deletes messages."""
         return entry.body[0] in _DROPPING
 
-    def look(self, entries: Sequence[Any], store: Any, log: Any) -> None:
+    def record_deletions(self, entries: Sequence[Any], store: Any, log: Any) -> None:
         """Record the messages that the entries delete, once per entry."""
         for entry in entries:
             if entry.body[0] in _DROPPING and entry.index > self._newest:
@@ -74,16 +74,18 @@ class Dropped:
                 command = decode_entry(entry.body)
                 if isinstance(command, TrimQueues):
                     for topic_id, queue_id, minimum in command.minimums:
-                        self._keep(store, log, (topic_id, queue_id), minimum, is_old=True)
+                        self._record_messages(
+                            store, log, (topic_id, queue_id), minimum, is_old=True
+                        )
                 elif isinstance(command, DeleteTopic) and store.topic(command.name) is not None:
                     topic_id = store.topic(command.name).topic_id
-                    for place, (_, high) in list(store.queues.items()):
-                        if place[0] == topic_id:
-                            self._keep(store, log, place, high, is_old=False)
+                    for queue_key, (_, high) in list(store.queues.items()):
+                        if queue_key[0] == topic_id:
+                            self._record_messages(store, log, queue_key, high, is_old=False)
                             if command.name in self._topics():
-                                self._skip(command.name, place[1], high)
+                                self._fill_gap(command.name, queue_key[1], high)
 
-    def _skip(self, topic: str, queue_id: int, high: int) -> None:
+    def _fill_gap(self, topic: str, queue_id: int, high: int) -> None:
         """Fill the offset gap after a topic deletion with a synthetic append.
 
         A re-created queue continues at the next chunk boundary, but the checkers require logs
@@ -106,16 +108,16 @@ class Dropped:
                 )
             )
 
-    def _keep(
-        self, store: Any, log: Any, place: tuple[int, int], stop: int, *, is_old: bool
+    def _record_messages(
+        self, store: Any, log: Any, queue_key: tuple[int, int], stop: int, *, is_old: bool
     ) -> None:
-        topic = store.topic_by_id(place[0])
-        low, high = store.queue_bounds(*place)
+        topic = store.topic_by_id(queue_key[0])
+        low, high = store.queue_bounds(*queue_key)
         is_judged = topic is not None and topic.name in self._topics()
         is_dead = topic is not None and topic.name.startswith(DEAD_LETTER_PREFIX)
         if topic is None or not (is_judged or is_dead) or min(stop, high) <= low:
             return
-        units = store.read_units(*place, low, min(stop, high) - low)
+        units = store.read_units(*queue_key, low, min(stop, high) - low)
         try:
             values = [value_of(log.read(unit.physical_offset, unit.size_bytes)) for unit in units]
         except DLedgerError:
@@ -124,7 +126,7 @@ class Dropped:
         self.count += len(units)
         if is_dead:
             return
-        name, now = queue_name(topic.name, BROKER_NAME, place[1]), self._world.now_ns()
+        name, now = queue_name(topic.name, BROKER_NAME, queue_key[1]), self._world.now_ns()
         self._world.history.append(
             Read(
                 process=0,
@@ -138,20 +140,20 @@ class Dropped:
                 eventual=True,
             )
         )
-        if is_old and self._is_judged:
-            self._judge_age(name, low, [unit.physical_offset for unit in units])
+        if is_old and self._checks_age:
+            self._check_age(name, low, [unit.physical_offset for unit in units])
 
-    def _judge_age(self, name: str, low: int, places: list[int]) -> None:
+    def _check_age(self, name: str, low: int, physical_offsets: list[int]) -> None:
         """Check that the newest deleted message was kept for the retention time."""
-        at = bisect_right(self._grown, (places[-1], float("inf"))) - 1
+        at = bisect_right(self._log_growth, (physical_offsets[-1], float("inf"))) - 1
         if at < 0:
             return
-        age_s = self._world.loop.time() - self._grown[at][1]
-        if age_s < self._world.plan.retention_s - _LOOK_S:
+        age_s = self._world.loop.time() - self._log_growth[at][1]
+        if age_s < self._world.plan.retention_s - _SAMPLE_S:
             self._world.oracle.violated(
                 "retained",
                 (
-                    f"{name}: offset {low + len(places) - 1} was deleted after at most "
+                    f"{name}: offset {low + len(physical_offsets) - 1} was deleted after at most "
                     f"{age_s:.1f} s; the retention time is "
                     f"{self._world.plan.retention_s:g} s"
                 ),

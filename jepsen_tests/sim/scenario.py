@@ -18,13 +18,13 @@ from jepsen_tests.history import Record
 from jepsen_tests.sim.broker_layer import BrokerClients
 from jepsen_tests.sim.broker_membership import BrokerOperator
 from jepsen_tests.sim.broker_server import BrokerServer
-from jepsen_tests.sim.faults import Chaos
+from jepsen_tests.sim.faults import Nemesis
 from jepsen_tests.sim.loop import SimulationStuckError, VirtualLoop, run_virtual
 from jepsen_tests.sim.membership import Operator
 from jepsen_tests.sim.oracle import Violation
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import RaftClients, RaftServer
-from jepsen_tests.sim.verdict import judge
+from jepsen_tests.sim.verdict import check_history
 from jepsen_tests.sim.world import (
     CONVERGE_BOUND_S,
     PROGRESS_BOUND_S,
@@ -145,7 +145,7 @@ async def _phases(world: World, clients: Any, settings: Settings) -> None:
         await prepare()
     world.phase("load")
     until = loop.time() + plan.seconds
-    chaos = Chaos(world, Random(f"chaos/{plan.seed}"))
+    chaos = Nemesis(world, Random(f"chaos/{plan.seed}"))
     breaking = asyncio.ensure_future(chaos.run(until))
     operator_class = settings.operator_class
     if settings.layer == "broker" and operator_class is Operator:
@@ -213,7 +213,7 @@ def _fill(result: Result, world: World, clients: Any) -> None:
     result.held_back = world.network.held_back
     result.delivered = world.network.delivered
     result.leader_s = getattr(world, "leader_s", 0.0)
-    result.violations = world.oracle.violations + judge(
+    result.violations = world.oracle.violations + check_history(
         world.history,
         nodes=[host.name for host in world.healthy()],
         start_s=world.start_s,

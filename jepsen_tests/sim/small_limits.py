@@ -27,14 +27,14 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (selection, "RUNS_MAX", 8),
     (handler, "UNITS_SCANNED_MAX", 6),
     (retention, "MINIMUMS_PER_COMMAND", 2),
-    (retention, "QUEUES_PER_TURN", 2),
+    (retention, "QUEUES_PER_ITERATION", 2),
     (garbage_collection, "GARBAGE_REMOVED_MAX", 2),
 )
 _ALWAYS = (
     (changes, "CHECK_S", 0.4),
     (changes, "QUIET_S", 0.4),
     (lmdb_env, "CLEARS_PAGES", True),
-    (lmdb_env, "_USES_PER_LOOK", 1 << 30),  # the check reads real memory usage
+    (lmdb_env, "_USES_PER_CHECK", 1 << 30),  # the check reads real memory usage
 )
 
 

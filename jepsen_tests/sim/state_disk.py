@@ -34,7 +34,7 @@ _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 Called = Callable[[str, Path], None]
 
 
-class _Gate:
+class _AuditHook:
     """The audit hook and its current directory and callback; one run at a time."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class _Gate:
             self.called(event, Path(text))
 
 
-_gate = _Gate()
+_audit = _AuditHook()
 
 
 @contextmanager
@@ -64,18 +64,18 @@ def watched(root: Path, called: Called) -> Iterator[None]:
 
     Real disk usage is hidden meanwhile, because replicas exchange it and it is not deterministic.
     """
-    if not _gate.is_hooked:
-        _gate.is_hooked = True
-        sys.addaudithook(_gate.hook)  # audit hooks cannot be removed
-    before, state = (_gate.root, _gate.called), vars(lmdb_env)
+    if not _audit.is_hooked:
+        _audit.is_hooked = True
+        sys.addaudithook(_audit.hook)  # audit hooks cannot be removed
+    before, state = (_audit.root, _audit.called), vars(lmdb_env)
     allocate, disk_usage = state["allocate"], shutil.disk_usage
-    _gate.root, _gate.called = f"{root}{os.sep}", called
+    _audit.root, _audit.called = f"{root}{os.sep}", called
     state["allocate"], vars(shutil)["disk_usage"] = _extend, _unknown_usage
     try:
         yield
     finally:
         state["allocate"], vars(shutil)["disk_usage"] = allocate, disk_usage
-        _gate.root, _gate.called = before
+        _audit.root, _audit.called = before
 
 
 def _extend(file: int, size_bytes: int) -> None:
@@ -91,26 +91,26 @@ def _unknown_usage(path: Path) -> NoReturn:
 @contextmanager
 def unwatched() -> Iterator[None]:
     """Suspend the hook so that the harness can change files."""
-    before, _gate.called = _gate.called, None
+    before, _audit.called = _audit.called, None
     try:
         yield
     finally:
-        _gate.called = before
+        _audit.called = before
 
 
-def needs_room(event: str, path: Path) -> bool:
+def needs_space(event: str, path: Path) -> bool:
     """Return whether a change needs free space: it creates a name or grows a file."""
     if event == "os.mkdir":
         return True
     return event == "open" and (path.name == DATA_FILE or not path.exists())
 
 
-def no_room(path: Path) -> OSError:
+def no_space_error(path: Path) -> OSError:
     """Return the ENOSPC error for a path."""
     return OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
-def guard(environment: LmdbEnvironment, called: Callable[[], None]) -> None:
+def intercept_writes(environment: LmdbEnvironment, called: Callable[[], None]) -> None:
     """Invoke `called` before each LMDB write transaction, which audit hooks miss.
 
     The callback may raise `DiskFullError` or `PowerLossError`.

@@ -13,7 +13,7 @@ DISKS = "disks"
 
 
 @dataclass(slots=True)
-class Trouble:
+class FaultSpan:
     """An injected fault and its time span; `ends_with` names the event that ends it."""
 
     begin_s: float
@@ -29,8 +29,8 @@ class Trace:
         self._loop = loop
         self._digest = hashlib.blake2b(digest_size=8)
         self.write = write
-        self.faults: list[Trouble] = []
-        self._lasting: list[Trouble] = []
+        self.faults: list[FaultSpan] = []
+        self._active: list[FaultSpan] = []
         self.counts: dict[str, int] = {}
         self.hidden = ""  # run-specific path to strip from lines
 
@@ -55,20 +55,20 @@ class Trace:
         self.counts[kind] = self.counts.get(kind, 0) + 1
         begin_s = round(self._loop.time() - START_S, 4)
         end_s = None if ends_with else begin_s + seconds
-        trouble = Trouble(begin_s, f"{kind}: {what}", end_s, ends_with)
-        self.faults.append(trouble)
+        span = FaultSpan(begin_s, f"{kind}: {what}", end_s, ends_with)
+        self.faults.append(span)
         if ends_with:
-            self._lasting.append(trouble)
-        self.note("FAULT", trouble.text)
+            self._active.append(span)
+        self.note("FAULT", span.text)
 
-    def over(self, what: str) -> None:
+    def end_faults(self, what: str) -> None:
         """End the faults that last until an event: a replica name, `LINKS` or `DISKS`."""
-        if self._lasting:
+        if self._active:
             now_s = round(self._loop.time() - START_S, 4)
-            for trouble in self._lasting:
-                if trouble.ends_with == what:
-                    trouble.end_s = now_s
-            self._lasting = [trouble for trouble in self._lasting if trouble.end_s is None]
+            for span in self._active:
+                if span.ends_with == what:
+                    span.end_s = now_s
+            self._active = [span for span in self._active if span.end_s is None]
 
     def digest(self, checksum: int) -> str:
         """Return the fingerprint of the trace and the network checksum."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from jepsen_tests.checkers import judge_records
+from jepsen_tests.checkers import check_records
 from jepsen_tests.history import AnyRecord, Meta, Record
 from jepsen_tests.sim.oracle import Violation
 
@@ -13,7 +13,7 @@ from jepsen_tests.sim.oracle import Violation
 TWO_OWNERS_MS = 60_000
 
 
-def judge(
+def check_history(
     history: Sequence[Record], *, nodes: list[str], start_s: float, finished: bool
 ) -> list[Violation]:
     """Return the violations in a history.
@@ -31,7 +31,7 @@ def judge(
         two_owners_ms=TWO_OWNERS_MS,
     )
     records = cast("list[AnyRecord]", [meta, *history])
-    verdict: Any = judge_records(records)
+    verdict: Any = check_records(records)
     found = []
     for violation in verdict.violations:
         witnesses = [verdict.witnesses.get(number) for number in violation.witnesses]

@@ -141,7 +141,7 @@ class World:
         self.evict(host)
         server = self._make_server(self, host)
         self.trace.note(host.name, "start")
-        self.trace.over(host.name)
+        self.trace.end_faults(host.name)
         host.start(server, lambda: self._serve(host, server))
 
     def evict(self, host: Host) -> None:
@@ -285,15 +285,15 @@ class World:
     def heal_links(self) -> None:
         """Restore cut links. Slow links stay slow."""
         self.network.heal()
-        self.trace.over(LINKS)
+        self.trace.end_faults(LINKS)
 
     def calm(self) -> None:
         """End all network and disk faults."""
         self.network.calm()
-        self.trace.over(LINKS)
+        self.trace.end_faults(LINKS)
         for host in self.hosts.values():
             host.disk.heal()
-        self.trace.over(DISKS)
+        self.trace.end_faults(DISKS)
 
     async def wait(self, what: str, condition: Callable[[], object], bound_s: float) -> float:
         """Wait for a condition and return the virtual time that it took.

@@ -21,12 +21,12 @@ from jepsen_tests.workloads.bodies import body_of
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
 from jepsen_tests.workloads.topic_changes import TopicChanges
 
 _SENDERS = 8
-_GREETINGS = 3  # per queue, immediately after a change
-_REST_S = 0.02
+_MESSAGES_PER_CHANGE = 3  # per queue, immediately after a change
+_BACKOFF_S = 0.02
 _BETWEEN_S = (0.3, 1.5)
 
 
@@ -51,13 +51,13 @@ async def run_changing_topic(plan: WorkerPlan, recorder: Recorder, stopping: asy
             broker_name=next(iter(plan.replicas)).rpartition("-")[0],
             queue_count=plan.queue_count,
         )
-        await changes.introduce()
+        await changes.commit_initial_offsets()
         sender = _Sender(plan, recorder, producer, changes)
         async with asyncio.TaskGroup() as tasks:
             for number in range(_SENDERS):
-                chance = random.Random(f"{plan.seed}-sender-{number}")
-                pacer = Pacer(plan.rate / _SENDERS, chance, stopping)
-                tasks.create_task(sender.run(pacer, chance))
+                rng = random.Random(f"{plan.seed}-sender-{number}")
+                pacer = Pacer(plan.rate / _SENDERS, rng, stopping)
+                tasks.create_task(sender.run(pacer, rng))
             tasks.create_task(sender.change(stopping))
 
 
@@ -74,29 +74,29 @@ class _Sender:
         self._producer = producer
         self._changes = changes
 
-    async def run(self, pacer: Pacer, chance: random.Random) -> None:
+    async def run(self, pacer: Pacer, rng: random.Random) -> None:
         """Send messages sequentially, as one process."""
         process = Process(self._recorder)
-        while await pacer.turn():
+        while await pacer.wait_next():
             async with self._changes.sending() as queues:
-                is_stored = await self._send(process, chance.choice(queues))
+                is_stored = await self._send(process, rng.choice(queues))
             if not is_stored:
-                await pacer.rest(_REST_S)
+                await pacer.back_off(_BACKOFF_S)
 
     async def change(self, stopping: asyncio.Event) -> None:
         """Change the topic repeatedly, and send to all its queues after each change."""
         process = Process(self._recorder)
         pacer = Pacer(0, random.Random(0), stopping)
-        chance = random.Random(f"{self._plan.seed}-pauses")
+        rng = random.Random(f"{self._plan.seed}-pauses")
         while not stopping.is_set():
             self._recorder.counts[f"{await self._changes.change()}-ok"] += 1
-            await self._greet(process)
-            await pacer.rest(chance.uniform(*_BETWEEN_S))
+            await self._send_to_all_queues(process)
+            await pacer.back_off(rng.uniform(*_BETWEEN_S))
         await self._changes.resize(self._plan.queue_count)
-        await self._greet(process)
+        await self._send_to_all_queues(process)
 
-    async def _greet(self, process: Process) -> None:
-        for queue in self._changes.queues() * _GREETINGS:
+    async def _send_to_all_queues(self, process: Process) -> None:
+        for queue in self._changes.queues() * _MESSAGES_PER_CHANGE:
             await self._send(process, queue)
 
     async def _send(self, process: Process, queue: MessageQueue) -> bool:
@@ -113,7 +113,7 @@ class _Sender:
         try:
             await self._producer.send(message, queue=queue)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         record.ret = now_ns()
         self._recorder.note("send", record.status, record)
         if record.status == "info":

@@ -16,7 +16,7 @@ from jepsen_tests.workloads.bodies import body_of
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
 
 _LEVELS = (1, 2, 3, 4)
 _LEVEL_SHARE = 0.4
@@ -24,7 +24,7 @@ _RECALL_SHARE = 0.1
 _DELAY_S = (0.5, 30.0)
 _RECALL_AFTER_S = (0.1, 2.5)
 _PROCESSES = 20
-_REST_S = 0.02
+_BACKOFF_S = 0.02
 _OVERDUE_S = 20.0
 _PAUSE_S = 0.2
 
@@ -41,9 +41,9 @@ async def run_delayed_send(plan: WorkerPlan, recorder: Recorder, stopping: async
         sender = _Sender(plan, recorder, producer)
         async with asyncio.TaskGroup() as tasks:
             for number in range(_PROCESSES):
-                chance = random.Random(f"{plan.seed}-delay-{number}")
-                pacer = Pacer(plan.rate / _PROCESSES, chance, stopping)
-                tasks.create_task(sender.work(chance, pacer))
+                rng = random.Random(f"{plan.seed}-delay-{number}")
+                pacer = Pacer(plan.rate / _PROCESSES, rng, stopping)
+                tasks.create_task(sender.work(rng, pacer))
         await sender.settle()
 
 
@@ -54,24 +54,24 @@ class _Sender:
         self._producer = producer
         self._recalls: set[asyncio.Task[None]] = set()
         self._due_ns = 0
-        self._to_come = 0  # acknowledged, and not known to be recalled
+        self._expected_count = 0  # acknowledged, and not known to be recalled
 
-    async def work(self, chance: random.Random, pacer: Pacer) -> None:
+    async def work(self, rng: random.Random, pacer: Pacer) -> None:
         """Send messages sequentially, as one process."""
         process = Process(self._recorder)
-        while await pacer.turn():
-            if not await self._one(process, chance):
-                await pacer.rest(_REST_S)
+        while await pacer.wait_next():
+            if not await self._one(process, rng):
+                await pacer.back_off(_BACKOFF_S)
 
-    async def _one(self, process: Process, chance: random.Random) -> bool:
+    async def _one(self, process: Process, rng: random.Random) -> bool:
         value = process.new_value()
         body = body_of(value, self._plan.body_bytes)
-        if chance.random() < _LEVEL_SHARE:
-            level = chance.choice(_LEVELS)
+        if rng.random() < _LEVEL_SHARE:
+            level = rng.choice(_LEVELS)
             delay_ms, delay_s = DELAY_LEVELS_MS[level - 1], None
             message = Message(self._plan.topic, body, properties={Property.DELAY: str(level)})
         else:
-            delay_s = round(chance.uniform(*_DELAY_S), 3)
+            delay_s = round(rng.uniform(*_DELAY_S), 3)
             delay_ms = round(delay_s * 1000)
             message = Message(self._plan.topic, body)
         record = Send(
@@ -87,7 +87,7 @@ class _Sender:
         try:
             handle = (await self._producer.send(message, delay=delay_s)).recall_handle
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         record.ret = now_ns()
         self._recorder.note("send", record.status, record)
         if record.status == "info":
@@ -95,9 +95,9 @@ class _Sender:
         if record.status != "fail":
             self._due_ns = max(self._due_ns, record.ret + delay_ms * 1_000_000)
         if record.status == "ok":
-            self._to_come += 1
-            if handle and chance.random() < _RECALL_SHARE:
-                wait_s = chance.uniform(*_RECALL_AFTER_S)
+            self._expected_count += 1
+            if handle and rng.random() < _RECALL_SHARE:
+                wait_s = rng.uniform(*_RECALL_AFTER_S)
                 task = asyncio.create_task(self._recall(value, handle, wait_s))
                 self._recalls.add(task)
                 task.add_done_callback(self._recalls.discard)
@@ -111,9 +111,9 @@ class _Sender:
             await self._producer.recall(handle)
         except DLedgerError as error:
             # Indeterminate even if rejected: an earlier attempt may have succeeded unacknowledged.
-            record.status, record.error = "info", short(error)
+            record.status, record.error = "info", describe_error(error)
         else:
-            self._to_come -= 1
+            self._expected_count -= 1
         record.ret = now_ns()
         self._recorder.note("recall", record.status, record)
 
@@ -131,13 +131,13 @@ class _Sender:
         config = PullConsumerConfig(session=session_config(plan))
         async with AsyncPullConsumer(
             plan.group, nameserver=plan.nameserver, config=config
-        ) as asker:
+        ) as consumer:
             while loop.time() < deadline:
                 try:
-                    queues = await asker.queues(plan.topic)
-                    stored = sum([await asker.offset_max(queue) for queue in queues])
+                    queues = await consumer.queues(plan.topic)
+                    stored = sum([await consumer.offset_max(queue) for queue in queues])
                 except DLedgerError:
                     stored = -1
-                if stored >= self._to_come:
+                if stored >= self._expected_count:
                     return
                 await asyncio.sleep(_PAUSE_S)

@@ -7,8 +7,8 @@ import asyncio
 from dledger.errors import DLedgerError
 from jepsen_tests.history import Read, queue_name
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
-from jepsen_tests.workloads.wire import Wire
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns
+from jepsen_tests.workloads.wire import WireClient
 
 _PULL_COUNT = 2000
 _CATCH_UP_S = 30.0
@@ -17,7 +17,7 @@ _PAUSE_S = 0.1
 
 async def run_final_read(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Read all queues once. An unreachable replica is recorded as an `info` read."""
-    wire = Wire(plan.replicas, group=plan.group, timeout_s=5.0)
+    wire = WireClient(plan.replicas, group=plan.group, timeout_s=5.0)
     try:
         for node in sorted(plan.replicas):
             for queue_id in range(plan.queue_count):
@@ -27,7 +27,7 @@ async def run_final_read(plan: WorkerPlan, recorder: Recorder, stopping: asyncio
 
 
 async def _read_queue(
-    plan: WorkerPlan, recorder: Recorder, wire: Wire, node: str, queue_id: int
+    plan: WorkerPlan, recorder: Recorder, wire: WireClient, node: str, queue_id: int
 ) -> None:
     broker = node.rpartition("-")[0]
     loop = asyncio.get_running_loop()
@@ -46,7 +46,7 @@ async def _read_queue(
         try:
             await _fill(record, plan.topic, queue_id, wire)
         except DLedgerError as error:
-            record.status, record.error = "info", short(error)
+            record.status, record.error = "info", describe_error(error)
         record.ret = now_ns()
         if record.status == "ok" or loop.time() >= deadline:
             recorder.note("final", record.status, record)
@@ -54,7 +54,7 @@ async def _read_queue(
         await asyncio.sleep(_PAUSE_S)
 
 
-async def _fill(record: Read, topic: str, queue_id: int, wire: Wire) -> None:
+async def _fill(record: Read, topic: str, queue_id: int, wire: WireClient) -> None:
     # Any replica returns the leader's current length, confirmed by a read barrier.
     length = await wire.length(record.node, topic, queue_id)
     position, end, low = 0, 0, 0

@@ -113,11 +113,11 @@ async def _wait_drained(plan: WorkerPlan, finished: Condition | None) -> bool:
     config = PullConsumerConfig(session=session_config(plan))
     async with AsyncPullConsumer(
         plan.consumers, nameserver=plan.nameserver, config=config
-    ) as asker:
+    ) as consumer:
         while loop.time() < deadline:
             try:
-                queues = await asker.queues(plan.topic)
-                complete = all([await is_complete(asker, queue) for queue in queues])
+                queues = await consumer.queues(plan.topic)
+                complete = all([await is_complete(consumer, queue) for queue in queues])
                 if complete and (finished is None or await finished()):
                     return True
             except DLedgerError:
@@ -126,7 +126,7 @@ async def _wait_drained(plan: WorkerPlan, finished: Condition | None) -> bool:
     return False
 
 
-async def is_complete(asker: AsyncPullConsumer, queue: MessageQueue) -> bool:
+async def is_complete(consumer: AsyncPullConsumer, queue: MessageQueue) -> bool:
     """Return whether the consumer's group has committed the whole queue."""
-    end = await asker.offset_max(queue)
-    return end == 0 or (await asker.committed(queue) or 0) >= end
+    end = await consumer.offset_max(queue)
+    return end == 0 or (await consumer.committed(queue) or 0) >= end

@@ -19,7 +19,7 @@ from jepsen_tests.history import Assign, Commit, Deliver, Done, Revoke, Value, q
 from jepsen_tests.workloads.bodies import value_of
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns
 
 _TAKE_S = 0.1
 _STAY_S = (4.0, 9.0)
@@ -37,7 +37,7 @@ def accept(_message: ReceivedMessage, _value: Value) -> bool:
     return True
 
 
-class NotedOffsets(Offsets):
+class RecordingOffsets(Offsets):
     """An offset store that records every commit in the history."""
 
     def __init__(self, session: ClientSession, recorder: Recorder, consumer: str) -> None:
@@ -73,7 +73,7 @@ class NotedOffsets(Offsets):
             await super().commit(group, queue, offset, timeout_s=timeout_s, only=only)
             record.status = "ok"
         except DLedgerError as error:
-            record.error = short(error)  # commits are retried, so any error means `info`
+            record.error = describe_error(error)  # commits are retried, so any error means `info`
             raise
         finally:
             record.ret = now_ns()
@@ -99,11 +99,11 @@ class Member:
         self._plan = plan
         self._recorder = recorder
         self._name = f"member-{plan.index}-{number}"
-        self._chance = random.Random(f"{plan.seed}-member-{number}")
+        self._rng = random.Random(f"{plan.seed}-member-{number}")
         self._ordered = ordered
         self._consume_from = consume_from
         self._handle_message = handle
-        self._lives = 0
+        self._incarnation = 0
         self._slow_at = 0.0
         self._windows: dict[MessageQueue, ProcessQueue] = {}
 
@@ -116,17 +116,17 @@ class Member:
         loop = asyncio.get_running_loop()
         while not drained.is_set():
             stays = settled is None or settled.is_set()
-            leave_at = None if stays else loop.time() + self._chance.uniform(*_STAY_S)
-            await self._live(leave_at, settled, drained)
+            leave_at = None if stays else loop.time() + self._rng.uniform(*_STAY_S)
+            await self._run_incarnation(leave_at, settled, drained)
             if not drained.is_set():
-                await asyncio.sleep(self._chance.uniform(*_AWAY_S))
+                await asyncio.sleep(self._rng.uniform(*_AWAY_S))
 
-    async def _live(
+    async def _run_incarnation(
         self, leave_at: float | None, settled: asyncio.Event | None, drained: asyncio.Event
     ) -> None:
         loop = asyncio.get_running_loop()
-        self._lives += 1
-        name = f"{self._name}.{self._lives}"
+        self._incarnation += 1
+        name = f"{self._name}.{self._incarnation}"
         consumer = AsyncPushConsumer(
             self._plan.consumers,
             subscriptions={self._plan.topic: "*"},
@@ -144,7 +144,7 @@ class Member:
         )
         # There is no public hook for a push consumer's commits, so replace its offset store.
         queues = consumer.reader._queues
-        queues.offsets = NotedOffsets(queues._session, self._recorder, name)
+        queues.offsets = RecordingOffsets(queues._session, self._recorder, name)
         try:
             await consumer.start()
             while not drained.is_set():
@@ -152,7 +152,7 @@ class Member:
                 if is_over and not (settled is not None and settled.is_set()):
                     break
                 delivery = await consumer.reader.deliveries.take(_TAKE_S)
-                self._note_revoked(name)
+                self._record_revoked(name)
                 if delivery is not None:
                     await self.process(consumer, name, delivery)
         finally:
@@ -162,11 +162,11 @@ class Member:
 
     async def process(self, consumer: AsyncPushConsumer, name: str, delivery: Delivery) -> None:
         """Process one delivery as an application would, and record it."""
-        value = self.note_delivered(name, delivery)
+        value = self.record_delivered(name, delivery)
         if self._ordered:
             await self._work_on(delivery)
         done = self._handle_message(delivery.message, value)
-        self.note_done(name, delivery, value, is_done=done)
+        self.record_done(name, delivery, value, is_done=done)
         consumer.reader.deliveries.finish(delivery)
 
     async def _work_on(self, delivery: Delivery) -> None:
@@ -179,21 +179,21 @@ class Member:
         if is_slow:
             self._slow_at = loop.time() + _QUICK_S
 
-    def note_delivered(self, name: str, delivery: Delivery) -> Value:
+    def record_delivered(self, name: str, delivery: Delivery) -> Value:
         """Record a delivery, and the queue's assignment if it is new; return the value."""
         message, queue = delivery.message, delivery.window.queue
         value = value_of(message.body)
-        place, group = name_of(queue), self._plan.consumers
+        queue_label, group = name_of(queue), self._plan.consumers
         if self._windows.get(queue) is not delivery.window:
             if queue in self._windows:
                 self._revoke(queue, name, "rebalance")
             self._windows[queue] = delivery.window
-            self._recorder.event(Assign(group=group, consumer=name, queue=place, t=now_ns()))
+            self._recorder.event(Assign(group=group, consumer=name, queue=queue_label, t=now_ns()))
         self._recorder.event(
             Deliver(
                 group=group,
                 consumer=name,
-                queue=place,
+                queue=queue_label,
                 offset=message.queue_offset,
                 value=value,
                 t=now_ns(),
@@ -202,7 +202,7 @@ class Member:
         )
         return value
 
-    def note_done(self, name: str, delivery: Delivery, value: Value, *, is_done: bool) -> None:
+    def record_done(self, name: str, delivery: Delivery, value: Value, *, is_done: bool) -> None:
         """Record the result of processing a delivery."""
         self._recorder.event(
             Done(
@@ -219,7 +219,7 @@ class Member:
         # Flush before the commit: this process may be killed, and its history must be complete.
         self._recorder.flush()
 
-    def _note_revoked(self, name: str) -> None:
+    def _record_revoked(self, name: str) -> None:
         for queue in [queue for queue, window in self._windows.items() if window.dropped]:
             self._revoke(queue, name, "rebalance")
 

@@ -23,49 +23,49 @@ _PAUSE_S = 0.2
 Response = TypeVar("Response", bound=Message)
 
 
-class Replicas:
+class GrpcEndpoints:
     """The replicas' gRPC addresses, queried from each replica because ports change on restart."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self._plan = plan
         self._client = RemotingClient()
-        self._asked_at = -_PAUSE_S
-        self._asking = asyncio.Lock()
+        self._refreshed_at = -_PAUSE_S
+        self._refresh_lock = asyncio.Lock()
         self.addresses: dict[str, str] = {}
 
     async def find(self) -> None:
         """Refresh all addresses, unless they were refreshed within `_PAUSE_S`."""
         loop = asyncio.get_running_loop()
-        async with self._asking:
-            if loop.time() >= self._asked_at + _PAUSE_S:
-                await asyncio.gather(*map(self._ask, self._plan.replicas))
-                self._asked_at = loop.time()
+        async with self._refresh_lock:
+            if loop.time() >= self._refreshed_at + _PAUSE_S:
+                await asyncio.gather(*map(self._request, self._plan.replicas))
+                self._refreshed_at = loop.time()
 
     async def close(self) -> None:
         """Close the connections."""
         await self._client.close()
 
-    async def _ask(self, replica: str) -> None:
+    async def _request(self, replica: str) -> None:
         try:
-            answer = await self._client.request(
+            response = await self._client.request(
                 self._plan.replicas[replica],
                 RequestCode.GET_BROKER_RUNTIME_INFO,
                 timeout_s=_CONNECT_S,
             )
         except DLedgerError:
             return
-        address = decode_kv_table(bytes(answer.body)).get("grpcAddress")
+        address = decode_kv_table(bytes(response.body)).get("grpcAddress")
         if address:
             self.addresses[replica] = address
 
 
-class Caller:
+class GrpcCaller:
     """One gRPC client with its own client id. Connects on the first call."""
 
-    def __init__(self, replicas: Replicas, client_id: str, chance: random.Random) -> None:
+    def __init__(self, replicas: GrpcEndpoints, client_id: str, rng: random.Random) -> None:
         self.client_id = client_id
         self._replicas = replicas
-        self._chance = chance
+        self._rng = rng
         self._connection: ClientConnection | None = None
         self._connecting = asyncio.Lock()
         self._metadata = {"x-mq-client-id": client_id, "x-mq-language": "PYTHON"}
@@ -80,15 +80,17 @@ class Caller:
         """
         method = type(request).__name__.removesuffix("Request")
         connection = await self._connected()
-        answers = await connection.call(
+        responses = await connection.call(
             _SERVICE + method, request.SerializeToString(), self._metadata, timeout_s
         )
-        return [response_type.FromString(answer) for answer in answers]
+        return [response_type.FromString(response) for response in responses]
 
-    async def one(self, request: Message, response_type: type[Response], timeout_s: float) -> Any:
+    async def call_unary(
+        self, request: Message, response_type: type[Response], timeout_s: float
+    ) -> Any:
         """Call a method that returns exactly one response."""
-        (answer,) = await self.call(request, response_type, timeout_s)
-        return answer
+        (response,) = await self.call(request, response_type, timeout_s)
+        return response
 
     def kill(self) -> None:
         """Close the connection without notifying the broker, like a crashed client."""
@@ -101,7 +103,7 @@ class Caller:
             if self._connection is not None and self._connection.is_usable:
                 return self._connection
             addresses = sorted(self._replicas.addresses.values())
-            for address in self._chance.sample(addresses, len(addresses)):
+            for address in self._rng.sample(addresses, len(addresses)):
                 host, port = split_address(address) or ("", 0)
                 try:
                     self._connection = await connect(host, port, timeout_s=_CONNECT_S)

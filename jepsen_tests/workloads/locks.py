@@ -22,29 +22,29 @@ from jepsen_tests.history import Call
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
 
-RINGS = 6
+LOCK_SERIES = 6
 OWNERS = 3
 _OPERATIONS_MAX = 120
 _UNKNOWN_MAX = 3
 _HOLD_S = 0.02
 _RENEWS = 0.3
-_REST_S = 0.02
+_BACKOFF_S = 0.02
 
 
 async def run_locks(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Run until `stopping` is set."""
     async with asyncio.TaskGroup() as tasks:
-        for number in range(RINGS):
-            ring = _Ring(f"{plan.consumers}-locks-{number}", number)
+        for number in range(LOCK_SERIES):
+            series = _LockSeries(f"{plan.consumers}-locks-{number}", number)
             for place in range(OWNERS):
-                chance = random.Random(f"{plan.seed}-locks-{number}-{place}")
-                pacer = Pacer(plan.rate / (RINGS * OWNERS), chance, stopping)
-                tasks.create_task(_Owner(plan, recorder, ring, chance).run(pacer))
+                rng = random.Random(f"{plan.seed}-locks-{number}-{place}")
+                pacer = Pacer(plan.rate / (LOCK_SERIES * OWNERS), rng, stopping)
+                tasks.create_task(_Owner(plan, recorder, series, rng).run(pacer))
 
 
-class _Ring:
+class _LockSeries:
     """A sequence of locks that a set of owners contends for, one lock at a time."""
 
     def __init__(self, name: str, place: int) -> None:
@@ -72,12 +72,12 @@ class _Owner:
     """A client that repeatedly acquires the lock, holds it briefly and releases it."""
 
     def __init__(
-        self, plan: WorkerPlan, recorder: Recorder, ring: _Ring, chance: random.Random
+        self, plan: WorkerPlan, recorder: Recorder, series: _LockSeries, rng: random.Random
     ) -> None:
         self._plan = plan
         self._recorder = recorder
-        self._ring = ring
-        self._chance = chance
+        self._series = series
+        self._rng = rng
         self._process = Process(recorder)
         self._session = ClientSession(
             session_config(plan), nameserver_addresses(plan.nameserver), SystemClock()
@@ -87,38 +87,40 @@ class _Owner:
         await self._session.start()
         try:
             route = await self._session.route(self._plan.topic)
-            queue = route.subscribe_queues[self._ring.place % len(route.subscribe_queues)]
-            while await pacer.turn():
-                group = self._ring.group
+            queue = route.subscribe_queues[self._series.place % len(route.subscribe_queues)]
+            while await pacer.wait_next():
+                group = self._series.group
                 if await self._lock(group, queue):
-                    await pacer.rest(self._chance.uniform(0, _HOLD_S))
-                    if self._chance.random() < _RENEWS:
+                    await pacer.back_off(self._rng.uniform(0, _HOLD_S))
+                    if self._rng.random() < _RENEWS:
                         await self._lock(group, queue)
                     await self._unlock(group, queue)
                 else:
-                    await pacer.rest(_REST_S)
+                    await pacer.back_off(_BACKOFF_S)
         finally:
             await self._session.close()
 
     async def _lock(self, group: str, queue: MessageQueue) -> bool:
         record = self._record("lock", group, queue)
         try:
-            held = decode_locked_queues(await self._ask(RequestCode.LOCK_BATCH_MQ, group, queue))
+            held = decode_locked_queues(
+                await self._request(RequestCode.LOCK_BATCH_MQ, group, queue)
+            )
             record.result = queue in held
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
-        self._note(record)
+            record.status, record.error = status_of(error), describe_error(error)
+        self._complete(record)
         return record.result is True
 
     async def _unlock(self, group: str, queue: MessageQueue) -> None:
         record = self._record("unlock", group, queue)
         try:
-            await self._ask(RequestCode.UNLOCK_BATCH_MQ, group, queue)
+            await self._request(RequestCode.UNLOCK_BATCH_MQ, group, queue)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
-        self._note(record)
+            record.status, record.error = status_of(error), describe_error(error)
+        self._complete(record)
 
-    async def _ask(self, code: RequestCode, group: str, queue: MessageQueue) -> bytes:
+    async def _request(self, code: RequestCode, group: str, queue: MessageQueue) -> bytes:
         """Send one request, without retries, and return the response body."""
         session, broker = self._session, queue.broker_name
         timeout_s = self._plan.timeout_s
@@ -128,16 +130,16 @@ class _Owner:
         )
         address = await session.leader(broker, deadline)
         try:
-            answer = await session.ask_leader(
+            response = await session.ask_leader(
                 broker, address, code, {EXT_NO_FORWARD: "1"}, body, timeout_s=timeout_s
             )
         except DLedgerError as error:
             session.note_failure(broker, address, error)
             raise
-        session.note_answer(broker, address, answer)
-        if answer.code != ResponseCode.SUCCESS:
-            raise response_error(answer, address)
-        return answer.body
+        session.note_answer(broker, address, response)
+        if response.code != ResponseCode.SUCCESS:
+            raise response_error(response, address)
+        return response.body
 
     def _record(self, f: str, group: str, queue: MessageQueue) -> Call:
         return Call(
@@ -151,9 +153,9 @@ class _Owner:
             status="ok",
         )
 
-    def _note(self, record: Call) -> None:
+    def _complete(self, record: Call) -> None:
         record.ret = now_ns()
         self._recorder.note(record.f, record.status, record)
-        self._ring.count(unknown=record.status == "info")
+        self._series.count(unknown=record.status == "info")
         if record.status == "info":
             self._process.crashed()

@@ -15,7 +15,7 @@ from jepsen_tests.history import Append, BatchAppend, Read, queue_name
 from jepsen_tests.workloads.bodies import body_of, value_of
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
 
 READERS_SHARE = 4  # one in this many processes is a reader with its own connection
 PULL_COUNT = 32
@@ -23,7 +23,7 @@ _LENGTH_SHARE = 0.35
 _OLD_SHARE = 0.1
 _BATCH_SHARE = 0.05
 _BATCH = (2, 6)
-_REST_S = 0.02
+_BACKOFF_S = 0.02
 
 
 def session_config(plan: WorkerPlan) -> SessionConfig:
@@ -53,14 +53,14 @@ async def run_log_client(plan: WorkerPlan, recorder: Recorder, stopping: asyncio
         queues = await producer.queues(plan.topic)
         async with asyncio.TaskGroup() as tasks:
             for number in range(appenders):
-                chance = random.Random(f"{plan.seed}-append-{number}")
-                pacer = Pacer(plan.rate * plan.append_share / appenders, chance, stopping)
-                writer = _Appender(plan, recorder, producer, queues, chance)
+                rng = random.Random(f"{plan.seed}-append-{number}")
+                pacer = Pacer(plan.rate * plan.append_share / appenders, rng, stopping)
+                writer = _Appender(plan, recorder, producer, queues, rng)
                 tasks.create_task(writer.run(pacer))
             for number in range(readers):
-                chance = random.Random(f"{plan.seed}-read-{number}")
-                pacer = Pacer(plan.rate * (1 - plan.append_share) / readers, chance, stopping)
-                reader = _Reader(plan, recorder, queues, chance)
+                rng = random.Random(f"{plan.seed}-read-{number}")
+                pacer = Pacer(plan.rate * (1 - plan.append_share) / readers, rng, stopping)
+                reader = _Reader(plan, recorder, queues, rng)
                 tasks.create_task(reader.run(pacer))
 
 
@@ -71,24 +71,24 @@ class _Appender:
         recorder: Recorder,
         producer: AsyncProducer,
         queues: list[MessageQueue],
-        chance: random.Random,
+        rng: random.Random,
     ) -> None:
         self._plan = plan
         self._recorder = recorder
         self._producer = producer
         self._queues = queues
         self._names = [queue_name(q.topic, q.broker_name, q.queue_id) for q in queues]
-        self._chance = chance
+        self._rng = rng
         self._process = Process(recorder)
 
     async def run(self, pacer: Pacer) -> None:
-        while await pacer.turn():
-            batch = self._chance.random() < _BATCH_SHARE
+        while await pacer.wait_next():
+            batch = self._rng.random() < _BATCH_SHARE
             if not await (self._append_batch() if batch else self._append()):
-                await pacer.rest(_REST_S)
+                await pacer.back_off(_BACKOFF_S)
 
     async def _append(self) -> bool:
-        at = self._chance.randrange(len(self._queues))
+        at = self._rng.randrange(len(self._queues))
         process, plan = self._process, self._plan
         value = process.new_value()
         record = Append(
@@ -100,7 +100,7 @@ class _Appender:
             result = await self._producer.send(message, queue=self._queues[at])
         except DLedgerError as error:
             record.ret = now_ns()
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         else:
             record.ret = now_ns()
             record.offset = result.queue_offset
@@ -112,9 +112,9 @@ class _Appender:
 
     async def _append_batch(self) -> bool:
         """Send an atomic batch."""
-        at = self._chance.randrange(len(self._queues))
+        at = self._rng.randrange(len(self._queues))
         process, plan = self._process, self._plan
-        values = [process.new_value() for _ in range(self._chance.randint(*_BATCH))]
+        values = [process.new_value() for _ in range(self._rng.randint(*_BATCH))]
         record = BatchAppend(
             process=process.number,
             queue=self._names[at],
@@ -129,7 +129,7 @@ class _Appender:
             record.offset = results[0].queue_offset
             record.node = self._recorder.node_of(results[0].offset_message_id)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         record.ret = now_ns()
         self._recorder.note("append", record.status, record)
         if record.status == "info":
@@ -145,12 +145,12 @@ class _Reader:
         plan: WorkerPlan,
         recorder: Recorder,
         queues: list[MessageQueue],
-        chance: random.Random,
+        rng: random.Random,
     ) -> None:
         self._plan = plan
         self._recorder = recorder
         self._queues = queues
-        self._chance = chance
+        self._rng = rng
         self._process = Process(recorder)
         self._positions = dict.fromkeys(queues, 0)
 
@@ -158,37 +158,37 @@ class _Reader:
         config = PullConsumerConfig(pull_timeout_s=0.0, session=session_config(self._plan))
         plan = self._plan
         async with AsyncPullConsumer(plan.group, nameserver=plan.nameserver, config=config) as pull:
-            while await pacer.turn():
-                queue = self._chance.choice(self._queues)
-                is_length = self._chance.random() < _LENGTH_SHARE
+            while await pacer.wait_next():
+                queue = self._rng.choice(self._queues)
+                is_length = self._rng.random() < _LENGTH_SHARE
                 action = self._length(pull, queue) if is_length else self._read(pull, queue)
                 if not await action:
-                    await pacer.rest(_REST_S)
+                    await pacer.back_off(_BACKOFF_S)
 
     async def _length(self, pull: AsyncPullConsumer, queue: MessageQueue) -> bool:
         record = self._record(queue, 0, 0)
         try:
             record.end = await pull.offset_max(queue)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
-        return self._note("length", record)
+            record.status, record.error = status_of(error), describe_error(error)
+        return self._complete("length", record)
 
     async def _read(self, pull: AsyncPullConsumer, queue: MessageQueue) -> bool:
         position = self._positions[queue]
         start = position
-        if position and self._chance.random() < _OLD_SHARE:
-            start = self._chance.randrange(position)
+        if position and self._rng.random() < _OLD_SHARE:
+            start = self._rng.randrange(position)
         record = self._record(queue, start, PULL_COUNT)
         record.eventual = True
         pull.seek(queue, start)
         try:
             found = await pull.pull(queue, count_max=PULL_COUNT, timeout_s=0)
         except OffsetOutOfRangeError as error:
-            record.status, record.error = "fail", short(error)
+            record.status, record.error = "fail", describe_error(error)
             # Deleted by retention: continue at the min offset.
             self._positions[queue] = max(position, error.offset_min)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         else:
             if found:
                 record.first = found[0].queue_offset
@@ -197,7 +197,7 @@ class _Reader:
                 if offsets != list(range(offsets[0], offsets[0] + len(offsets))):
                     record.offsets = offsets
                 self._positions[queue] = max(position, offsets[-1] + 1)
-        return self._note("read", record)
+        return self._complete("read", record)
 
     def _record(self, queue: MessageQueue, start: int, count: int) -> Read:
         return Read(
@@ -210,7 +210,7 @@ class _Reader:
             max=count,
         )
 
-    def _note(self, kind: str, record: Read) -> bool:
+    def _complete(self, kind: str, record: Read) -> bool:
         record.ret = now_ns()
         self._recorder.note(kind, record.status, record)
         if record.status == "info":

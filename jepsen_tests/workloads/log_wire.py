@@ -14,62 +14,62 @@ from jepsen_tests.history import Append, Read, queue_name
 from jepsen_tests.workloads.bodies import body_of
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
-from jepsen_tests.workloads.wire import Wire
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
+from jepsen_tests.workloads.wire import WireClient
 
 PULL_COUNT = 32
 _LENGTH_SHARE = 0.35
 _STAY = 0.9
-_REST_S = 0.02
+_BACKOFF_S = 0.02
 
 
 async def run_log_wire(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Run until `stopping` is set."""
-    wire = Wire(plan.replicas, group=plan.group, timeout_s=plan.timeout_s)
+    wire = WireClient(plan.replicas, group=plan.group, timeout_s=plan.timeout_s)
     try:
         async with asyncio.TaskGroup() as tasks:
             for number in range(plan.processes):
-                chance = random.Random(f"{plan.seed}-wire-{number}")
-                pacer = Pacer(plan.rate / plan.processes, chance, stopping)
-                tasks.create_task(_WireProcess(plan, recorder, wire, chance).run(pacer))
+                rng = random.Random(f"{plan.seed}-wire-{number}")
+                pacer = Pacer(plan.rate / plan.processes, rng, stopping)
+                tasks.create_task(_WireProcess(plan, recorder, wire, rng).run(pacer))
     finally:
         await wire.close()
 
 
 class _WireProcess:
     def __init__(
-        self, plan: WorkerPlan, recorder: Recorder, wire: Wire, chance: random.Random
+        self, plan: WorkerPlan, recorder: Recorder, wire: WireClient, rng: random.Random
     ) -> None:
         self._plan = plan
         self._recorder = recorder
         self._wire = wire
-        self._chance = chance
+        self._rng = rng
         self._process = Process(recorder)
-        self._node = chance.choice(sorted(plan.replicas))
-        self._forward = chance.random() < 0.5
+        self._node = rng.choice(sorted(plan.replicas))
+        self._forward = rng.random() < 0.5
         self._positions: dict[tuple[str, int], int] = {}
         self._lost: dict[str, int] = {}
 
     async def run(self, pacer: Pacer) -> None:
-        while await pacer.turn():
-            if self._chance.random() > _STAY:
+        while await pacer.wait_next():
+            if self._rng.random() > _STAY:
                 self._choose_node()
             broker = self._node.rpartition("-")[0]
-            queue_id = self._chance.randrange(self._plan.queue_count)
-            kind = self._chance.random()
+            queue_id = self._rng.randrange(self._plan.queue_count)
+            kind = self._rng.random()
             if kind < self._plan.append_share:
                 action = self._append(broker, queue_id)
-            elif self._chance.random() < _LENGTH_SHARE:
+            elif self._rng.random() < _LENGTH_SHARE:
                 action = self._length(broker, queue_id)
             else:
                 action = self._read(broker, queue_id)
             if not await action:
                 self._choose_node()
-                await pacer.rest(_REST_S)
+                await pacer.back_off(_BACKOFF_S)
 
     def _choose_node(self) -> None:
-        self._node = self._chance.choice(sorted(self._plan.replicas))
-        self._forward = self._chance.random() < 0.5
+        self._node = self._rng.choice(sorted(self._plan.replicas))
+        self._forward = self._rng.random() < 0.5
 
     async def _append(self, broker: str, queue_id: int) -> bool:
         plan, process = self._plan, self._process
@@ -92,7 +92,7 @@ class _WireProcess:
             record.offset = offset
         except DLedgerError as error:
             record.ret = now_ns()
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         self._recorder.note("append", record.status, record)
         if record.status == "info":
             process.crashed()
@@ -103,8 +103,8 @@ class _WireProcess:
         try:
             record.end = await self._wire.length(self._node, self._plan.topic, queue_id)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
-        return self._note("length", record)
+            record.status, record.error = status_of(error), describe_error(error)
+        return self._complete("length", record)
 
     async def _read(self, broker: str, queue_id: int) -> bool:
         key = (broker, queue_id)
@@ -114,14 +114,14 @@ class _WireProcess:
             self._lost[self._node] = lost
             self._process.crashed()
         start = self._positions.get(key, 0)
-        if start and self._chance.random() < 0.1:
-            start = self._chance.randrange(start)
+        if start and self._rng.random() < 0.1:
+            start = self._rng.randrange(start)
         record = self._read_record(broker, queue_id, start, PULL_COUNT)
         record.eventual = True
         try:
             found = await self._wire.pull(self._node, self._plan.topic, queue_id, start, PULL_COUNT)
         except DLedgerError as error:
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         else:
             record.values = found.values
             if found.offsets or found.offset_max != start:
@@ -136,7 +136,7 @@ class _WireProcess:
                 # Deleted by retention: continue at the min offset.
                 record.out_of_range, record.low = True, found.offset_min
                 self._positions[key] = max(self._positions.get(key, 0), found.offset_min)
-        return self._note("read", record)
+        return self._complete("read", record)
 
     def _read_record(self, broker: str, queue_id: int, start: int, count: int) -> Read:
         return Read(
@@ -150,7 +150,7 @@ class _WireProcess:
             node=self._node,
         )
 
-    def _note(self, kind: str, record: Read) -> bool:
+    def _complete(self, kind: str, record: Read) -> bool:
         record.ret = now_ns()
         self._recorder.note(kind, record.status, record)
         if record.status == "info":

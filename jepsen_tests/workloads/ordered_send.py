@@ -14,11 +14,11 @@ from jepsen_tests.workloads.bodies import body_of
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
 
 KEYS_PER_PROCESS = 4
 _SEND_TIMEOUTS = 5
-_REST_S = 0.02
+_BACKOFF_S = 0.02
 
 
 async def run_ordered_send(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
@@ -35,9 +35,9 @@ async def run_ordered_send(plan: WorkerPlan, recorder: Recorder, stopping: async
         asyncio.TaskGroup() as tasks,
     ):
         for number in range(plan.processes):
-            chance = random.Random(f"{plan.seed}-order-{number}")
-            pacer = Pacer(plan.rate / plan.processes, chance, stopping)
-            tasks.create_task(_send_keys(plan, recorder, producer, number, chance, pacer))
+            rng = random.Random(f"{plan.seed}-order-{number}")
+            pacer = Pacer(plan.rate / plan.processes, rng, stopping)
+            tasks.create_task(_send_keys(plan, recorder, producer, number, rng, pacer))
 
 
 async def _send_keys(
@@ -45,13 +45,13 @@ async def _send_keys(
     recorder: Recorder,
     producer: AsyncProducer,
     number: int,
-    chance: random.Random,
+    rng: random.Random,
     pacer: Pacer,
 ) -> None:
     process = Process(recorder)
     queues = await producer.queues(plan.topic)
-    while await pacer.turn():
-        key_number = number * KEYS_PER_PROCESS + chance.randrange(KEYS_PER_PROCESS)
+    while await pacer.wait_next():
+        key_number = number * KEYS_PER_PROCESS + rng.randrange(KEYS_PER_PROCESS)
         key = f"k{key_number}"
         queue = queues[key_number % len(queues)]
         value = process.new_value()
@@ -69,7 +69,7 @@ async def _send_keys(
             result = await producer.send(message, queue=queue)
         except DLedgerError as error:
             record.ret = now_ns()
-            record.status, record.error = status_of(error), short(error)
+            record.status, record.error = status_of(error), describe_error(error)
         else:
             record.ret = now_ns()
             record.offset = result.queue_offset
@@ -78,4 +78,4 @@ async def _send_keys(
         if record.status == "info":
             process.crashed()
         if record.status != "ok":
-            await pacer.rest(_REST_S)
+            await pacer.back_off(_BACKOFF_S)

@@ -83,6 +83,6 @@ def status_of(error: BaseException) -> Status:
     return "fail" if isinstance(error, DLedgerError) and error.definite else "info"
 
 
-def short(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an error's type and message, truncated for the history."""
     return f"{type(error).__name__}: {error}"[:_ERROR_CHARACTERS]

@@ -41,11 +41,11 @@ class Workload:
     queue_count: int = 4
     rate_max: float = 1e9
     acks_min_per_s: float = 50
-    foreign: bool = True
+    supports_external: bool = True
     settings: Mapping[str, Any] = field(default_factory=dict)
     promises: Mapping[str, Any] = field(default_factory=dict)
     retry_max: int = -1
-    mortal: tuple[str, ...] = ()
+    killable: tuple[str, ...] = ()
 
 
 WORKLOADS: Mapping[str, Workload] = {
@@ -53,7 +53,7 @@ WORKLOADS: Mapping[str, Workload] = {
     for workload in (
         Workload("W1", "log: public client and raw wire", ("log-client", "log-wire")),
         Workload("W1-CLIENT", "log: public client", ("log-client", "log-client")),
-        Workload("W1-WIRE", "log: raw wire", ("log-wire", "log-wire"), foreign=False),
+        Workload("W1-WIRE", "log: raw wire", ("log-wire", "log-wire"), supports_external=False),
         Workload(
             "W2",
             "ordered keys: sent one after the other, consumed in order",
@@ -71,7 +71,7 @@ WORKLOADS: Mapping[str, Workload] = {
             "group consumption: members come, go and are killed; offsets are committed",
             ("log-client", "group-consume", "group-member", "offsets"),
             rate_max=2400,
-            mortal=("group-member",),
+            killable=("group-member",),
         ),
         Workload(
             "W4",
@@ -108,7 +108,7 @@ WORKLOADS: Mapping[str, Workload] = {
             ("grpc-send", "grpc-consume"),
             rate_max=400,
             acks_min_per_s=10,
-            foreign=False,
+            supports_external=False,
             settings={"grpc_port": 0},
         ),
         Workload(
@@ -124,7 +124,7 @@ WORKLOADS: Mapping[str, Workload] = {
             ("changing-topic", "latest-consume"),
             rate_max=400,
             acks_min_per_s=10,
-            foreign=False,
+            supports_external=False,
             promises={"lasting_topics": False, "final_read_required": False},
         ),
     )

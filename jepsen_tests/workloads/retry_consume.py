@@ -18,14 +18,14 @@ from jepsen_tests.workloads.recorder import Recorder, now_ns
 
 _MEMBERS = 2
 _FAILS = 0.25
-_HOPELESS = 0.02
+_POISON_SHARE = 0.02
 _BROKER_CHOOSES = 0.2
 _DELAY_S = (0.1, 1.5)
 
 
 async def run_retry_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Run two members that fail a quarter of all deliveries, and some messages every time."""
-    handling = _Failing(plan)
+    handling = _FailingHandler(plan)
     config = AdminConfig(session=session_config(plan))
     async with AsyncAdmin(nameserver=plan.nameserver, config=config) as admin:
         dead = _DeadLetters(plan, recorder, admin)
@@ -45,22 +45,22 @@ async def run_retry_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyn
         )
 
 
-class _Failing:
+class _FailingHandler:
     """A randomly failing handler that tracks the messages whose last delivery failed."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self._seed = plan.seed
-        self._chance = random.Random(f"{plan.seed}-failing")
+        self._rng = random.Random(f"{plan.seed}-failing")
         self.failed: set[Value] = set()
 
     def handle(self, message: ReceivedMessage, value: Value) -> bool:
-        chance = self._chance
-        hopeless = random.Random(f"{self._seed}-{value}").random() < _HOPELESS
-        if not hopeless and chance.random() >= _FAILS:
+        rng = self._rng
+        is_poison = random.Random(f"{self._seed}-{value}").random() < _POISON_SHARE
+        if not is_poison and rng.random() >= _FAILS:
             self.failed.discard(value)
             return True
         self.failed.add(value)
-        delay_s = None if chance.random() < _BROKER_CHOOSES else chance.uniform(*_DELAY_S)
+        delay_s = None if rng.random() < _BROKER_CHOOSES else rng.uniform(*_DELAY_S)
         message.nack(delay_s, reason="by chance")
         return False
 

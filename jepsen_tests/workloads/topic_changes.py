@@ -30,7 +30,7 @@ class TopicChanges:
     def __init__(
         self,
         admin: AsyncAdmin,
-        chance: random.Random,
+        rng: random.Random,
         *,
         topic: str,
         group: str,
@@ -39,15 +39,15 @@ class TopicChanges:
     ) -> None:
         self.queue_count = queue_count
         self._admin = admin
-        self._chance = chance
+        self._rng = rng
         self._topic = topic
         self._group = group
         self._broker_name = broker_name
-        self._is_there = asyncio.Event()
-        self._is_there.set()
+        self._exists = asyncio.Event()
+        self._exists.set()
         self._sending = 0
 
-    async def introduce(self) -> None:
+    async def commit_initial_offsets(self) -> None:
         """Commit offset 0 in every queue, so that the group must receive all messages."""
         for queue in await self._admin.queues(self._topic):
             await self._admin.set_committed(self._group, queue, 0)
@@ -62,8 +62,8 @@ class TopicChanges:
     @asynccontextmanager
     async def sending(self) -> AsyncIterator[list[MessageQueue]]:
         """Prevent the topic's deletion during the block, and yield its queues."""
-        while not self._is_there.is_set():
-            await self._is_there.wait()
+        while not self._exists.is_set():
+            await self._exists.wait()
         self._sending += 1
         try:
             yield self.queues()
@@ -72,8 +72,8 @@ class TopicChanges:
 
     async def change(self) -> str:
         """Make a random change, retrying until it succeeds, and return its name."""
-        if self._chance.random() < 0.5:
-            queue_count = self._chance.randint(1, QUEUES_MAX)
+        if self._rng.random() < 0.5:
+            queue_count = self._rng.randint(1, QUEUES_MAX)
             kind = "grow" if queue_count > self.queue_count else "shrink"
             await self.resize(queue_count)
             return kind
@@ -81,19 +81,21 @@ class TopicChanges:
 
     async def resize(self, queue_count: int) -> None:
         """Set the topic's queue count, creating the topic if necessary."""
-        await _certainly(lambda: self._admin.create_topic(self._topic, queue_count=queue_count))
+        await _retry_until_success(
+            lambda: self._admin.create_topic(self._topic, queue_count=queue_count)
+        )
         self.queue_count = queue_count
 
     async def _create_again(self) -> bool:
-        self._is_there.clear()
+        self._exists.clear()
         try:
             if not await self._is_consumed():
                 return False
-            await _certainly(lambda: self._admin.delete_topic(self._topic))
-            await self.resize(self._chance.randint(1, QUEUES_MAX))
+            await _retry_until_success(lambda: self._admin.delete_topic(self._topic))
+            await self.resize(self._rng.randint(1, QUEUES_MAX))
             return True
         finally:
-            self._is_there.set()
+            self._exists.set()
 
     async def _is_consumed(self) -> bool:
         """Wait until the group has no lag; return False on timeout."""
@@ -116,7 +118,7 @@ class TopicChanges:
         return lag
 
 
-async def _certainly(change: Callable[[], Awaitable[None]]) -> None:
+async def _retry_until_success(change: Callable[[], Awaitable[None]]) -> None:
     while True:
         try:
             return await change()

@@ -19,13 +19,13 @@ from jepsen_tests.history import Call
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
-from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
+from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns
 
 TOPICS = 6
 PROCESSES = 3
 _RATE_PER_TOPIC = 4.0  # low, because each topic needs a linearizability search
 _WRITES = 0.5
-_REST_S = 0.2
+_BACKOFF_S = 0.2
 
 
 async def run_topic_config(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
@@ -37,10 +37,10 @@ async def run_topic_config(plan: WorkerPlan, recorder: Recorder, stopping: async
     async with asyncio.TaskGroup() as tasks:
         for number in range(TOPICS):
             for place in range(PROCESSES):
-                chance = random.Random(f"{plan.seed}-config-{number}-{place}")
+                rng = random.Random(f"{plan.seed}-config-{number}-{place}")
                 rate = min(plan.rate / TOPICS, _RATE_PER_TOPIC) / PROCESSES
-                pacer = Pacer(rate, chance, stopping)
-                process = _ConfigProcess(plan, _name(plan, number), recorder, versions, chance)
+                pacer = Pacer(rate, rng, stopping)
+                process = _ConfigProcess(plan, _name(plan, number), recorder, versions, rng)
                 tasks.create_task(process.run(pacer))
 
 
@@ -63,10 +63,10 @@ class _Versions:
 class _CountingAdmin(AsyncAdmin):
     """An admin client that counts its indeterminate attempts."""
 
-    doubts = 0
+    indeterminate_attempts = 0
 
-    def _note_doubt(self) -> None:
-        self.doubts += 1
+    def _record_unknown_outcome(self) -> None:
+        self.indeterminate_attempts += 1
 
 
 class _ConfigProcess:
@@ -81,7 +81,7 @@ class _ConfigProcess:
         name: str,
         recorder: Recorder,
         versions: _Versions,
-        chance: random.Random,
+        rng: random.Random,
     ) -> None:
         self._name = name
         self._admin = _CountingAdmin(
@@ -89,29 +89,31 @@ class _ConfigProcess:
         )
         self._recorder = recorder
         self._versions = versions
-        self._chance = chance
+        self._rng = rng
         self._process = Process(recorder)
 
     async def run(self, pacer: Pacer) -> None:
         async with self._admin:
-            while await pacer.turn():
-                action = self._write() if self._chance.random() < _WRITES else self._read()
+            while await pacer.wait_next():
+                action = self._write() if self._rng.random() < _WRITES else self._read()
                 if not await action:
-                    await pacer.rest(_REST_S)
+                    await pacer.back_off(_BACKOFF_S)
 
     async def _write(self) -> bool:
         version = self._versions.next()
         record = self._record("write", [version])
         config = TopicConfig(name=self._name, read_queue_count=1, write_queue_count=1)
-        self._admin.doubts = 0
+        self._admin.indeterminate_attempts = 0
         try:
             await self._admin.update_topic(msgspec.structs.replace(config, topic_flags=version))
         except DLedgerError as error:
             # Indeterminate: writes are retried, and an earlier attempt may have succeeded.
-            record.status, record.error = "info", short(error)
-        is_ok = self._note(record)
+            record.status, record.error = "info", describe_error(error)
+        is_ok = self._complete(record)
         # The last attempt is already recorded, even if it was indeterminate too.
-        for _ in range(self._admin.doubts if is_ok else self._admin.doubts - 1):
+        for _ in range(
+            self._admin.indeterminate_attempts if is_ok else self._admin.indeterminate_attempts - 1
+        ):
             number = self._recorder.new_number()
             self._recorder.event(msgspec.structs.replace(record, process=number))
         return is_ok
@@ -123,8 +125,8 @@ class _ConfigProcess:
             # A change is not atomic across broker groups, so always read the same group.
             record.result = found[min(found)].topic_flags
         except DLedgerError as error:
-            record.status, record.error = "fail", short(error)
-        return self._note(record)
+            record.status, record.error = "fail", describe_error(error)
+        return self._complete(record)
 
     def _record(self, f: str, args: list[int]) -> Call:
         return Call(
@@ -138,7 +140,7 @@ class _ConfigProcess:
             status="ok",
         )
 
-    def _note(self, record: Call) -> bool:
+    def _complete(self, record: Call) -> bool:
         record.ret = now_ns()
         self._recorder.note(f"config-{record.f}", record.status, record)
         if record.status == "info":

@@ -14,7 +14,7 @@ from dledger.remoting.headers import PullMessageHeader, PullMessageResponse, to_
 from jepsen_tests.history import Value
 from jepsen_tests.workloads.bodies import value_of
 
-_PULL_ANSWERS = (
+_PULL_RESPONSE_CODES = (
     ResponseCode.SUCCESS,
     ResponseCode.PULL_NOT_FOUND,
     ResponseCode.PULL_OFFSET_MOVED,
@@ -31,7 +31,7 @@ class Pulled(NamedTuple):
     offset_max: int
 
 
-class Wire:
+class WireClient:
     """A client without routing or retries. Methods raise `DLedgerError` on failure."""
 
     def __init__(self, replicas: Mapping[str, str], *, group: str, timeout_s: float) -> None:
@@ -63,23 +63,23 @@ class Wire:
         if not forward:
             header[EXT_NO_FORWARD] = "1"
         address = self.replicas[node]
-        answer = await self._client.request(
+        response = await self._client.request(
             address, RequestCode.SEND_MESSAGE_V2, header, body, timeout_s=self._timeout_s
         )
-        if answer.code != ResponseCode.SUCCESS:
-            raise response_error(answer, address)
-        return int(answer.ext["queueOffset"]), answer.ext["msgId"]
+        if response.code != ResponseCode.SUCCESS:
+            raise response_error(response, address)
+        return int(response.ext["queueOffset"]), response.ext["msgId"]
 
     async def length(self, node: str, topic: str, queue_id: int) -> int:
         """Return the offset of a queue's next message, confirmed by a majority."""
         header = {"topic": topic, "queueId": queue_id}
         address = self.replicas[node]
-        answer = await self._client.request(
+        response = await self._client.request(
             address, RequestCode.GET_MAX_OFFSET, header, timeout_s=self._timeout_s
         )
-        if answer.code != ResponseCode.SUCCESS:
-            raise response_error(answer, address)
-        return int(answer.ext["offset"])
+        if response.code != ResponseCode.SUCCESS:
+            raise response_error(response, address)
+        return int(response.ext["offset"])
 
     async def pull(self, node: str, topic: str, queue_id: int, start: int, count: int) -> Pulled:
         """Pull from this replica's applied state, with forwarding disabled."""
@@ -97,13 +97,13 @@ class Wire:
         )
         address = self.replicas[node]
         ext = {**to_ext(header), EXT_NO_FORWARD: "1"}
-        answer = await self._client.request(
+        response = await self._client.request(
             address, RequestCode.PULL_MESSAGE, ext, timeout_s=self._timeout_s
         )
-        if answer.code not in _PULL_ANSWERS:
-            raise response_error(answer, address)
-        bounds = answer.header(PullMessageResponse)
-        found = list(iter_stored(answer.body)) if answer.code == ResponseCode.SUCCESS else []
+        if response.code not in _PULL_RESPONSE_CODES:
+            raise response_error(response, address)
+        bounds = response.header(PullMessageResponse)
+        found = list(iter_stored(response.body)) if response.code == ResponseCode.SUCCESS else []
         return Pulled(
             [message.queue_offset for message in found],
             [value_of(message.body) for message in found],

@@ -97,13 +97,13 @@ async def _run(plan: WorkerPlan) -> None:
     loop.add_signal_handler(signal.SIGINT, lambda: None)  # only the harness stops a worker
     listener = asyncio.create_task(_watch_input(stopping))
     reporter = asyncio.create_task(_report(recorder))
-    _say("ready")
+    _print_line("ready")
     try:
         await ACTIVITIES[plan.kind](plan, recorder, stopping)
     finally:
         listener.cancel()
         reporter.cancel()
-        _say(json.dumps(recorder.counts))
+        _print_line(json.dumps(recorder.counts))
         recorder.close()
 
 
@@ -119,10 +119,10 @@ async def _report(recorder: Recorder) -> None:
     while True:
         await asyncio.sleep(_REPORT_S)
         recorder.flush()
-        _say(json.dumps(recorder.counts))
+        _print_line(json.dumps(recorder.counts))
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 

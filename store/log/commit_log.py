@@ -56,10 +56,10 @@ from store.log.record import (
 )
 from store.log.recovery import remove_segment
 from store.log.reset import reset_files
-from store.log.segment import Segment, SegmentFacts, segment_name
+from store.log.segment import Segment, SegmentRange, segment_name
 from store.log.tail_cache import TailCache
 from store.log.verify import VerifyReport, open_error, verify_directory
-from store.log.vote_file import Vote, load_vote, save_vote, settle_vote
+from store.log.vote_file import Vote, load_vote, recover_vote, save_vote
 
 logger = logging.getLogger(__name__)
 
@@ -84,9 +84,9 @@ class LogHealth:
         if self._group.failure is not None:
             raise self._group.failure
 
-    def fail(self, what: str, error: OSError) -> StoreError:
+    def fail(self, operation: str, error: OSError) -> StoreError:
         """Mark the log as permanently failed and return the error to raise."""
-        failure = DiskFailureError(f"{what} of the log failed: {error}; the replica must stop")
+        failure = DiskFailureError(f"{operation} of the log failed: {error}; the replica must stop")
         self._group.fail(failure)
         return failure
 
@@ -97,12 +97,12 @@ class LogHealth:
         return self.fail("creation of a file", error)
 
     @contextlib.contextmanager
-    def fatal_errors(self, what: str) -> Iterator[None]:
+    def fatal_errors(self, operation: str) -> Iterator[None]:
         """Fail the log on any `OSError` in the block, which may have left a partial change."""
         try:
             yield
         except OSError as error:
-            raise self.fail(what, error) from error
+            raise self.fail(operation, error) from error
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
@@ -148,7 +148,7 @@ class ActiveSegment:
     def is_nearly_full(self) -> bool:
         """Whether this segment is almost full and the disk has no space for another."""
         active = self.segment
-        if active is not None and self._has_room(active, self._headroom_bytes):
+        if active is not None and self._has_space(active, self._headroom_bytes):
             return False
         try:
             choose_capacity(self._fs, self._directory, self._config, self._margin_bytes)
@@ -167,16 +167,16 @@ class ActiveSegment:
         """
         self._health.check()
         active = self.segment
-        if active is not None and self._has_room(active, size_bytes + self._margin_bytes):
+        if active is not None and self._has_space(active, size_bytes + self._margin_bytes):
             return
         try:
             self._roll(size_bytes + self._margin_bytes, base)
         except DiskFullError:
-            fits = active is not None and self._has_room(active, size_bytes)
+            fits = active is not None and self._has_space(active, size_bytes)
             if size_bytes > TINY_RECORD_BYTES or not fits:
                 raise
 
-    def room(self, size_bytes: int, base: int) -> Segment:
+    def segment_for_write(self, size_bytes: int, base: int) -> Segment:
         """Call `reserve` and return the segment that receives the next write."""
         self.reserve(size_bytes, base)
         if self.segment is None:
@@ -203,7 +203,7 @@ class ActiveSegment:
             raise self._health.fail("write", error) from error
 
     @staticmethod
-    def _has_room(segment: Segment, size_bytes: int) -> bool:
+    def _has_space(segment: Segment, size_bytes: int) -> bool:
         return segment.length + size_bytes <= segment.capacity
 
     def _roll(self, needed: int, base: int) -> None:
@@ -223,12 +223,12 @@ class ActiveSegment:
             raise self._health.space_error(error, capacity) from error
         # Syncing a file does not persist its directory entry. Without a directory sync, a power
         # loss could drop the new segment together with its confirmed records.
-        self._group.note_names_changed()
+        self._group.mark_directory_dirty()
         if active is not None and active.file is not None:
             seal_file, active.file = active.file, None
             active.capacity = active.length
             self._group.add_seal(Seal(self._fs, active, seal_file))
-            self._reader.note_read(active)
+            self._reader.mark_recently_used(active)
         segment = Segment(self._fs, path, base, record_bytes_max=self._config.record_bytes_max)
         segment.begin(file, capacity)
         self._segments.append(segment)
@@ -247,7 +247,7 @@ class ActiveSegment:
         active.capacity = capacity
 
 
-def droppable(
+def count_deletable(
     segments: Sequence[Segment], *, physical_offset: int, index_max: int, synced_offset: int
 ) -> int:
     """Return how many of the oldest segments can be deleted.
@@ -268,10 +268,10 @@ def droppable(
     return count
 
 
-class FrontRemoval:
+class SegmentDeletion:
     """Segments that were detached from the log and whose files `run` deletes."""
 
-    def __init__(self, fs: FileSystem, directory: Path, segments: Sequence[SegmentFacts]) -> None:
+    def __init__(self, fs: FileSystem, directory: Path, segments: Sequence[SegmentRange]) -> None:
         self.segments = segments
         self._fs = fs
         self._directory = directory
@@ -398,7 +398,7 @@ class CommitLog:
                 stored = load_vote(fs, directory)
                 members = load_members(fs, directory)
                 found = recovery.open_log(fs, directory, config, mark)
-                vote = settle_vote(fs, directory, stored, found.last_term)
+                vote = recover_vote(fs, directory, stored, found.last_term)
                 # Give a new log a valid mark. Without one, recovery would report a torn first write
                 # as corruption if a later record happened to reach the disk.
                 if mark.offset is None:
@@ -427,7 +427,7 @@ class CommitLog:
             f"segments={len(self._segments)}>"
         )
 
-    def _adopt(self, found: recovery.Examination, vote: Vote, members: bytes | None) -> None:
+    def _adopt(self, found: recovery.ScanResult, vote: Vote, members: bytes | None) -> None:
         self._segments.extend(found.segments)
         if found.segments:
             self._active.segment = found.segments[-1]
@@ -527,7 +527,7 @@ class CommitLog:
             term >= self._last_term, "term must not decrease", term=term, last=self._last_term
         )
         invariant(record_bytes <= self._config.record_bytes_max, "record too large", n=record_bytes)
-        segment = self._active.room(record_bytes, self._offset_end)
+        segment = self._active.segment_for_write(record_bytes, self._offset_end)
         offset = self._offset_end
         record = encode_record(offset, index, term, body)
         self._active.write([record])
@@ -569,7 +569,7 @@ class CommitLog:
                 offset_end=offset,
             )
             index, term, offset = entry.index, entry.term, offset + len(entry.record)
-        segment = self._active.room(offset - self._offset_end, self._offset_end)
+        segment = self._active.segment_for_write(offset - self._offset_end, self._offset_end)
         self._active.write([entry.record for entry in entries])
         start = self._offset_end
         for entry in entries:
@@ -600,7 +600,7 @@ class CommitLog:
         if index > self._last_index:
             return
         invariant(index >= self.first_index, "truncating below the first entry", index=index)
-        self._settle()
+        self._sync_now()
         # The sync above has left the worker idle, so it can neither raise the mark nor use a
         # descriptor that the truncation closes.
         target = self._reader.segment_of_index(index)
@@ -633,7 +633,7 @@ class CommitLog:
         Durability: synced on return. An interrupted reset must be repeated (`store.log.reset`).
         """
         self._health.check()
-        self._settle()
+        self._sync_now()
         with self._health.fatal_errors("replacement"):
             for segment in self._segments:
                 segment.close()
@@ -649,11 +649,11 @@ class CommitLog:
         self._group.restart(self._last_index, self._offset_end)
         logger.info("log replaced %s", self)
 
-    def segments(self) -> list[SegmentFacts]:
+    def segments(self) -> list[SegmentRange]:
         """Return the ranges of all segments except the active one, oldest first."""
-        return [segment.facts() for segment in self._segments[:-1]]
+        return [segment.to_range() for segment in self._segments[:-1]]
 
-    def release_front(self, physical_offset: int, index_max: int) -> FrontRemoval | None:
+    def detach_old_segments(self, physical_offset: int, index_max: int) -> SegmentDeletion | None:
         """Detach the oldest segments from the log, without deleting their files yet.
 
         Args:
@@ -665,7 +665,7 @@ class CommitLog:
             deletion has run, the segments reappear at the next open.
         """
         self._health.check()
-        count = droppable(
+        count = count_deletable(
             self._segments,
             physical_offset=physical_offset,
             index_max=index_max,
@@ -684,18 +684,20 @@ class CommitLog:
             self.offset_min,
             count,
         )
-        return FrontRemoval(self._fs, self._directory, [segment.facts() for segment in dropped])
+        return SegmentDeletion(
+            self._fs, self._directory, [segment.to_range() for segment in dropped]
+        )
 
     def _drop_after(self, target: Segment) -> None:
-        place = self._segments.index(target)
-        for segment in reversed(self._segments[place + 1 :]):
+        position = self._segments.index(target)
+        for segment in reversed(self._segments[position + 1 :]):
             segment.close()
             recovery.remove_segment(self._fs, self._directory, segment.base)
         # Persist the deletions before the target is truncated and appended to. Otherwise a power
         # loss could restore an old segment that overlaps newly confirmed records.
-        if place + 1 < len(self._segments):
+        if position + 1 < len(self._segments):
             self._fs.sync_directory(self._directory)
-        del self._segments[place + 1 :]
+        del self._segments[position + 1 :]
 
     # --- durability -----------------------------------------------------------------------------
 
@@ -715,7 +717,7 @@ class CommitLog:
             DiskFailureError: The log has failed permanently.
         """
         self._health.check()
-        self._settle()
+        self._sync_now()
 
     def subscribe_durable(self, callback: Callable[[int], None]) -> None:
         """Register a callback that runs on the event loop when `durable_index` advances."""
@@ -764,10 +766,10 @@ class CommitLog:
             save_members(self._fs, self._directory, content)
         self._members = content
 
-    def _settle(self) -> None:
+    def _sync_now(self) -> None:
         active = self._active.segment
         if active is not None:
-            self._group.settle(self._last_index, self._offset_end, active.file)
+            self._group.sync_now(self._last_index, self._offset_end, active.file)
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -848,7 +850,7 @@ class CommitLog:
             return
         try:
             if self._group.failure is None:
-                self._settle()
+                self._sync_now()
                 with contextlib.suppress(OSError):
                     self._mark.sync()
         finally:

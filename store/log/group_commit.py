@@ -172,14 +172,14 @@ class ThreadSyncWorker:
 
     def _wait_for_work(self, source: SyncSource) -> bool:
         """Wait for work. Return True with `_running` set, or False if the worker must stop."""
-        idle_told = False
+        idle_reported = False
         while True:
             with self._condition:
                 if not self._wanted and not self._stopping:
-                    self._condition.wait(None if idle_told else self._idle_after_s)
+                    self._condition.wait(None if idle_reported else self._idle_after_s)
                 elif self._wanted and not self._urgent and not self._stopping:
                     self._delaying = True
-                    self._condition.wait_for(self._is_pressed, self._delay_s)
+                    self._condition.wait_for(self._should_skip_delay, self._delay_s)
                     self._delaying = False
                     self._urgent = True
                 if self._stopping:
@@ -188,16 +188,16 @@ class ThreadSyncWorker:
                     self._wanted = self._urgent = False
                     self._running = True
                     return True
-                if self._wanted or idle_told:
+                if self._wanted or idle_reported:
                     continue
                 self._running = True  # `idle` touches the disk, so `drain` must wait for it
-            idle_told = True
+            idle_reported = True
             source.idle()
             with self._condition:
                 self._running = False
                 self._condition.notify_all()
 
-    def _is_pressed(self) -> bool:
+    def _should_skip_delay(self) -> bool:
         return self._urgent or self._stopping
 
     def _report(self, source: SyncSource, work: SyncWork, error: DLedgerError | None) -> None:
@@ -354,7 +354,7 @@ class GroupCommit:
         self._async_delay_s = async_delay_s
         self._epoch = 0
         self._lock = threading.Lock()  # guards the next two fields; never held during I/O
-        self._gathering = SyncBatch(self)
+        self._pending_batch = SyncBatch(self)
         self._is_requested = False
         self._mark_synced_at = clock.monotonic()
         self._on_durable: list[Callable[[int], None]] = []
@@ -381,20 +381,20 @@ class GroupCommit:
     def add_seal(self, seal: Seal) -> None:
         """Queue a full segment to be sealed by the next sync."""
         with self._lock:
-            if self._gathering.file == seal.file:
-                self._gathering.file = None  # the seal syncs and closes this descriptor
-            self._gathering.seals.append(seal)
+            if self._pending_batch.file == seal.file:
+                self._pending_batch.file = None  # the seal syncs and closes this descriptor
+            self._pending_batch.seals.append(seal)
 
-    def note_names_changed(self) -> None:
+    def mark_directory_dirty(self) -> None:
         """Make the next sync include the directory."""
         with self._lock:
-            self._gathering.is_directory_dirty = True
+            self._pending_batch.is_directory_dirty = True
 
     def request(self, index: int, offset: int, file: int | None) -> None:
         """Schedule a sync of the log up to `index` and `offset`."""
         if self.failure is not None or index == self.synced_index:
             return
-        self._gather(index, offset, file)
+        self._extend_batch(index, offset, file)
         if self._async_delay_s is None:
             self._worker.wake()
             return
@@ -404,13 +404,13 @@ class GroupCommit:
             self.durable_index = index
             self._announce_soon()
 
-    def settle(self, index: int, offset: int, file: int | None) -> None:
+    def sync_now(self, index: int, offset: int, file: int | None) -> None:
         """Sync the log up to `index` and block until done.
 
         Raises:
             StoreError: A sync failed, on this thread or on the worker.
         """
-        self._gather(index, offset, file)
+        self._extend_batch(index, offset, file)
         batch = self.take_work()  # None if the worker has already taken it
         # Wait for the worker's batch first: it may contain earlier seals, and the mark must not
         # pass them. If that batch failed, do not sync again, because a retry could falsely succeed.
@@ -424,7 +424,7 @@ class GroupCommit:
         if isinstance(batch, SyncBatch):
             for seal in batch.seals:
                 seal.finish()
-        self._note_synced(index, offset)
+        self._record_synced(index, offset)
         self._announce_soon()
 
     def restart(self, index: int, offset: int) -> None:
@@ -468,17 +468,17 @@ class GroupCommit:
         # log is truncated to 7, new entries 8 to 10 are appended, and only then is the result
         # delivered. Counting it would confirm new entries that are not synced.
         if work.epoch == self._epoch:
-            self._note_synced(work.index, work.offset)
+            self._record_synced(work.index, work.offset)
             self._announce()
 
-    def _gather(self, index: int, offset: int, file: int | None) -> None:
+    def _extend_batch(self, index: int, offset: int, file: int | None) -> None:
         with self._lock:
-            batch = self._gathering
+            batch = self._pending_batch
             batch.index, batch.offset, batch.file = index, offset, file
             batch.epoch = self._epoch
             self._is_requested = True
 
-    def _note_synced(self, index: int, offset: int) -> None:
+    def _record_synced(self, index: int, offset: int) -> None:
         if index > self.synced_index:
             self.synced_index, self.synced_offset = index, offset
         self.durable_index = max(self.durable_index, index)
@@ -507,7 +507,7 @@ class GroupCommit:
         with self._lock:
             if not self._is_requested:
                 return None
-            batch, self._gathering = self._gathering, SyncBatch(self)
+            batch, self._pending_batch = self._pending_batch, SyncBatch(self)
             self._is_requested = False
             return batch
 

@@ -40,22 +40,22 @@ class LogReader:
         entry = self._cache.get(index)
         if entry is not None:
             return entry.term
-        if not self._holds(index):
+        if not self._contains(index):
             return None
         segment = self.segment_of_index(index)
         term = segment.term_at(index)
-        self.note_read(segment)
+        self.mark_recently_used(segment)
         return term
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
         """See `CommitLog.read_entries`."""
         cached = self._cached(first, count_max, bytes_max)
-        if cached or not self._holds(first):
+        if cached or not self._contains(first):
             return cached
         segment = self.segment_of_index(first)
         last = min(segment.last_within(first, bytes_max), first + max(count_max, 1) - 1)
         entries = segment.entries(first, last)
-        self.note_read(segment)
+        self.mark_recently_used(segment)
         return entries
 
     def read_records(self, first: int, bytes_max: int) -> tuple[list[bytes | memoryview], int]:
@@ -63,12 +63,12 @@ class LogReader:
         cached = self._cached(first, bytes_max, bytes_max)
         if cached:
             return [entry.record for entry in cached], cached[-1].index
-        if not self._holds(first):
+        if not self._contains(first):
             return [], first - 1
         segment = self.segment_of_index(first)
         last = segment.last_within(first, bytes_max)
         view = segment.read(first, last)
-        self.note_read(segment)
+        self.mark_recently_used(segment)
         return [view], last
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:
@@ -90,18 +90,18 @@ class LogReader:
         """See `CommitLog.locate`."""
         if not self._segments or not self.offset_min <= physical_offset < self._segments[-1].end:
             return None
-        place = bisect_right(self._segments, physical_offset, key=_base_of) - 1
-        segment = self._segments[place]
+        position = bisect_right(self._segments, physical_offset, key=_base_of) - 1
+        segment = self._segments[position]
         index = segment.index_at(physical_offset)
         return index, segment.term_at(index)
 
     def segment_of_index(self, index: int) -> Segment:
         """Return the segment that contains `index`, which must be in the log."""
         # Only the newest segment can be empty. Its key then sorts after every index.
-        place = bisect_right(self._segments, index, key=_first_index_of) - 1
-        return self._segments[place]
+        position = bisect_right(self._segments, index, key=_first_index_of) - 1
+        return self._segments[position]
 
-    def note_read(self, segment: Segment) -> None:
+    def mark_recently_used(self, segment: Segment) -> None:
         """Mark a segment as most recently used and unmap segments beyond the limit."""
         mapped = self._mapped
         if segment is self._segments[-1] or (mapped and mapped[-1] is segment):
@@ -130,7 +130,7 @@ class LogReader:
         self._cache.clear()
         self._mapped.clear()
 
-    def _holds(self, index: int) -> bool:
+    def _contains(self, index: int) -> bool:
         segments = self._segments
         if not segments or not segments[0].count:
             return False
@@ -140,11 +140,11 @@ class LogReader:
     def _cached(self, first: int, count_max: int, bytes_max: int) -> list[LogEntry]:
         get = self._cache.get
         entries: list[LogEntry] = []
-        room = bytes_max
+        budget = bytes_max
         entry = get(first)
         while entry is not None:
-            room -= len(entry.record)
-            if room < 0 and entries:
+            budget -= len(entry.record)
+            if budget < 0 and entries:
                 break
             entries.append(entry)
             if len(entries) >= count_max:
@@ -156,15 +156,15 @@ class LogReader:
         end = self._segments[-1].end if self._segments else 0
         if stop <= physical_offset or physical_offset < self.offset_min or stop > end:
             raise OffsetOutOfRangeError(physical_offset, self.offset_min, end)
-        place = bisect_right(self._segments, physical_offset, key=_base_of) - 1
-        segment = self._segments[place]
+        position = bisect_right(self._segments, physical_offset, key=_base_of) - 1
+        segment = self._segments[position]
         if stop > segment.end:
             raise OffsetOutOfRangeError(stop, segment.base, segment.end)
         first, last = segment.index_at(physical_offset), segment.index_at(stop - 1)
         start = segment.base + segment.bounds(first)[0]
         view = segment.read(first, last)
         self._last_read = (start, start + len(view), view)
-        self.note_read(segment)
+        self.mark_recently_used(segment)
         return view[physical_offset - start : stop - start]
 
 

@@ -48,7 +48,7 @@ Progress = Callable[[int, int], None]  # bytes scanned, total bytes
 
 
 @dataclass(slots=True)
-class Examination:
+class ScanResult:
     """The result of a log scan. `cut_at` is the offset of a torn tail, or None."""
 
     segments: list[Segment] = field(default_factory=list)
@@ -61,9 +61,7 @@ class Examination:
     dropped: list[Segment] = field(default_factory=list)  # segments after `cut_at`
 
 
-def open_log(
-    fs: FileSystem, directory: Path, config: StoreConfig, mark: DurableMark
-) -> Examination:
+def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: DurableMark) -> ScanResult:
     """Scan the log and repair its tail.
 
     Returns:
@@ -77,7 +75,7 @@ def open_log(
     Durability: all records in the returned segments are synced.
     """
     remove_leftovers(fs, directory)
-    found = examine(fs, directory, config, mark.offset)
+    found = scan_log(fs, directory, config, mark.offset)
     if found.cut_at is not None:
         logger.warning(
             "torn tail cut physical_offset=%d reason=%s segments_dropped=%d",
@@ -95,7 +93,7 @@ def open_log(
     # The previous process may have stopped on a failed sync, leaving records that are readable from
     # the page cache but not on disk. Dirty their pages so that the syncs below write them.
     for segment in found.segments[found.scanned_from :]:
-        _write_again(fs, segment, mark.offset or 0)
+        _rewrite_tail(fs, segment, mark.offset or 0)
     for segment in found.segments[found.scanned_from : -1]:
         _seal(fs, segment)
     if found.segments:
@@ -107,16 +105,16 @@ def open_log(
     return found
 
 
-def examine(
+def scan_log(
     fs: FileSystem,
     directory: Path,
     config: StoreConfig,
     mark_offset: int | None,
     *,
-    into: Examination | None = None,
+    into: ScanResult | None = None,
     everything: bool = False,
     progress: Progress | None = None,
-) -> Examination:
+) -> ScanResult:
     """Scan the log without modifying it.
 
     Args:
@@ -131,7 +129,7 @@ def examine(
     Raises:
         CorruptRecordError: Describes the first damage found.
     """
-    found = into if into is not None else Examination()
+    found = into if into is not None else ScanResult()
     found.segments = segments = list_segments(fs, directory, config)
     # A positive mark proves that records were synced. Starting with an empty log would silently
     # forget entries that this replica has confirmed.
@@ -154,8 +152,8 @@ def examine(
         if segments[trusted + 1].base >= mark_offset:
             break  # only a segment that ends below the mark is known to be sealed
         trusted += 1
-    for place in range(trusted):
-        _trust(fs, segments[place], segments[place + 1].base)
+    for position in range(trusted):
+        _accept_sealed(fs, segments[position], segments[position + 1].base)
     found.scanned_from = trusted
     _scan_from(found, trusted, config, mark_offset, progress)
     if trusted and not segments[trusted].count:
@@ -163,8 +161,8 @@ def examine(
         # the previous segment.
         trusted -= 1
         _scan_sealed(found, segments[trusted])
-    for place in range(trusted):
-        segment, follower = segments[place], segments[place + 1]
+    for position in range(trusted):
+        segment, follower = segments[position], segments[position + 1]
         segment.count = follower.first_index - segment.first_index
         if segment.count <= 0 or follower.first_term < segment.first_term:
             raise CorruptRecordError(str(follower.path), follower.base, Corruption.BAD_SEQUENCE)
@@ -216,7 +214,7 @@ def reopen(fs: FileSystem, segment: Segment, config: StoreConfig) -> None:
     fs.truncate(segment.file, segment.length)
     segment.capacity = segment.length
     for wanted in (max(size_bytes, config.segment_bytes), size_bytes):
-        if wanted > segment.length and _has_room(fs, segment, wanted - size_bytes, config):
+        if wanted > segment.length and _has_space(fs, segment, wanted - size_bytes, config):
             segment.capacity = _try_allocate(fs, segment.file, segment.length, wanted)
         if segment.capacity > segment.length:
             break
@@ -235,7 +233,7 @@ def remove_leftovers(fs: FileSystem, directory: Path) -> None:
             fs.remove(directory / name)
 
 
-def _write_again(fs: FileSystem, segment: Segment, offset: int) -> None:
+def _rewrite_tail(fs: FileSystem, segment: Segment, offset: int) -> None:
     """Rewrite the segment from the page containing `offset`, so the next sync flushes it."""
     if offset >= segment.end:
         return
@@ -251,7 +249,7 @@ def _write_again(fs: FileSystem, segment: Segment, offset: int) -> None:
 
 
 def _scan_from(
-    found: Examination,
+    found: ScanResult,
     first: int,
     config: StoreConfig,
     mark_offset: int | None,
@@ -260,9 +258,9 @@ def _scan_from(
     segments = found.segments
     total = segments[-1].base + segments[-1].capacity - segments[first].base
     index = term = 0
-    for place in range(first, len(segments)):
-        segment = segments[place]
-        limit = segments[place + 1].base - segment.base if place + 1 < len(segments) else None
+    for position in range(first, len(segments)):
+        segment = segments[position]
+        limit = segments[position + 1].base - segment.base if position + 1 < len(segments) else None
         scanner, stop = segment.scan(index=index, term=term)
         segment.adopt_scan(scanner)
         index, term = scanner.index, scanner.term
@@ -280,17 +278,17 @@ def _scan_from(
         if mark_offset is not None and at < mark_offset:
             raise CorruptRecordError(str(segment.path), at, _reason(stop, scanner.position, limit))
         # Without a mark, a valid record after the damage may have been confirmed. Refuse to guess.
-        if mark_offset is None and _follows(segments[place:], scanner.position, config):
+        if mark_offset is None and _has_record_after(segments[position:], scanner.position, config):
             raise CorruptRecordError(str(segment.path), at, _reason(stop, scanner.position, limit))
         # Torn tail: the crash interrupted a write or a sync. Discard everything from here on.
         found.cut_at, found.cut_reason = at, stop
-        found.dropped = segments[place + 1 :]
-        del segments[place + 1 :]
+        found.dropped = segments[position + 1 :]
+        del segments[position + 1 :]
         break
     found.last_index, found.last_term = index, term
 
 
-def _follows(segments: list[Segment], position: int, config: StoreConfig) -> bool:
+def _has_record_after(segments: list[Segment], position: int, config: StoreConfig) -> bool:
     """Return whether a valid record follows `position`, in the first or a later segment."""
     start = position + 1
     for segment in segments:
@@ -302,7 +300,7 @@ def _follows(segments: list[Segment], position: int, config: StoreConfig) -> boo
     return False
 
 
-def _has_room(fs: FileSystem, segment: Segment, growth_bytes: int, config: StoreConfig) -> bool:
+def _has_space(fs: FileSystem, segment: Segment, growth_bytes: int, config: StoreConfig) -> bool:
     if growth_bytes <= 0:
         return True  # the file already had this size
     return fs.free_bytes(segment.path.parent) - config.disk_free_bytes_min >= growth_bytes
@@ -332,7 +330,7 @@ def _reason(stop: ScanStop, position: int, limit: int | None) -> Corruption:
     return stop.corruption
 
 
-def _scan_sealed(found: Examination, segment: Segment) -> None:
+def _scan_sealed(found: ScanResult, segment: Segment) -> None:
     """Scan a whole sealed segment to find the log's last entry."""
     scanner, stop = segment.scan(index=0, term=0)
     if stop is not ScanStop.END or not scanner.position:
@@ -351,7 +349,7 @@ def _read_header(fs: FileSystem, segment: Segment) -> bytes:
         fs.close(file)
 
 
-def _trust(fs: FileSystem, segment: Segment, end: int) -> None:
+def _accept_sealed(fs: FileSystem, segment: Segment, end: int) -> None:
     """Accept a sealed segment after checking only its size and its first header.
 
     The header's checksum is not verified, so `Segment.term_at` never uses this term.

@@ -36,7 +36,7 @@ def parse_segment_name(name: str) -> int | None:
     return int(name) if len(name) == NAME_DIGITS and name.isascii() and name.isdigit() else None
 
 
-class SegmentFacts(NamedTuple):
+class SegmentRange(NamedTuple):
     """A segment's physical offsets [base, end) and log indexes [first_index, last_index]."""
 
     base: int
@@ -90,9 +90,9 @@ class Segment:
         """The index of the last record, or `first_index - 1` if the segment is empty."""
         return self.first_index + self.count - 1
 
-    def facts(self) -> SegmentFacts:
+    def to_range(self) -> SegmentRange:
         """Return the segment's offset and index ranges."""
-        return SegmentFacts(self.base, self.end, self.first_index, self.last_index)
+        return SegmentRange(self.base, self.end, self.first_index, self.last_index)
 
     @property
     def is_mapped(self) -> bool:
@@ -180,9 +180,9 @@ class Segment:
     def bounds(self, index: int) -> tuple[int, int]:
         """Return a record's [start, stop), relative to the segment."""
         positions = self.positions()
-        place = index - self.first_index
-        stop = positions[place + 1] if place + 1 < self.count else self.length
-        return positions[place], stop
+        position = index - self.first_index
+        stop = positions[position + 1] if position + 1 < self.count else self.length
+        return positions[position], stop
 
     def index_at(self, physical_offset: int) -> int:
         """Return the index of the record that contains `physical_offset`."""
@@ -191,8 +191,8 @@ class Segment:
     def last_within(self, index: int, bytes_max: int) -> int:
         """Return the last index that fits in `bytes_max` from `index`, at least `index`."""
         positions = self.positions()
-        place = index - self.first_index
-        limit = positions[place] + bytes_max
+        position = index - self.first_index
+        limit = positions[position] + bytes_max
         if limit >= self.length:
             return self.last_index
         return max(index, self.first_index + bisect_right(positions, limit) - 2)
@@ -327,20 +327,20 @@ class Segment:
         return self._mapping
 
     def _is_checked(self, index: int) -> bool:
-        place = index - self.first_index
-        byte = place >> 3
-        return byte < len(self._checked) and bool(self._checked[byte] & (1 << (place & 7)))
+        position = index - self.first_index
+        byte = position >> 3
+        return byte < len(self._checked) and bool(self._checked[byte] & (1 << (position & 7)))
 
     def _check(self, index: int, view: memoryview, origin: int) -> None:
         start, stop = self.bounds(index)
         wrong = check_record(view[start - origin : stop - origin], self.base + start, index)
         if wrong is not None:
             raise CorruptRecordError(str(self.path), self.base + start, wrong.corruption)
-        place = index - self.first_index
-        missing = (place >> 3) + 1 - len(self._checked)
+        position = index - self.first_index
+        missing = (position >> 3) + 1 - len(self._checked)
         if missing > 0:
             self._checked += bytes(max(missing, min(64, (self.count >> 3) + 1)))
-        self._checked[place >> 3] |= 1 << (place & 7)
+        self._checked[position >> 3] |= 1 << (position & 7)
 
     def _load_positions(self) -> Positions:
         mapping = map_index(self._fs, self.path)

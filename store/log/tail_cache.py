@@ -47,20 +47,20 @@ class TailCache:
 
     def get(self, index: int) -> LogEntry | None:
         """Return the entry, or None if it is not cached."""
-        place = index - self.first_index
-        if place < 0 or place >= len(self._entries) - self._head:
+        position = index - self.first_index
+        if position < 0 or position >= len(self._entries) - self._head:
             return None
-        return self._entries[self._head + place]
+        return self._entries[self._head + position]
 
     def find(self, physical_offset: int) -> tuple[LogEntry, int] | None:
         """Return the last entry starting at or before `physical_offset`, and its offset."""
         if self._head == len(self._entries) or physical_offset < self.offset_min:
             return None
-        place = bisect_right(self._starts, physical_offset, self._head) - 1
-        entry = self._entries[place]
+        position = bisect_right(self._starts, physical_offset, self._head) - 1
+        entry = self._entries[position]
         if entry is None:
             return None
-        return entry, self._starts[place]
+        return entry, self._starts[position]
 
     def truncate_from(self, index: int) -> None:
         """Remove all entries from `index` on."""

@@ -45,11 +45,11 @@ def verify_directory(
     Cost: blocks while it reads the whole log.
     """
     directory, config, fs = Path(directory), config or StoreConfig(), fs or OsFileSystem()
-    found = recovery.Examination()
+    found = recovery.ScanResult()
     problem: CorruptRecordError | None = None
     try:
         mark_offset = DurableMark.peek(fs, directory)
-        recovery.examine(
+        recovery.scan_log(
             fs, directory, config, mark_offset, into=found, everything=True, progress=progress
         )
     except CorruptRecordError as error:

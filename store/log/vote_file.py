@@ -85,7 +85,7 @@ def load_vote(fs: FileSystem, directory: Path) -> Vote | None:
     return found
 
 
-def settle_vote(fs: FileSystem, directory: Path, stored: Vote | None, last_term: int) -> Vote:
+def recover_vote(fs: FileSystem, directory: Path, stored: Vote | None, last_term: int) -> Vote:
     """Return the vote to start with, repairing the file if it is older than the log.
 
     Invariant: the stored term is at least the term of the last record, because a replica persists a

@@ -18,7 +18,7 @@ TRANSACTIONS: Final = "transactions"
 OFFSET_RESETS: Final = "offset_resets"
 POP: Final = "pop"
 SETTINGS: Final = "settings"
-TOPIC_LIVES: Final = "topic_lives"
+TOPIC_GENERATIONS: Final = "topic_lives"
 ACCESS: Final = "access"
 GROUP_TIME: Final = "group_time"
 RECALLS: Final = "recalls"
@@ -28,19 +28,19 @@ ROW_DATABASES: Final = (
     OFFSET_RESETS,
     POP,
     SETTINGS,
-    TOPIC_LIVES,
+    TOPIC_GENERATIONS,
     ACCESS,
     GROUP_TIME,
     RECALLS,
 )
 
-_ROW_ROOM_BYTES: Final = 4096  # estimate: each changed row dirties one page
+_ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page
 
 
 class RowReader:
     """A reader of committed rows. Each call uses its own LMDB read transaction."""
 
-    _keepers: tuple[Callable[[], None], ...] = ()
+    _replace_callbacks: tuple[Callable[[], None], ...] = ()
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
@@ -51,12 +51,12 @@ class RowReader:
         Components that cache state must reload it then, because no log entry describes the change.
         Callbacks run in registration order.
         """
-        self._keepers = (*self._keepers, callback)
+        self._replace_callbacks = (*self._replace_callbacks, callback)
 
     def replaced(self) -> None:
         """Run the `on_replaced` callbacks. Called by the store."""
-        for tell in self._keepers:
-            tell()
+        for callback in self._replace_callbacks:
+            callback()
 
     def get(self, database: str, key: bytes) -> bytes | None:
         """Return the value for `key`, or None."""
@@ -127,12 +127,16 @@ class RowChanges:
         changes, keys = self._changes[database], self._keys[database]
         stored = self._reader.scan(database, prefix, start=start, limit=limit)
         found: list[tuple[bytes, bytes]] = []
-        at, place = 0, bisect_left(keys, max(prefix, start))
+        at, position = 0, bisect_left(keys, max(prefix, start))
         while len(found) < limit:
             if at == len(stored) == limit:  # fetch the next page of committed rows
                 after = stored[-1][0] + b"\0"
                 stored, at = self._reader.scan(database, prefix, start=after, limit=limit), 0
-            changed = keys[place] if place < len(keys) and keys[place].startswith(prefix) else None
+            changed = (
+                keys[position]
+                if position < len(keys) and keys[position].startswith(prefix)
+                else None
+            )
             if at < len(stored) and (changed is None or stored[at][0] < changed):
                 found.append(stored[at])
                 at += 1
@@ -140,7 +144,7 @@ class RowChanges:
                 value = changes[changed]
                 if value is not None:
                     found.append((changed, value))
-                place += 1
+                position += 1
                 at += at < len(stored) and stored[at][0] == changed
             else:
                 break
@@ -150,7 +154,7 @@ class RowChanges:
     def bytes_estimate(self) -> int:
         """The estimated size of the pages that the changes will dirty."""
         return sum(
-            _ROW_ROOM_BYTES + 2 * len(value or b"")
+            _ROW_ESTIMATE_BYTES + 2 * len(value or b"")
             for changes in self._changes.values()
             for value in changes.values()
         )

@@ -25,7 +25,7 @@ Databases = Mapping[str, Database]
 Queue = tuple[int, int]
 
 
-class Cleaned(NamedTuple):
+class CleanupProgress(NamedTuple):
     """The progress of garbage collection, as fields of `StateTables`."""
 
     garbage: tuple[int, ...]
@@ -41,7 +41,7 @@ def clean(
     bounds_of: Callable[[Queue], tuple[int, int]],
     *,
     index_put_count: int,
-) -> Cleaned:
+) -> CleanupProgress:
     """Do one transaction's share of garbage collection and return the new progress.
 
     Args:
@@ -57,7 +57,7 @@ def clean(
     """
     known = set(tables.trimmed)
     queues = tables.trimmed + tuple(queue for queue in trimmed if queue not in known)
-    return Cleaned(
+    return CleanupProgress(
         _remove_garbage(transaction, databases, tables.garbage),
         _remove_trimmed(transaction, databases, queues, bounds_of),
         _sweep_index(
@@ -87,12 +87,12 @@ def _remove_garbage(
     transaction: WriteTransaction, databases: Databases, left: tuple[int, ...]
 ) -> tuple[int, ...]:
     """Delete rows of deleted topics. Return the ids of the topics that are not finished."""
-    room = GARBAGE_REMOVED_MAX
-    while left and room > 0:
+    budget = GARBAGE_REMOVED_MAX
+    while left and budget > 0:
         topic = keys.TOPIC_ID.pack(left[0])
         for name in ("consume_queue", "key_index"):
-            room -= delete_prefix(transaction.cursor(databases[name]), topic, room)
-        if room > 0:
+            budget -= delete_prefix(transaction.cursor(databases[name]), topic, budget)
+        if budget > 0:
             transaction.delete(topic, db=databases["garbage"])
             left = left[1:]
     return left
@@ -105,18 +105,18 @@ def _remove_trimmed(
     bounds_of: Callable[[Queue], tuple[int, int]],
 ) -> tuple[Queue, ...]:
     """Delete chunks below each queue's minimum. Return the queues that are not finished."""
-    room = GARBAGE_REMOVED_MAX
-    while left and room > 0:
+    budget = GARBAGE_REMOVED_MAX
+    while left and budget > 0:
         queue = left[0]
         low, _ = bounds_of(queue)
         stop = keys.CHUNK_KEY.pack(*queue, low // keys.CHUNK_UNITS)
         cursor = transaction.cursor(databases["consume_queue"])
         found = cursor.set_range(keys.CHUNK_KEY.pack(*queue, 0))
-        while found and room > 0 and cursor.key() < stop:
+        while found and budget > 0 and cursor.key() < stop:
             cursor.delete()
-            room -= 1
+            budget -= 1
             found = bool(cursor.key())
-        if room > 0:
+        if budget > 0:
             transaction.delete(keys.QUEUE_KEY.pack(*queue), db=databases["garbage"])
             left = left[1:]
     return left
@@ -132,13 +132,13 @@ def _sweep_index(
     cursor = transaction.cursor(database)
     if not (cursor.set_range(sweep.key) if sweep.key else cursor.first()):
         return Sweep(done=sweep.goal)
-    looked_at = list(islice(cursor.iternext(keys=True, values=False), count))
+    scanned = list(islice(cursor.iternext(keys=True, values=False), count))
     # Offsets are big-endian, so byte order equals numeric order.
     goal = keys.PHYSICAL_OFFSET.pack(sweep.goal)
     tail = -len(goal)
-    for key in looked_at:
+    for key in scanned:
         if key[tail:] < goal:
             transaction.delete(key, db=database)
-    if len(looked_at) < count:
+    if len(scanned) < count:
         return Sweep(done=sweep.goal)
-    return sweep._replace(key=looked_at[-1])
+    return sweep._replace(key=scanned[-1])

@@ -52,7 +52,7 @@ from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS, allocate, open_fi
 
 RELEASE_AFTER_BYTES: Final = 64 << 20
 # A check costs about 10 µs. Normal use maps far less than a megabyte between two checks.
-_USES_PER_LOOK: Final = 32
+_USES_PER_CHECK: Final = 32
 _STATM: Final = "/proc/self/statm"
 _MAPS: Final = "/proc/self/maps"
 # Matches the address range and the path of a shared, read-only file mapping.
@@ -83,11 +83,11 @@ class MappedPages:
     def used(self) -> None:
         """Count an access to the file, and periodically check the resident size."""
         self._uses += 1
-        if self._uses >= _USES_PER_LOOK:
+        if self._uses >= _USES_PER_CHECK:
             self._uses = 0
-            self.look()
+            self.release_if_needed()
 
-    def look(self) -> None:
+    def release_if_needed(self) -> None:
         """Release the pages if the resident size exceeds the threshold."""
         resident = resident_file_bytes()
         if resident is not None and resident > self._release_at:
@@ -125,10 +125,10 @@ def _madvise(start: int, size_bytes: int) -> None:
 
 
 # LMDB finishes writing its current buffer before it notices an abort.
-_GIVE_WAY_S = 5.0
+_ABORT_TIMEOUT_S = 5.0
 
 
-class CopyOvertakenError(DiskFullError):
+class CopyAbortedError(DiskFullError):
     """The copy was aborted because writes used up the map's headroom. The next gets more."""
 
 
@@ -139,7 +139,7 @@ class StateCopy:
         self._lock = threading.Lock()
         self._ended = threading.Event()
         self._file: int | None = None
-        self._is_given_up = False
+        self._is_aborted = False
 
     def write(self, path: Path, copy: Callable[[int], None]) -> None:
         """Write the copy to a new file. May be called on any thread.
@@ -172,23 +172,23 @@ class StateCopy:
                 self._ended.set()
             os.close(file)
 
-    def give_way(self) -> bool:
+    def abort(self) -> bool:
         """Abort the copy unless it has finished. Return whether it has stopped reading."""
         with self._lock:
             if self._ended.is_set():
                 return True
-            self._is_given_up = True
+            self._is_aborted = True
             if self._file is None:
                 return True  # `write` checks the flag before it starts
             # LMDB cannot cancel a copy. Swap in a read-only descriptor to fail its next write.
             unwritable = open_file(Path(os.devnull), os.O_RDONLY)
             os.dup2(unwritable, self._file, inheritable=False)
             os.close(unwritable)
-        return self._ended.wait(_GIVE_WAY_S)
+        return self._ended.wait(_ABORT_TIMEOUT_S)
 
     def _check(self) -> None:
-        if self._is_given_up:
-            raise CopyOvertakenError("too much was applied while the state was copied")
+        if self._is_aborted:
+            raise CopyAbortedError("too much was applied while the state was copied")
 
 
 ReadTransaction: TypeAlias = "lmdb.Transaction[bytes]"
@@ -205,9 +205,9 @@ CLEARS_PAGES: Final = False
 # The file grows in steps of this size. It is small because even an idle replica allocates it.
 _EXTEND_BYTES: Final = 4 << 20
 # Headroom for every transaction: the free list, tree growth and copy-on-write pages.
-_ROOM_BYTES_MIN: Final = 1 << 20
+_HEADROOM_BYTES_MIN: Final = 1 << 20
 # Map headroom reserved before a copy. It doubles whenever a copy runs out.
-_COPY_ROOM_BYTES: Final = 4 << 30
+_COPY_HEADROOM_BYTES: Final = 4 << 30
 # Transient shortages of disk space, descriptors or memory. The operation can be retried.
 _SHORTAGE_CODES: Final = NO_SPACE_ERRNOS | SHORTAGE_ERRNOS
 
@@ -260,7 +260,7 @@ class LmdbEnvironment:
         self._map_bytes = map_bytes
         self._database_names = tuple(database_names)
         self._copy: StateCopy | None = None
-        self._copy_room_bytes = _COPY_ROOM_BYTES
+        self._copy_headroom_bytes = _COPY_HEADROOM_BYTES
         self._begin()
 
     def _begin(self) -> None:
@@ -329,7 +329,7 @@ class LmdbEnvironment:
         """
         self._check_open()
         self._pages.used()
-        self._make_room(_ROOM_BYTES_MIN + bytes_estimate)
+        self._reserve_space(_HEADROOM_BYTES_MIN + bytes_estimate)
         while True:
             try:
                 with self._env.begin(write=True) as transaction:
@@ -363,9 +363,9 @@ class LmdbEnvironment:
         that needs still more space aborts the copy.
         """
         self._check_open()
-        room = min(self.used_bytes() + self._copy_room_bytes, self._map_bytes_max)
-        if room > self._map_bytes:
-            self._grow_map(room)
+        wanted_bytes = min(self.used_bytes() + self._copy_headroom_bytes, self._map_bytes_max)
+        if wanted_bytes > self._map_bytes:
+            self._grow_map(wanted_bytes)
         self._copy = StateCopy()
 
     def end_copy(self) -> None:
@@ -392,7 +392,7 @@ class LmdbEnvironment:
 
     def release_pages(self) -> None:
         """Release resident pages if there are too many. A copy touches every page."""
-        self._pages.look()
+        self._pages.release_if_needed()
 
     def used_bytes(self) -> int:
         """Return the size of the file up to its last used page."""
@@ -409,8 +409,8 @@ class LmdbEnvironment:
         if not self._open:
             raise StoreClosedError(f"the state in {self._path} is closed")
 
-    def _make_room(self, room_bytes: int) -> None:
-        end = self.used_bytes() + room_bytes
+    def _reserve_space(self, headroom_bytes: int) -> None:
+        end = self.used_bytes() + headroom_bytes
         if end > self._map_bytes:
             self._grow_map(end)
         if end > self._allocated_bytes:
@@ -425,8 +425,8 @@ class LmdbEnvironment:
                 f"{self._path} has reached its limit of {self._map_bytes_max} bytes; raise it"
             )
         if self._copy is not None:
-            self._copy_room_bytes *= 2
-            if not self._copy.give_way():
+            self._copy_headroom_bytes *= 2
+            if not self._copy.abort():
                 raise DiskFullError(f"the map of {self._path} cannot grow while it is copied")
         try:
             self._env.set_mapsize(size)

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from dledger.model import GroupConfig, TopicConfig
 from store.state import keys
-from store.state.producer_state import Lanes
+from store.state.producer_state import ProducerTable
 
 
 class Sweep(NamedTuple):
@@ -48,7 +48,7 @@ class StateTables(Struct):
     topic_names: dict[int, str] = field(default_factory=dict)
     groups: dict[str, GroupConfig] = field(default_factory=dict)
     bounds: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
-    lanes: Lanes = field(default_factory=OrderedDict)  # least recently used first
+    lanes: ProducerTable = field(default_factory=OrderedDict)  # least recently used first
     garbage: tuple[int, ...] = ()  # ids of deleted topics that still have rows
     trimmed: tuple[tuple[int, int], ...] = ()  # queues that have chunks below their minimum
     digest: bytes = bytes(keys.DIGEST_BYTES)  # running hash of all applied entries and results

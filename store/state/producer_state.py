@@ -29,21 +29,21 @@ from typing import Final, NamedTuple
 
 from dledger.errors import ConfigError
 
-LANE_KEY: Final = Struct(">QII")
-LANE_HEAD: Final = Struct(">QIQ")
-LANE_BATCH: Final = Struct(">QIQQ")
+PRODUCER_KEY: Final = Struct(">QII")
+PRODUCER_HEAD: Final = Struct(">QIQ")
+PRODUCER_BATCH: Final = Struct(">QIQQ")
 # Rows that one send may evict. With two, the table shrinks after its limit is lowered.
 DROPPED_PER_SEND_MAX: Final = 2
-_USED_MS: Final = slice(LANE_HEAD.size - 8, LANE_HEAD.size)
+_USED_MS: Final = slice(PRODUCER_HEAD.size - 8, PRODUCER_HEAD.size)
 
-Lanes = OrderedDict[bytes, bytes]
+ProducerTable = OrderedDict[bytes, bytes]
 # The send of a single-message log entry: log index, store timestamp in ms, sequence, queue offset,
 # physical offset. A plain tuple, because a replay can create millions.
-LoneSend = tuple[int, int, int, int, int]
+SingleSend = tuple[int, int, int, int, int]
 
 
 @dataclass(frozen=True, kw_only=True)
-class LaneLimits:
+class DeduplicationLimits:
     """Limits for deduplicating sends. The leader's values apply to the whole broker group.
 
     Attributes:
@@ -82,7 +82,7 @@ class SendRecord(NamedTuple):
     physical_offset: int
 
 
-class LaneBatch(NamedTuple):
+class RecordedBatch(NamedTuple):
     """A request as recorded in the producer state. See `SendRecord` for the fields."""
 
     sequence: int
@@ -91,44 +91,44 @@ class LaneBatch(NamedTuple):
     physical_offset: int
 
 
-class Repeated(Enum):
+class DuplicateStatus(Enum):
     """The status of a send that matches no recorded request."""
 
     NO = "newer than all that is stored"
     TOO_OLD = "older than the newest stored, and not remembered"
 
 
-def find_batch(lane: bytes | None, sequence: int, count: int) -> LaneBatch | Repeated:
+def find_batch(row: bytes | None, sequence: int, count: int) -> RecordedBatch | DuplicateStatus:
     """Return the recorded request that a send duplicates, or else its `DuplicateStatus`.
 
     Args:
-        lane: The row for the producer and queue, or None.
+        row: The row for the producer and queue, or None.
         sequence: The send's first sequence number.
         count: The number of messages in the send.
     """
-    if lane is None:
-        return Repeated.NO
+    if row is None:
+        return DuplicateStatus.NO
     next_sequence = 0
-    for batch in LANE_BATCH.iter_unpack(lane[LANE_HEAD.size :]):
+    for batch in PRODUCER_BATCH.iter_unpack(row[PRODUCER_HEAD.size :]):
         if batch[0] == sequence and batch[1] == count:
-            return LaneBatch._make(batch)
+            return RecordedBatch._make(batch)
         next_sequence = batch[0] + batch[1]
-    return Repeated.NO if sequence >= next_sequence else Repeated.TOO_OLD
+    return DuplicateStatus.NO if sequence >= next_sequence else DuplicateStatus.TOO_OLD
 
 
-def load_lanes(pairs: Iterator[tuple[bytes, bytes]]) -> Lanes:
+def load_producer_table(pairs: Iterator[tuple[bytes, bytes]]) -> ProducerTable:
     """Build the table from unordered rows, least recently used first."""
-    return OrderedDict(sorted(pairs, key=lambda pair: pair[1][: LANE_HEAD.size]))
+    return OrderedDict(sorted(pairs, key=lambda pair: pair[1][: PRODUCER_HEAD.size]))
 
 
-class LaneChanges:
+class ProducerStateChanges:
     """One transaction's changes to the producer state. `apply` merges them into the table.
 
     Attributes:
         changed: Updated rows in order of last use. None marks an evicted row.
     """
 
-    def __init__(self, base: Lanes) -> None:
+    def __init__(self, base: ProducerTable) -> None:
         self._base = base
         self.changed: dict[bytes, bytes | None] = {}
         self._size = len(base)
@@ -140,7 +140,7 @@ class LaneChanges:
         self,
         sends: Iterable[SendRecord],
         *,
-        limits: LaneLimits,
+        limits: DeduplicationLimits,
         index: int,
         timestamp_ms: int,
         without: Collection[int] = (),
@@ -157,22 +157,22 @@ class LaneChanges:
         Cost: about two microseconds per send.
         """
         base_get, changed = self._base.get, self.changed
-        pack_key, pack_head, pack_batch = LANE_KEY.pack, LANE_HEAD.pack, LANE_BATCH.pack
-        head_bytes, kept_bytes = LANE_HEAD.size, LANE_BATCH.size * (limits.batches_max - 1)
+        pack_key, pack_head, pack_batch = PRODUCER_KEY.pack, PRODUCER_HEAD.pack, PRODUCER_BATCH.pack
+        head_bytes, kept_bytes = PRODUCER_HEAD.size, PRODUCER_BATCH.size * (limits.batches_max - 1)
         lanes_max, used_min_ms = limits.lanes_max, timestamp_ms - limits.idle_s * 1000
         for number, send in enumerate(sends):
             producer_id, sequence, topic_id, queue_id, queue_offset, count, physical_offset = send
             if topic_id in without:
                 continue
             key = pack_key(producer_id, topic_id, queue_id)
-            lane = changed.pop(key) if key in changed else base_get(key)
+            row = changed.pop(key) if key in changed else base_get(key)
             head = pack_head(index, number, timestamp_ms)
             batch = pack_batch(sequence, count, queue_offset, physical_offset)
-            if lane is None:
+            if row is None:
                 self._size += 1
                 changed[key] = head + batch
             else:
-                changed[key] = head + lane[max(head_bytes, len(lane) - kept_bytes) :] + batch
+                changed[key] = head + row[max(head_bytes, len(row) - kept_bytes) :] + batch
             for _ in range(DROPPED_PER_SEND_MAX):
                 oldest = self._oldest
                 if oldest is None or oldest[0] in changed:
@@ -183,7 +183,9 @@ class LaneChanges:
                     break
                 self._drop(oldest[0])
 
-    def record_lone(self, lanes: Mapping[bytes, list[LoneSend]], limits: LaneLimits) -> None:
+    def record_singles(
+        self, lanes: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
+    ) -> None:
         """Record single-message entries in bulk, with the same result as `record` on each.
 
         Args:
@@ -193,24 +195,26 @@ class LaneChanges:
         Cost: a fraction of a microsecond per send, unless a row must be evicted.
         """
         if self._may_drop(lanes, limits):
-            sends = [(*send, key) for key, of_lane in lanes.items() for send in of_lane]
+            sends = [(*send, key) for key, row_sends in lanes.items() for send in row_sends]
             for index, timestamp_ms, sequence, offset, physical_offset, key in sorted(sends):
-                producer_id, topic_id, queue_id = LANE_KEY.unpack(key)
-                place = (topic_id, queue_id, offset, 1, physical_offset)
-                record = SendRecord(producer_id, sequence, *place)
+                producer_id, topic_id, queue_id = PRODUCER_KEY.unpack(key)
+                location = (topic_id, queue_id, offset, 1, physical_offset)
+                record = SendRecord(producer_id, sequence, *location)
                 self.record([record], limits=limits, index=index, timestamp_ms=timestamp_ms)
             return
-        kept_bytes = LANE_BATCH.size * limits.batches_max
+        kept_bytes = PRODUCER_BATCH.size * limits.batches_max
         for key in sorted(lanes, key=lambda key: lanes[key][-1]):
             before = self.changed.pop(key) if key in self.changed else self._base.get(key)
             self._size += before is None
-            batches = b"" if before is None else before[LANE_HEAD.size :]
+            batches = b"" if before is None else before[PRODUCER_HEAD.size :]
             for _, _, sequence, offset, physical_offset in lanes[key][-limits.batches_max :]:
-                batches += LANE_BATCH.pack(sequence, 1, offset, physical_offset)
+                batches += PRODUCER_BATCH.pack(sequence, 1, offset, physical_offset)
             index, timestamp_ms, *_ = lanes[key][-1]
-            self.changed[key] = LANE_HEAD.pack(index, 0, timestamp_ms) + batches[-kept_bytes:]
+            self.changed[key] = PRODUCER_HEAD.pack(index, 0, timestamp_ms) + batches[-kept_bytes:]
 
-    def _may_drop(self, lanes: Mapping[bytes, list[LoneSend]], limits: LaneLimits) -> bool:
+    def _may_drop(
+        self, lanes: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
+    ) -> bool:
         """Return whether recording these sends one by one could evict a row."""
         if self._size + len(lanes) > limits.lanes_max:
             return True
@@ -226,7 +230,7 @@ class LaneChanges:
             if oldest[0] not in lanes:
                 break
             if oldest[0] in self.changed:  # the base is exhausted
-                used = (_used_ms(lane) for lane in self.changed.values() if lane is not None)
+                used = (_used_ms(row) for row in self.changed.values() if row is not None)
                 found = min(used) < used_min_ms
                 break
             passed.append(oldest)
@@ -242,7 +246,7 @@ class LaneChanges:
             key
             for lanes in (self._base, self.changed)
             for key in lanes
-            if LANE_KEY.unpack(key)[1] == topic_id
+            if PRODUCER_KEY.unpack(key)[1] == topic_id
         ]
         for key in dict.fromkeys(dead):
             if self.changed.get(key, b"") is not None:
@@ -251,10 +255,10 @@ class LaneChanges:
     def apply(self) -> None:
         """Merge the changes into the table."""
         base = self._base
-        for key, lane in self.changed.items():
+        for key, row in self.changed.items():
             base.pop(key, None)
-            if lane is not None:
-                base[key] = lane
+            if row is not None:
+                base[key] = row
 
     def _drop(self, key: bytes) -> None:
         self.changed.pop(key, None)
@@ -269,11 +273,11 @@ class LaneChanges:
         if self._oldest is not None:
             return self._oldest
         # Every row of the base was updated or evicted.
-        for key, lane in self.changed.items():
-            if lane is not None:
-                return key, lane
+        for key, row in self.changed.items():
+            if row is not None:
+                return key, row
         return None
 
 
-def _used_ms(lane: bytes) -> int:
-    return int.from_bytes(lane[_USED_MS], "big")
+def _used_ms(row: bytes) -> int:
+    return int.from_bytes(row[_USED_MS], "big")

@@ -82,7 +82,7 @@ class Snapshots:
 
     def data_file(self, info: SnapshotInfo) -> Path:
         """Return the path of a snapshot's data file."""
-        return self._place(info.applied_index) / DATA_FILE
+        return self._directory_of(info.applied_index) / DATA_FILE
 
     # --- creating ---------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class Snapshots:
 
         Durability: synced on return.
         """
-        target = self._place(info.applied_index)
+        target = self._directory_of(info.applied_index)
         with store_errors(self.directory):
             if target.exists() and self.verify(info.applied_index):
                 shutil.rmtree(self.directory / NEW)  # an identical snapshot exists
@@ -163,7 +163,7 @@ class Snapshots:
 
     def received(self, applied_index: int) -> tuple[SnapshotInfo, Path] | None:
         """Return a validated received copy and its path, before or after `use`, or None."""
-        for directory in (self.incoming, self._place(applied_index)):
+        for directory in (self.incoming, self._directory_of(applied_index)):
             info = _load(directory)
             if info is not None and info.applied_index == applied_index:
                 return info, directory / DATA_FILE
@@ -174,7 +174,7 @@ class Snapshots:
 
         Durability: synced on return. Safe to repeat after a crash.
         """
-        target = self._place(info.applied_index)
+        target = self._directory_of(info.applied_index)
         with store_errors(self.directory):
             # If a crash interrupted an earlier call after the rename, `incoming` is gone and only
             # the cleanup below remains.
@@ -203,11 +203,11 @@ class Snapshots:
 
     def verify(self, applied_index: int) -> bool:
         """Return whether a snapshot's checksum matches. Delete the snapshot if it does not."""
-        directory = self._place(applied_index)
+        directory = self._directory_of(applied_index)
         info = _load(directory)
         if info is not None and (directory / DATA_FILE).exists():
             with store_errors(directory), (directory / DATA_FILE).open("rb") as file:
-                if _sum(file) == (info.size_bytes, info.crc):
+                if _size_and_crc(file) == (info.size_bytes, info.crc):
                     return True
         logger.error("snapshot removed, it is damaged: applied_index=%d", applied_index)
         self._remove(directory.name)
@@ -230,13 +230,13 @@ class Snapshots:
             except CorruptRecordError as error:
                 # Fall back to the next older snapshot, if any.
                 logger.error("snapshot removed, it is damaged: %s", error)
-                self._remove(self._place(info.applied_index).name)
+                self._remove(self._directory_of(info.applied_index).name)
                 continue
             logger.info("state restored from a snapshot applied_index=%d", info.applied_index)
             return info
         return None
 
-    def _place(self, applied_index: int) -> Path:
+    def _directory_of(self, applied_index: int) -> Path:
         return self.directory / f"{applied_index:0{_NAME_DIGITS}d}"
 
     def _names(self) -> list[str]:
@@ -314,7 +314,7 @@ def copy_checked(source: Path, state_directory: Path, info: SnapshotInfo) -> Non
             source.open("rb") as old,
             open_private(temporary, "wb") as new,
         ):
-            found = _sum(old, new)
+            found = _size_and_crc(old, new)
             new.flush()
             sync_file(new.fileno())
         # LMDB has no page checksums, so this is the last chance to detect a damaged snapshot.
@@ -336,7 +336,7 @@ def _load(directory: Path) -> SnapshotInfo | None:
         return None
 
 
-def _sum(file: IO[bytes], copy: IO[bytes] | None = None) -> tuple[int, int]:
+def _size_and_crc(file: IO[bytes], copy: IO[bytes] | None = None) -> tuple[int, int]:
     """Return a file's size and CRC-32, optionally copying it. A read error counts as EOF."""
     crc = size = 0
     while data := _read(file):
@@ -359,7 +359,7 @@ def _sync(directory: Path) -> tuple[int, int]:
     """Sync a copy's data file and return its size and CRC-32."""
     with (directory / DATA_FILE).open("rb+") as file:
         sync_file(file.fileno())
-        return _sum(file)
+        return _size_and_crc(file)
 
 
 def _applied(directory: Path) -> tuple[int, int]:

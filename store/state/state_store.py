@@ -44,7 +44,13 @@ from store.state.lmdb_env import (
     store_errors,
 )
 from store.state.metadata_cache import StateTables
-from store.state.producer_state import LANE_KEY, LaneBatch, Repeated, find_batch, load_lanes
+from store.state.producer_state import (
+    PRODUCER_KEY,
+    DuplicateStatus,
+    RecordedBatch,
+    find_batch,
+    load_producer_table,
+)
 from store.state.snapshots import NEW_DATA_FILE, replace_data_file
 from store.state.timer_table import TimerReader
 from store.state.write_batch import DATABASE_NAMES, WriteBatch
@@ -93,7 +99,7 @@ def find(
 
 
 def highest_unique_key(
-    environment: LmdbEnvironment, topic_id: int, beginning: bytes, length: int
+    environment: LmdbEnvironment, topic_id: int, prefix: bytes, length: int
 ) -> bytes:
     """Return a topic's highest unique key with this prefix and length, or b"".
 
@@ -103,7 +109,7 @@ def highest_unique_key(
         prefix: The prefix of the keys.
         length: The key length in bytes, at most `keys.KEY_BYTES_MAX`.
     """
-    stem = keys.STEM_HEAD.pack(topic_id, keys.KIND_UNIQUE, length) + beginning
+    stem = keys.STEM_HEAD.pack(topic_id, keys.KIND_UNIQUE, length) + prefix
     with environment.read() as transaction:
         cursor = transaction.cursor(environment.databases[DATABASE])
         # Keys are UTF-8, which never contains the byte 0xFF.
@@ -138,7 +144,7 @@ class StateStatistics(NamedTuple):
     topic_count: int
     group_count: int
     queue_count: int
-    lane_count: int
+    producer_state_count: int
     used_bytes: int
     map_bytes: int
 
@@ -405,14 +411,14 @@ class StateStore:
 
     def find_send(
         self, producer_id: int, topic_id: int, queue_id: int, sequence: int, count: int
-    ) -> LaneBatch | Repeated:
+    ) -> RecordedBatch | DuplicateStatus:
         """Return the stored request that a send duplicates, or else its `DuplicateStatus`.
 
         `sequence` is the sequence number of the send's first message, and `count` is its number of
         messages.
         """
-        lane = self._tables.lanes.get(LANE_KEY.pack(producer_id, topic_id, queue_id))
-        return find_batch(lane, sequence, count)
+        row = self._tables.lanes.get(PRODUCER_KEY.pack(producer_id, topic_id, queue_id))
+        return find_batch(row, sequence, count)
 
     # --- key index --------------------------------------------------------------------------
 
@@ -451,13 +457,13 @@ class StateStore:
             limit=limit,
         )
 
-    def highest_unique_key(self, topic_id: int, beginning: str, length: int) -> str:
+    def highest_unique_key(self, topic_id: int, prefix: str, length: int) -> str:
         """Return a topic's highest unique key with this prefix and length, or "".
 
         `length` is in bytes and at most 64. Keys of expired messages may still be found. Keys of
         messages that are not yet in a queue are not.
         """
-        found = highest_unique_key(self._environment, topic_id, beginning.encode(), length)
+        found = highest_unique_key(self._environment, topic_id, prefix.encode(), length)
         return found.decode(errors="replace")
 
     # --- writing ----------------------------------------------------------------------------
@@ -528,7 +534,7 @@ class StateStore:
             topic_count=len(tables.topics),
             group_count=len(tables.groups),
             queue_count=len(tables.bounds),
-            lane_count=len(tables.lanes),
+            producer_state_count=len(tables.lanes),
             used_bytes=self._environment.used_bytes(),
             map_bytes=self._environment.map_bytes,
         )
@@ -639,7 +645,7 @@ def _load_tables(environment: LmdbEnvironment) -> StateTables:
         level = transaction.get(keys.LEVEL_KEY, db=databases["meta"])
         if level is not None:
             tables.level = keys.LEVEL.unpack(level)[0]
-        tables.lanes = load_lanes(iter(transaction.cursor(databases["producer_lanes"])))
+        tables.lanes = load_producer_table(iter(transaction.cursor(databases["producer_lanes"])))
     return tables
 
 

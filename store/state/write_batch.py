@@ -22,10 +22,15 @@ from dledger.errors import invariant
 from dledger.model import GroupConfig, TopicConfig
 from store.state import keys, timer_table
 from store.state.feature_tables import ROW_DATABASES, RowChanges
-from store.state.garbage_collection import Cleaned, clean, delete_prefix
+from store.state.garbage_collection import CleanupProgress, clean, delete_prefix
 from store.state.lmdb_env import Database, LmdbEnvironment, ReadCursor, WriteTransaction
 from store.state.metadata_cache import StateTables
-from store.state.producer_state import LaneChanges, LaneLimits, LoneSend, SendRecord
+from store.state.producer_state import (
+    DeduplicationLimits,
+    ProducerStateChanges,
+    SendRecord,
+    SingleSend,
+)
 
 DATABASE_NAMES: Final = (
     "meta",
@@ -43,7 +48,7 @@ DATABASE_NAMES: Final = (
 
 Buffer = bytes | bytearray | memoryview
 _encode = msgspec.msgpack.Encoder().encode
-_NAME_ROOM_BYTES: Final = 4096  # estimate: each small change dirties one page
+_CHANGE_ESTIMATE_BYTES: Final = 4096  # estimate: each small change dirties one page
 
 
 class ConsumerOffset(NamedTuple):
@@ -55,7 +60,7 @@ class ConsumerOffset(NamedTuple):
     queue_offset: int
 
 
-class _Run:
+class _PendingUnits:
     """ConsumeQueue units to be appended to one queue."""
 
     __slots__ = ("first", "offset_min", "parts", "stop")
@@ -83,10 +88,10 @@ class WriteBatch:
         self._dead_topics: list[int] = []
         self._dead_offset_groups: list[bytes] = []
         self._offsets: dict[bytes, bytes] = {}
-        self._runs: dict[tuple[int, int], _Run] = {}
+        self._pending_units: dict[tuple[int, int], _PendingUnits] = {}
         self._minimums: dict[tuple[int, int], int] = {}
         self._index_pairs: list[tuple[bytes, bytes]] = []
-        self._lanes = LaneChanges(tables.lanes)
+        self._producers = ProducerStateChanges(tables.lanes)
         self._bytes_estimate = 0
         self.timers = timer_table.TimerChanges(environment)
         self.rows = RowChanges(environment)
@@ -137,7 +142,9 @@ class WriteBatch:
         self._changed_topics.add(name)
         self._dead_topics.append(topic_id)
         self._tables.garbage = (*self._tables.garbage, topic_id)
-        self._runs = {queue: run for queue, run in self._runs.items() if queue[0] != topic_id}
+        self._pending_units = {
+            queue: run for queue, run in self._pending_units.items() if queue[0] != topic_id
+        }
         self._minimums = {
             queue: minimum for queue, minimum in self._minimums.items() if queue[0] != topic_id
         }
@@ -146,7 +153,7 @@ class WriteBatch:
             for key, value in self._offsets.items()
             if keys.split_consumer_offset_key(key)[1] != topic_id
         }
-        self._lanes.drop_topic(topic_id)
+        self._producers.drop_topic(topic_id)
         return True
 
     def put_group(self, config: GroupConfig) -> GroupConfig:
@@ -232,7 +239,7 @@ class WriteBatch:
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
         """Return a queue's minimum and maximum offset."""
         queue = (topic_id, queue_id)
-        run = self._runs.get(queue)
+        run = self._pending_units.get(queue)
         low, high = self._base.bounds.get(queue, (0, 0))
         if run is not None:
             low, high = run.offset_min, run.stop
@@ -240,7 +247,11 @@ class WriteBatch:
 
     def queue_ids(self, topic_id: int) -> list[int]:
         """Return the sorted ids of a topic's queues that have ever had messages."""
-        found = {queue_id for of, queue_id in (*self._base.bounds, *self._runs) if of == topic_id}
+        found = {
+            queue_id
+            for of, queue_id in (*self._base.bounds, *self._pending_units)
+            if of == topic_id
+        }
         return sorted(found)
 
     def begin_queue(self, topic_id: int, queue_id: int, offset: int) -> None:
@@ -252,7 +263,7 @@ class WriteBatch:
             queue_id=queue_id,
             offset=offset,
         )
-        self._runs[topic_id, queue_id] = _Run(offset, offset)
+        self._pending_units[topic_id, queue_id] = _PendingUnits(offset, offset)
 
     def append_units(
         self, topic_id: int, queue_id: int, first_offset: int, units: Buffer
@@ -271,9 +282,9 @@ class WriteBatch:
         if topic_id not in self._tables.topic_names:
             return None
         queue = (topic_id, queue_id)
-        run = self._runs.get(queue)
+        run = self._pending_units.get(queue)
         if run is None:
-            run = self._runs[queue] = _Run(*self._base.bounds.get(queue, (0, 0)))
+            run = self._pending_units[queue] = _PendingUnits(*self._base.bounds.get(queue, (0, 0)))
         size = len(units)
         count = size // keys.UNIT_BYTES
         if first_offset != run.stop or count * keys.UNIT_BYTES != size or not size:
@@ -288,7 +299,7 @@ class WriteBatch:
             )
         run.parts.append(units)
         run.stop += count
-        self._bytes_estimate += 2 * size + _NAME_ROOM_BYTES
+        self._bytes_estimate += 2 * size + _CHANGE_ESTIMATE_BYTES
         return run.stop
 
     def trim_queue(self, topic_id: int, queue_id: int, offset_min: int) -> None:
@@ -297,7 +308,7 @@ class WriteBatch:
         if topic_id not in self._tables.topic_names:
             return
         low, high = self._base.bounds.get(queue, (0, 0))
-        run = self._runs.get(queue)
+        run = self._pending_units.get(queue)
         low = self._minimums.get(queue, low)
         offset_min = min(offset_min, high if run is None else run.stop)
         if offset_min > low:
@@ -338,7 +349,7 @@ class WriteBatch:
         """Add key index entries, given as (index key, store timestamp)."""
         self._index_pairs += pairs
         # Nearly sequential keys share pages, but each scattered key dirties its own page.
-        self._bytes_estimate += 768 * len(pairs) + _NAME_ROOM_BYTES
+        self._bytes_estimate += 768 * len(pairs) + _CHANGE_ESTIMATE_BYTES
 
     @property
     def digest(self) -> bytes:
@@ -362,19 +373,21 @@ class WriteBatch:
         self,
         sends: Iterable[SendRecord],
         *,
-        limits: LaneLimits,
+        limits: DeduplicationLimits,
         index: int,
         timestamp_ms: int,
         without: Collection[int] = (),
     ) -> None:
         """Record an entry's sends for deduplication. See `producer_state`."""
-        self._lanes.record(
+        self._producers.record(
             sends, limits=limits, index=index, timestamp_ms=timestamp_ms, without=without
         )
 
-    def record_lone_sends(self, lanes: Mapping[bytes, list[LoneSend]], limits: LaneLimits) -> None:
+    def record_single_sends(
+        self, lanes: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
+    ) -> None:
         """Record the sends of single-message entries in bulk. See `producer_state`."""
-        self._lanes.record_lone(lanes, limits)
+        self._producers.record_singles(lanes, limits)
 
     def set_applied(self, index: int, term: int) -> None:
         """Set the applied index and its term."""
@@ -391,15 +404,15 @@ class WriteBatch:
         """
         small = len(self._changed_topics) + len(self._changed_groups) + len(self._dead_topics)
         small += len(self._minimums)
-        estimate = self._bytes_estimate + _NAME_ROOM_BYTES * (8 + small)
+        estimate = self._bytes_estimate + _CHANGE_ESTIMATE_BYTES * (8 + small)
         # Producer ids are random, so each producer state row dirties its own page.
-        estimate += 256 * len(self._offsets) + _NAME_ROOM_BYTES * len(self._lanes.changed)
+        estimate += 256 * len(self._offsets) + _CHANGE_ESTIMATE_BYTES * len(self._producers.changed)
         estimate += self.timers.bytes_estimate
         estimate += self.rows.bytes_estimate
         new_bounds = self._new_bounds()
         tables = self._tables
         databases = self._environment.databases
-        cleaned = Cleaned(tables.garbage, tables.trimmed, tables.sweep)
+        cleaned = CleanupProgress(tables.garbage, tables.trimmed, tables.sweep)
 
         def bounds_of(queue: tuple[int, int]) -> tuple[int, int]:
             return new_bounds.get(queue) or self._base.bounds.get(queue, (0, 0))
@@ -420,7 +433,7 @@ class WriteBatch:
         # Update shared in-memory state only after the commit, so that a batch that failed on a full
         # disk can be applied again.
         tables.garbage, tables.trimmed, tables.sweep = cleaned
-        self._lanes.apply()
+        self._producers.apply()
         bounds = self._base.bounds
         bounds.update(new_bounds)
         if self._dead_topics:
@@ -431,7 +444,7 @@ class WriteBatch:
 
     def _new_bounds(self) -> dict[tuple[int, int], tuple[int, int]]:
         """Return the new bounds of every queue that this batch has changed."""
-        changed = {queue: (run.offset_min, run.stop) for queue, run in self._runs.items()}
+        changed = {queue: (run.offset_min, run.stop) for queue, run in self._pending_units.items()}
         for queue, minimum in self._minimums.items():
             _, high = changed.get(queue) or self._base.bounds.get(queue, (0, 0))
             changed[queue] = (minimum, high)
@@ -457,7 +470,7 @@ class WriteBatch:
             self._changed_groups,
             self._tables.groups,
         )
-        if self._runs:
+        if self._pending_units:
             self._put_units(transaction)
         if new_bounds:
             pairs = [
@@ -474,8 +487,8 @@ class WriteBatch:
             offsets = sorted(self._offsets.items())
             transaction.cursor(databases["consumer_offsets"]).putmulti(offsets)
         self.rows.execute(transaction)
-        if self._lanes.changed:
-            self._put_lanes(transaction)
+        if self._producers.changed:
+            self._put_producer_state(transaction)
         meta = databases["meta"]
         tables = self._tables
         if tables.next_topic_id != self._base.next_topic_id:
@@ -500,7 +513,7 @@ class WriteBatch:
         chunks: list[tuple[bytes, bytes]] = []
         pack = keys.CHUNK_KEY.pack
         size = keys.CHUNK_BYTES
-        for (topic_id, queue_id), run in sorted(self._runs.items()):
+        for (topic_id, queue_id), run in sorted(self._pending_units.items()):
             if not run.parts:
                 continue
             chunk, held = divmod(run.first, keys.CHUNK_UNITS)
@@ -526,14 +539,14 @@ class WriteBatch:
                 )
         transaction.cursor(database).putmulti(chunks)
 
-    def _put_lanes(self, transaction: WriteTransaction) -> None:
+    def _put_producer_state(self, transaction: WriteTransaction) -> None:
         database = self._environment.databases["producer_lanes"]
         kept: list[tuple[bytes, bytes]] = []
-        for key, lane in sorted(self._lanes.changed.items()):
-            if lane is None:
+        for key, row in sorted(self._producers.changed.items()):
+            if row is None:
                 transaction.delete(key, db=database)
             else:
-                kept.append((key, lane))
+                kept.append((key, row))
         transaction.cursor(database).putmulti(kept)
 
     def _delete_topic_offsets(self, transaction: WriteTransaction, topic_id: int) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 AXE = Path(__file__).parents[2] / "build" / "axe-core" / "node_modules" / "axe-core" / "axe.min.js"
 RULES = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]
-LOOKS = (
+DISPLAY_MODES = (
     ("light", 1120, 800, RULES),
     # Run only the rules whose result can differ in this mode.
     ("dark", 360, 740, {"type": "rule", "values": ["color-contrast", "target-size"]}),
@@ -40,7 +40,7 @@ def complaints(page, paths):
         page.get_by_role("heading", level=1).wait_for()
         if AXE.exists():
             page.evaluate(AXE.read_text())
-        for scheme, width, height, rules in LOOKS:
+        for scheme, width, height, rules in DISPLAY_MODES:
             page.set_viewport_size({"width": width, "height": height})
             page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
             where = f"{path} in {scheme} mode, {width} wide: "

@@ -45,17 +45,17 @@ GROUP_RAFT = {
 }
 
 
-class SeenBroker(Broker):
+class InspectableBroker(Broker):
     """Broker that applies all acknowledged entries before a test reads its state."""
 
     @property
     def raft(self):
-        super().raft.apply_answered()
+        super().raft.apply_deferred()
         return super().raft
 
     @property
     def store(self):
-        super().raft.apply_answered()
+        super().raft.apply_deferred()
         return super().store
 
 
@@ -89,7 +89,7 @@ def replica_entries(count):
 async def single_broker(directory, ready_topic="TBW102", *, clock=None, **changes):
     """Yield a serving single-replica broker and a client connected to it."""
     (entry,) = replica_entries(1)
-    broker = SeenBroker(config_for(directory, entry["id"], [entry], **changes), clock=clock)
+    broker = InspectableBroker(config_for(directory, entry["id"], [entry], **changes), clock=clock)
     await broker.start()
     pushed = []
     client = TestClient(entry["address"], pushed)
@@ -111,7 +111,7 @@ async def broker_group(directory, count=3, *, clock=None, **changes):
     brokers = {}
     for entry in entries:
         config = config_for(directory, entry["id"], entries, **{"raft": GROUP_RAFT, **changes})
-        broker = SeenBroker(config, clock=clock)
+        broker = InspectableBroker(config, clock=clock)
         await broker.start()
         brokers[entry["id"]] = broker
     try:
@@ -140,7 +140,7 @@ async def ready_leader(brokers):
     return await until(leader, "the level is raised")
 
 
-async def have_lead(brokers, replica_id):
+async def make_leader(brokers, replica_id):
     """Transfer leadership to a replica, retrying if the transfer times out."""
 
     async def leads():

@@ -44,7 +44,7 @@ def browser():
 
 
 @contextlib.contextmanager
-def looking(chromium, address, *, expected=(), **options):
+def open_page(chromium, address, *, expected=(), **options):
     """Yield a page in a new browser context; fail the test on browser errors or warnings.
 
     Args:

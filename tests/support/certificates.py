@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dledger.tls.certificates import Issued, make_authority, make_certificate
+from dledger.tls.certificates import Issued, make_ca, make_certificate
 from dledger.tls.config import TlsConfig, TlsSection
 
 EXPIRED_DAYS = -0.001  # validity starts five minutes in the past
@@ -16,7 +16,7 @@ class Certificates:
     def __init__(self, directory: Path, name: str = "cluster") -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
-        self.authority = make_authority(name)
+        self.authority = make_ca(name)
         self.ca = directory / "ca.pem"
         self.ca.write_bytes(self.authority.certificate)
 

@@ -3,7 +3,7 @@
 from dledger.clock import ManualClock, SystemClock
 
 
-class HeldClock(SystemClock):
+class FreezableClock(SystemClock):
     """Clock that follows system time until `hold`, and then moves only on `advance`.
 
     Use it for brokers with short-lived messages, locks or secrets: they do not expire however

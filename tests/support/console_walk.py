@@ -61,7 +61,7 @@ def addresses(names):
     return found
 
 
-def things(topic, group, message_id, text=None, user="ann"):
+def resource_names(topic, group, message_id, text=None, user="ann"):
     """Return the resource names to put in page URLs."""
     return {
         "topic": topic,
@@ -87,7 +87,7 @@ def filled(cluster, topic, group, text):
         consume_from=ConsumeFrom.EARLIEST,
     ) as consumer:
         assert consumer.poll(60.0) is not None
-    return things(topic, group, sent[1].offset_message_id, text)
+    return resource_names(topic, group, sent[1].offset_message_id, text)
 
 
 def walk(page, names, allowed=(), patient=False):

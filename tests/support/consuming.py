@@ -20,8 +20,10 @@ from tests.support.fake_cluster import FakeCluster
 # Short timeouts, for clusters with a dead or unresponsive server.
 QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_timeout_s=3.0)
 # Long timeouts, so that a machine stall of several seconds causes no retry.
-PATIENT = SessionConfig(request_timeout_s=30.0, connect_timeout_s=30.0, operation_timeout_s=60.0)
-SENDING = ProducerConfig(session=PATIENT, attempt_timeout_s=30.0, send_timeout_s=60.0)
+LONG_TIMEOUTS = SessionConfig(
+    request_timeout_s=30.0, connect_timeout_s=30.0, operation_timeout_s=60.0
+)
+SENDING = ProducerConfig(session=LONG_TIMEOUTS, attempt_timeout_s=30.0, send_timeout_s=60.0)
 
 
 def settings(**changes: Any) -> PushConsumerConfig:
@@ -30,7 +32,7 @@ def settings(**changes: Any) -> PushConsumerConfig:
             "suspend_s": 0.3,
             "redelivery_min_s": 0.02,
             "redelivery_max_s": 0.1,
-            "session": PATIENT,
+            "session": LONG_TIMEOUTS,
             **changes,
         }
     )

@@ -58,7 +58,7 @@ class End:
         while self._holds(done):
             time.sleep(0.002)
 
-    async def come(
+    async def shut_down(
         self, cluster: FakeCluster, member: AsyncPushConsumer, tasks: list[asyncio.Task[None]]
     ) -> None:
         """Shut down an asyncio consumer and its reader tasks."""
@@ -89,7 +89,7 @@ class End:
             await asyncio.gather(*tasks, return_exceptions=True)
         self.is_over = True
 
-    def come_to_threads(
+    def shut_down_threads(
         self, cluster: FakeCluster, member: PushConsumer, threads: list[threading.Thread]
     ) -> None:
         """Shut down a blocking consumer. Threads cannot be cancelled, so they raise instead."""

@@ -323,7 +323,7 @@ class FakeReplica:
     def _on_get_max_offset(self, connection: Connection, command: Command) -> None:
         key = (command.ext["topic"], int(command.ext["queueId"]))
         ext = {"offset": str(len(self.group.log[key]))}
-        if self.group.tells_time:
+        if self.group.reports_time:
             ext[EXT_WALL_MS] = str(self.group.now_ms())
         connection.reply(command, 0, ext)
 
@@ -476,7 +476,7 @@ class FakeGroup:
         self.replicas = [FakeReplica(self, number) for number in range(replica_count)]
         self.leader: int | None = 0
         self.term = 1
-        self.hint_of_the_dead: str | None = None  # stale leader hint during an election
+        self.stale_leader_hint: str | None = None  # stale leader hint during an election
         self.topics: dict[str, TopicConfig] = {}
         self.log: dict[tuple[str, int], list[StoredMessage]] = defaultdict(list)
         self.first_offset: dict[tuple[str, int], int] = {}
@@ -485,12 +485,12 @@ class FakeGroup:
         self.watch_commit: Callable[[tuple[str, str, int], int], None] = lambda _key, _offset: None
         self.commit_delay_s = 0.0  # delays the response, not the commit itself
         self.lowered: list[tuple[tuple[str, str, int], int, int]] = []  # (key, old, new), no resets
-        self.tells_time = False
+        self.reports_time = False
         self.gives_whole_batches = False  # even if the pull starts inside a batch
         self.batch_begins: dict[tuple[str, int, int], int] = {}  # message -> batch start
         # Start groups that subscribed before the topic existed at offset 0, unlike Apache's
         # brokers.
-        self.lets_groups_begin = False
+        self.sets_initial_offsets = False
         self.waiting: dict[str, set[str]] = defaultdict(set)  # topic -> subscribed groups
         self.retry_max = 16
         self.locks: dict[tuple[str, MessageQueue], str] = {}
@@ -510,7 +510,7 @@ class FakeGroup:
     @property
     def believed_leader(self) -> str | None:
         if self.leader is None:
-            return self.hint_of_the_dead
+            return self.stale_leader_hint
         return self.replicas[self.leader].address
 
     def elect(self, number: int) -> None:
@@ -541,7 +541,7 @@ class FakeGroup:
         self.topics[name] = TopicConfig(
             name=name, read_queue_count=queues, write_queue_count=queues
         )
-        if self.lets_groups_begin:
+        if self.sets_initial_offsets:
             for group in self.waiting[name]:
                 for queue_id in range(queues):
                     self.offsets.setdefault((group, name, queue_id), 0)

@@ -41,7 +41,7 @@ class FakeCluster:
         self.groups = {name: FakeGroup(name, replica_count, self._wall_ms) for name in group_names}
         for group in self.groups.values():
             group.recognises = recognises
-            group.tells_time = clock is not None
+            group.reports_time = clock is not None
         self.auto_create = auto_create
         self.stale_leader: dict[str, str] = {}  # group name -> wrong leader address to report
         self.nameserver_requests: list[int] = []

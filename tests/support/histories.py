@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen_tests.checkers import Verdict, judge_records
+from jepsen_tests.checkers import Verdict, check_records
 from jepsen_tests.history import (
     AnyRecord,
     Append,
@@ -234,7 +234,7 @@ def judged(*records: AnyRecord) -> Verdict:
     given = list(records)
     if not any(isinstance(record, Meta) for record in given):
         given.insert(0, meta())
-    return judge_records(given)
+    return check_records(given)
 
 
 def rules(verdict: Verdict) -> set[tuple[str, str]]:

@@ -18,7 +18,7 @@ import zlib
 
 import msgspec
 
-from broker.access.permissions import ANYBODY
+from broker.access.permissions import ANY_USER
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.access.signing import sign
 from dledger.codes import RequestCode as Code
@@ -36,7 +36,7 @@ from tests.support.grpc_clients import grpc_group
 SECRETS = {"ann": "the secret of ann", "ben": "the secret of ben"}
 # Strings that must not leak. A response may contain them only if the request did.
 HIDDEN = ("hidden body", "hidden-key", "hidden-tag", "hidden-client", "orders-plans", "shop-night")
-_ANSWER = int(Code.PUSH_REPLY_MESSAGE_TO_CLIENT)
+_REPLY_CODE = int(Code.PUSH_REPLY_MESSAGE_TO_CLIENT)
 THEIRS = ("orders", "shop", "ann")
 VARIANTS = {
     "their names": {"topic": "orders", "group": "shop", "user": "ann"},
@@ -165,7 +165,7 @@ class Teams:
             found[name] = topic and store.queue_bounds(topic.topic_id, 0)
         found["timers"] = len(store.timers.find(b"A" * 32))
         found["copies"] = len(store.timers.find(b"0123456789ABCDEF" * 2))
-        found["answers"] = [code for code, _ in self.asked if code == _ANSWER]
+        found["answers"] = [code for code, _ in self.asked if code == _REPLY_CODE]
         return found
 
 
@@ -272,7 +272,7 @@ def leaks(answer, *, said):
 def may_succeed(method):
     """Return whether a request is open to any user or filters its result by permission."""
     texts = [touch.text for touch in method.needs]
-    return method.needs == (ANYBODY,) or any("the user may see" in text for text in texts)
+    return method.needs == (ANY_USER,) or any("the user may see" in text for text in texts)
 
 
 async def walk_requests(teams, answers, variants=tuple(VARIANTS)):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dledger.errors import DLedgerError, ReplicationError
-from dledger.raft.interfaces import PeerPlace, TransportReceiver
+from dledger.raft.interfaces import PeerEndpoint, TransportReceiver
 from dledger.raft.messages import MessageDecoder, decode_message, encode_message
 
 
@@ -134,16 +134,16 @@ class MemoryTransport:
     def __init__(self, network: MemoryNetwork, replica_id: str) -> None:
         self.replica_id = replica_id
         self._network = network
-        self._peers: dict[str, PeerPlace] = {}
+        self._peers: dict[str, PeerEndpoint] = {}
         self.receiver: TransportReceiver | None = None
 
-    async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerPlace]) -> None:
+    async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerEndpoint]) -> None:
         """Join the network."""
         self.receiver = receiver
         self._peers = dict(peers)
         self._network.join(self)
 
-    def set_peers(self, peers: Mapping[str, PeerPlace]) -> None:
+    def set_peers(self, peers: Mapping[str, PeerEndpoint]) -> None:
         """Replace the set of peers."""
         self._peers = dict(peers)
         self._network.link(self)

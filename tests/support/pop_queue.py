@@ -2,7 +2,7 @@
 
 from struct import Struct
 
-from broker.pop.selection import QueueView, Wish
+from broker.pop.selection import PopCriteria, QueueView
 from broker.replicated.commands import encode_put_topic
 from broker.replicated.feature_levels import NEWEST
 from broker.replicated.pop_commands import PopMessages
@@ -45,11 +45,13 @@ class PopQueue:
         stop = min(start + count, self.bounds[1])
         return b"".join(UNIT.pack(n * 100, self.size, n % 3) for n in range(start, stop))
 
-    def choose(self, now_ms=0, *, count_max=32, bytes_max=1 << 20, **wish):
-        view = QueueView(self, Wish(self.group, **wish), self.topic, 0, lambda: self.bounds[0])
+    def choose(self, now_ms=0, *, count_max=32, bytes_max=1 << 20, **criteria):
+        view = QueueView(
+            self, PopCriteria(self.group, **criteria), self.topic, 0, lambda: self.bounds[0]
+        )
         return view.choose(now_ms, count_max=count_max, bytes_max=bytes_max)
 
-    def give_out(self, choice, now_ms=0, *, invisible_ms=100, attempt_id=""):
+    def apply_choice(self, choice, now_ms=0, *, invisible_ms=100, attempt_id=""):
         """Apply a selection and return its `RunKey`."""
         command = PopMessages(self.group, now_ms, invisible_ms, attempt_id, [choice.part])
         (popped,) = self.machine.apply(command)
@@ -60,6 +62,6 @@ class PopQueue:
         if attempt_id:
             more["attempt_id"] = attempt_id
         choice = self.choose(now_ms, **more)
-        return choice, self.give_out(
+        return choice, self.apply_choice(
             choice, now_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
         )

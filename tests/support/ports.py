@@ -12,7 +12,7 @@ _KEPT = 400  # maximum reservations per process; a test needs far fewer
 
 _held: deque[socket.socket] = deque()
 # Concurrent processes start at widely separated ports.
-_places = (FIRST + (os.getpid() * 997 + step) % (END - FIRST) for step in numbers())
+_candidates = (FIRST + (os.getpid() * 997 + step) % (END - FIRST) for step in numbers())
 
 
 def free_port():
@@ -28,7 +28,7 @@ def free_ports(count, host=HOST):
 def free_port_base(count, host=HOST):
     """Reserve `count` consecutive ports and return the first."""
     while True:
-        base = next(_places)
+        base = next(_candidates)
         if base + count > END:
             continue
         found = []
@@ -41,7 +41,7 @@ def free_port_base(count, host=HOST):
             continue
         _held.extend(found)
         for _ in range(count - 1):
-            next(_places)
+            next(_candidates)
         while len(_held) > _KEPT:
             _held.popleft().close()
         return base

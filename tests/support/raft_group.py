@@ -24,7 +24,7 @@ class PausableNode(RaftNode):
 
     held: list[Callable[[], object]] | None = None
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         held, self.held = self.held or [], None
         for call in held:
             call()
@@ -141,7 +141,7 @@ class RaftGroup:
 
     def resume(self, *replicas: str) -> None:
         for replica in replicas:
-            self.nodes[replica].go_on()
+            self.nodes[replica].resume()
 
     async def stop(self) -> None:
         for node in list(self.nodes.values()):

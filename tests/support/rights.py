@@ -17,7 +17,7 @@ from dledger.testing import LocalCluster
 LOGGER = logging.getLogger("dledger.audit")
 
 
-class Rights:
+class UserManager:
     """User manager for a test cluster.
 
     Attributes:
@@ -91,7 +91,7 @@ def cluster_with_users(folder, *, replicas=3, **more):
     settings = {"access": {"credentials": str(folder / "own.toml")}, **more}
     try:
         with LocalCluster(replicas=replicas, settings=settings) as cluster:
-            yield Rights(cluster, folder, own, lines)
+            yield UserManager(cluster, folder, own, lines)
     finally:
         LOGGER.setLevel(level)
         LOGGER.removeHandler(handler)

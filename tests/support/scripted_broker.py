@@ -21,7 +21,7 @@ from broker.wiring import make_context
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
 from dledger.model import Role
 from dledger.remoting.commands import Command, encode_ext
-from dledger.remoting.errors import error_answer
+from dledger.remoting.errors import error_to_response
 from store.state.state_store import StateStore
 from tests.support.brokers import TestClient, config_for
 from tests.support.machine import LogEntry
@@ -121,7 +121,7 @@ class Raft:
         self.propose(command, done)
         return await future
 
-    def apply_answered(self):
+    def apply_deferred(self):
         """Do nothing: this fake never responds before applying."""
 
     async def apply_barrier(self):
@@ -156,14 +156,14 @@ class ScriptedBroker:
 
     @property
     def parts(self):
-        return self.leader._parts
+        return self.leader._services
 
     async def close(self):
         self.raft.is_serving = False
         for replica in self.replicas:
             assert replica.failure is None
-            replica._parts.timers.close()
-            replica._parts.pops.close()
+            replica._services.timers.close()
+            replica._services.pops.close()
             await replica._tasks.close()
         self.store.close()
 
@@ -218,11 +218,11 @@ class ScriptedBroker:
             disk_free_bytes=1 << 40,
         )
         if self.replicas[:-1]:  # it was a follower of the previous leader
-            followed = self.replicas[-2]._parts.context.group_clock
+            followed = self.replicas[-2]._services.context.group_clock
             context.group_clock.applied(followed.now_ms())
-        broker._parts = broker._connect(context, self.raft, stores, SimpleNamespace())
+        broker._services = broker._connect(context, self.raft, stores, SimpleNamespace())
         broker._dispatcher._forwarder = None  # a deposed leader rejects requests
-        broker._tasks.spawn(broker._parts.transactions.run(), "transactions")
+        broker._tasks.spawn(broker._services.transactions.run(), "transactions")
 
 
 class ScriptedClient(TestClient):
@@ -249,7 +249,7 @@ class ScriptedClient(TestClient):
     def flush(self):
         pass
 
-    def set_aside(self, command):
+    def park(self, command):
         command.waits = True
 
     def reply(self, command, code=0, ext=None, remark=None, body=b""):
@@ -267,7 +267,7 @@ class ScriptedClient(TestClient):
     def reply_error(self, command, error, ext=None):
         if not isinstance(error, DLedgerError):
             self.broker.leader._on_fatal(error)
-        code, fields, remark = error_answer(error)
+        code, fields, remark = error_to_response(error)
         self.reply(command, code, {**fields, **(ext or {})}, remark)
 
     def send_oneway(self, code, ext=None, body=b""):

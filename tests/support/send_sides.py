@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from broker.append.appender import Appender, AppenderConfig
-from broker.append.validation import MessageIntake
+from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
 from broker.config import TimersSection
 from broker.delays.admission import Delays
-from broker.dispatcher import Dispatcher, Place, Route
+from broker.dispatcher import Dispatcher, HandledBy, Route
 from broker.replicated.change_events import MessagesApplied
 from broker.replicated.feature_levels import NEWEST
 from broker.runtime.quotas import Quotas
@@ -23,7 +23,7 @@ from dledger.message import pack_host
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.commands import decode_frames
 from dledger.remoting.server import RemotingServer, ServerConfig
-from store.state.producer_state import Repeated
+from store.state.producer_state import DuplicateStatus
 
 TOPICS = (
     TopicConfig(name="t", topic_id=1, read_queue_count=4, write_queue_count=2),
@@ -78,7 +78,7 @@ class Store:
         return 0, 7
 
     def find_send(self, *_arguments: Any) -> Any:
-        return Repeated.NO
+        return DuplicateStatus.NO
 
 
 class Transport(asyncio.Transport):
@@ -120,7 +120,7 @@ class Side:
 
     def __init__(
         self,
-        intake: MessageIntake,
+        intake: MessageEncoder,
         *,
         short: bool,
         inflight_max: int,
@@ -140,7 +140,7 @@ class Side:
             quotas=Quotas(),
             statistics=self.statistics,
             counters=SimpleNamespace(deduplicated=0),
-            guard=None,
+            authorizer=None,
         )
         nothing: Any = SimpleNamespace(open=self._refuse, ensure_topic=self._refuse)
         nothing.template = lambda _name: None
@@ -159,7 +159,7 @@ class Side:
             store_host=HOST,
             redirect=dispatcher.redirect,
         )
-        route = Route(Place.LEADER, send.send, ())
+        route = Route(HandledBy.LEADER, send.send, ())
         dispatcher.connect({10: route, 310: route, 320: route}, None)  # type: ignore[arg-type]
         handler: Any = SimpleNamespace(
             handle=dispatcher.handle, connection_lost=lambda connection: None
@@ -167,7 +167,7 @@ class Side:
         self.server = RemotingServer(handler, ServerConfig(inflight_max=inflight_max))
         self.taken = 0
         if short:
-            self.server.take_run = lambda connection, frames: self._take(send, connection, frames)
+            self.server.fast_path = lambda connection, frames: self._take(send, connection, frames)
         self.connection = self.server._new_connection()
         self.transport = Transport()
         self.connection.connection_made(self.transport)
@@ -208,6 +208,6 @@ class Side:
         )
 
 
-def make_intake() -> MessageIntake:
+def make_encoder() -> MessageEncoder:
     """Return a message encoder. Reuse it across examples to exercise its caches."""
-    return MessageIntake(cluster_name="c", store_host=HOST, new_unique_key=lambda: "NEW")
+    return MessageEncoder(cluster_name="c", store_host=HOST, new_unique_key=lambda: "NEW")

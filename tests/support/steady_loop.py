@@ -19,7 +19,7 @@ from unittest import mock
 
 from dledger.clock import SystemClock
 
-_TURN_S = 0.05  # maximum time counted for the callbacks of one loop iteration
+_ITERATION_MAX_S = 0.05  # maximum time counted for the callbacks of one loop iteration
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):
@@ -28,7 +28,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._wall_s = time.time() - time.monotonic()
         self._now = self._since = time.monotonic()
-        self._most = _TURN_S
+        self._most = _ITERATION_MAX_S
         super().__init__(_Selector(self))
 
     def time(self) -> float:
@@ -53,7 +53,7 @@ class _Selector(selectors.DefaultSelector):
         try:
             return super().select(timeout)
         finally:
-            self._loop.count_at_most(_TURN_S)
+            self._loop.count_at_most(_ITERATION_MAX_S)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer, SimpleConsumer
 
 DAY_S = 86_400
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 ORDER = {"order": 4711, "customer": "Ada Lovelace", "total": "59.90", "items": ["lamp", "bulb"]}
 TOPICS = ("invoices", "parcels", "shipments", "mails", "payments", "orders", "reminders")
 # Message key -> (stuck consumer group, fragment of the reason shown).
@@ -69,7 +69,7 @@ class Stuck:
                 consume_from=ConsumeFrom.EARLIEST,
             )
         )
-        assert packing.receive(1, invisible_s=900.0, wait_s=PATIENCE_S)
+        assert packing.receive(1, invisible_s=900.0, wait_s=TIMEOUT_S)
         return self
 
     def __exit__(self, *_error):
@@ -94,8 +94,8 @@ class Stuck:
                 producer.send(Message(topic, body, keys=[key], tags=tag), delay=delay)
 
 
-def taken(consumer, timeout_s=PATIENCE_S):
+def taken(consumer, timeout_s=TIMEOUT_S):
     """Return a consumer's next message."""
     message = consumer.poll(timeout_s)
-    assert message is not None or timeout_s < PATIENCE_S
+    assert message is not None or timeout_s < TIMEOUT_S
     return message

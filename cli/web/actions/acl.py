@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from cli.roles import ROLES, rules_of
 from cli.shell import command_line
 from cli.web.actions.base import Action, Field, Preview, Values
-from cli.web.actions.users import seen_user, to_users
+from cli.web.actions.users import get_user, to_users
 from dledger.access.policies import Rule, make_rule
 from dledger.client.admin.users import UserRule, checked_rule
 from dledger.errors import InvalidParameterError
@@ -16,7 +16,7 @@ from dledger.errors import InvalidParameterError
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
-_RIGHTS: Final = (
+_PERMISSIONS: Final = (
     ("Pub", "Pub: send"),
     ("Sub", "Sub: consume"),
     ("Get", "Get: see settings and progress"),
@@ -26,12 +26,12 @@ _RIGHTS: Final = (
     ("List", "List"),
     ("All", "All of these"),
 )
-ACTIONS: Final = Field(name="actions", label="Rights", choices=_RIGHTS, kind="checks")
+ACTIONS: Final = Field(name="actions", label="Rights", choices=_PERMISSIONS, kind="checks")
 
 
-async def _held(admin: AsyncAdmin, name: str, resource: str = "") -> list[Rule]:
+async def _current_rules(admin: AsyncAdmin, name: str, resource: str = "") -> list[Rule]:
     """Return a user's rules, optionally only those for `resource`."""
-    rules = [checked_rule(rule) for rule in (await seen_user(admin, name)).rules]
+    rules = [checked_rule(rule) for rule in (await get_user(admin, name)).rules]
     return [rule for rule in rules if resource in ("", rule.resource)]
 
 
@@ -39,7 +39,7 @@ async def _defaults(admin: AsyncAdmin, values: Values) -> Values:
     """Return the existing rule for the resource as form values."""
     if not values.get("resource"):
         return {}
-    held = await _held(admin, values["name"], values["resource"])
+    held = await _current_rules(admin, values["name"], values["resource"])
     if not held:
         return {}
     ticked = {f"{ACTIONS.name}.{action}": "1" for action in held[0].actions}
@@ -55,7 +55,7 @@ def _rule(values: Values) -> Rule:
 
 async def _preview_rule(admin: AsyncAdmin, values: Values) -> Preview:
     name, rule = values["name"], _rule(values)
-    held = await _held(admin, name, rule.resource)
+    held = await _current_rules(admin, name, rule.resource)
     effects = [f"{name}: {rule}."]
     effects += [f"This rule ends: {old}." for old in held if old != rule]
     effects.append("It holds from the next request on, also for programs that run.")
@@ -73,7 +73,7 @@ async def _set_rule(admin: AsyncAdmin, values: Values) -> str:
 
 async def _preview_role(admin: AsyncAdmin, values: Values) -> Preview:
     name, rules = values["name"], _of_role(values)
-    await _held(admin, name)
+    await _current_rules(admin, name)
     effects = [f"{name}: {rule}." for rule in rules]
     effects.append("All other rules stay.")
     command = command_line("acl grant", name, role=values["role"], prefix=_prefix(values))
@@ -101,7 +101,7 @@ async def _give_role(admin: AsyncAdmin, values: Values) -> str:
 
 async def _preview_revoke(admin: AsyncAdmin, values: Values) -> Preview:
     name, resource = values["name"], values["resource"]
-    held = await _held(admin, name, resource)
+    held = await _current_rules(admin, name, resource)
     effects = [f"This rule of {name} ends: {rule}." for rule in held]
     command = command_line("acl revoke", name, resource)
     return Preview(effects=effects or ["There is no such rule."], command=command)

@@ -94,7 +94,7 @@ def to_group(values: Values) -> str:
     return link("/group", name=values["group"])
 
 
-def whole(text: str, name: str) -> int:
+def parse_count(text: str, name: str) -> int:
     """Parse a form field as a non-negative integer.
 
     Raises:

@@ -90,7 +90,7 @@ GIVE_UP: Final = Action(
 # --- sending --------------------------------------------------------------------------------------
 
 
-async def _of(admin: AsyncAdmin, values: Values) -> Values:
+async def _resend_defaults(admin: AsyncAdmin, values: Values) -> Values:
     """Return the form values for resending an existing message.
 
     Raises:
@@ -155,7 +155,7 @@ SEND: Final = Action(
         Field(name="tag", label="Tag", is_optional=True),
         Field(name="body", label="Body", kind="area"),
     ),
-    defaults=_of,
+    defaults=_resend_defaults,
     preview=_preview_send,
     apply=_send,
     back=lambda values: link("/topic", name=values["topic"]),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.runtime.quotas import BYTES, MESSAGES
 from cli.shell import command_line
-from cli.web.actions.base import Action, Field, Preview, Values, to_group, whole
+from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
 from cli.web.formatting import link
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 async def _preview_create_topic(admin: AsyncAdmin, values: Values) -> Preview:
-    name, queues = values["name"], whole(values["queues"], "queues")
+    name, queues = values["name"], parse_count(values["queues"], "queues")
     brokers = sorted((await admin.cluster()).brokers)
     effects = [f"{name} gets {queues} queues in each of {', '.join(brokers)}."]
     if name in await admin.topics():
@@ -25,7 +25,7 @@ async def _preview_create_topic(admin: AsyncAdmin, values: Values) -> Preview:
 
 
 async def _create_topic(admin: AsyncAdmin, values: Values) -> str:
-    await admin.create_topic(values["name"], queue_count=whole(values["queues"], "queues"))
+    await admin.create_topic(values["name"], queue_count=parse_count(values["queues"], "queues"))
     return f"Topic {values['name']} is there"
 
 
@@ -50,10 +50,10 @@ def _quotas(values: Values) -> Mapping[str, str | None]:
     """Return the quota attributes to set. An empty field removes its quota."""
     fields = ((MESSAGES, "messages"), (BYTES, "bytes"))
     texts = {name: values.get(field, "") for name, field in fields}
-    return {name: str(whole(text, name)) if text else None for name, text in texts.items()}
+    return {name: str(parse_count(text, name)) if text else None for name, text in texts.items()}
 
 
-async def _held_quotas(admin: AsyncAdmin, values: Values) -> Values:
+async def _current_quotas(admin: AsyncAdmin, values: Values) -> Values:
     """Return the current quotas as form values."""
     if values.get("topic"):
         held = [config.attributes for config in (await admin.topic(values["topic"])).values()]
@@ -114,7 +114,7 @@ QUOTA: Final = Action(
         Field(name="messages", label="Messages a second", kind="number", is_optional=True),
         Field(name="bytes", label="Bytes a second", kind="number", is_optional=True),
     ),
-    defaults=_held_quotas,
+    defaults=_current_quotas,
     preview=_preview_quota,
     apply=_set_quota,
     back=lambda v: link("/topic", name=v["topic"]) if v.get("topic") else to_group(v),

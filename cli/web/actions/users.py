@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.users import UserDescription
 
 
-async def seen_user(admin: AsyncAdmin, name: str) -> UserDescription:
+async def get_user(admin: AsyncAdmin, name: str) -> UserDescription:
     """Return a user's description.
 
     Raises:
@@ -41,7 +41,7 @@ async def _create_user(admin: AsyncAdmin, values: Values) -> str:
 
 async def _preview_switch_user(admin: AsyncAdmin, values: Values) -> Preview:
     name, is_on = values["name"], values["on"] == "1"
-    await seen_user(admin, name)
+    await get_user(admin, name)
     effects = [
         f"{name} may connect again."
         if is_on
@@ -59,7 +59,7 @@ async def _switch_user(admin: AsyncAdmin, values: Values) -> str:
 
 async def _preview_delete_user(admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
-    await seen_user(admin, name)
+    await get_user(admin, name)
     effects = [
         (
             f"{name} and all of the user's rules are deleted. The user's clients lose access "

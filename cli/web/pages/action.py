@@ -41,7 +41,7 @@ async def do(console: Console, request: Request, session: Session) -> Response:
                 )
             session.done.append(values.get("form", ""))
             session.flash = await action.apply(admin, values)
-            session.viewer.look_soon()
+            session.viewer.invalidate()
             return RedirectResponse(action.back(values), status_code=303)
     except DLedgerError as error:
         failure = getattr(error, "remark", "") or str(error)

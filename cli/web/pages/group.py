@@ -51,7 +51,7 @@ async def group(console: Console, request: Request, session: Session) -> Respons
     name = request.query_params.get("name", "")
     admin = session.viewer.admin
     standing, (letters, letter_count) = await asyncio.gather(
-        admin.waiting().standing(name), newest_letters(admin, name)
+        admin.waiting().standing(name), newest_dead_letters(admin, name)
     )
     reasons = Reasons(standing)
     rows = queue_rows(standing, reasons)
@@ -80,7 +80,7 @@ async def group(console: Console, request: Request, session: Session) -> Respons
     )
 
 
-async def newest_letters(admin: AsyncAdmin, name: str) -> tuple[list[DeadLetter], int]:
+async def newest_dead_letters(admin: AsyncAdmin, name: str) -> tuple[list[DeadLetter], int]:
     """Return a consumer group's latest dead letters, newest first, and their total number."""
     found: list[DeadLetter] = []
     count = 0

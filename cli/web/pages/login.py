@@ -25,7 +25,7 @@ async def log_in(console: Console, request: Request) -> Response:
         return console.render(
             "login.html", request, None, target=target, name=name, failure=str(error)
         )
-    response = RedirectResponse(own_path(target), status_code=303)
+    response = RedirectResponse(local_path(target), status_code=303)
     console.set_cookie(response, session)
     return response
 
@@ -38,7 +38,7 @@ async def log_out(console: Console, request: Request, session: Session) -> Respo
     return response
 
 
-def own_path(target: str) -> str:
+def local_path(target: str) -> str:
     """Return `target` if it is a local path, otherwise "/". Prevents open redirects."""
     is_ours = (
         target.startswith("/") and not target.startswith(("//", "/\\")) and target.isprintable()

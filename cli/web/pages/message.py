@@ -28,7 +28,7 @@ GROUPS_MAX: Final = 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fate:
+class MessageState:
     """The state of a message in one consumer group."""
 
     view: GroupView
@@ -41,7 +41,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
     found = await find(admin, request)
     explanation = await admin.inspector().explain_message(found)
     views = explanation.groups[:GROUPS_MAX]
-    fates = await asyncio.gather(*(_fate(admin, found, view) for view in views))
+    fates = await asyncio.gather(*(_message_state(admin, found, view) for view in views))
     return console.render(
         "message.html",
         request,
@@ -53,7 +53,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
         is_cut=len(found.body) > BODY_SHOWN_MAX,
         own={k: v for k, v in found.properties.items() if k not in RESERVED_PROPERTIES},
         others={k: v for k, v in found.properties.items() if k in RESERVED_PROPERTIES},
-        place=_place(found),
+        place=_position(found),
     )
 
 
@@ -89,12 +89,14 @@ async def find(admin: AsyncAdmin, request: Request) -> ReceivedMessage:
     return found
 
 
-async def _fate(admin: AsyncAdmin, found: ReceivedMessage, view: GroupView) -> Fate:
-    standing = await admin.waiting().standing(view.group)
-    return Fate(view=view, why=Reasons(standing).of_message(found, view))
+async def _message_state(
+    admin: AsyncAdmin, found: ReceivedMessage, view: GroupView
+) -> MessageState:
+    status = await admin.waiting().standing(view.group)
+    return MessageState(view=view, why=Reasons(status).of_message(found, view))
 
 
-def _place(found: ReceivedMessage) -> dict[str, object]:
+def _position(found: ReceivedMessage) -> dict[str, object]:
     return {
         "topic": found.topic,
         "broker": found.broker_name,

@@ -106,9 +106,9 @@ async def _timers(admin: AsyncAdmin, name: str) -> list[TimerInfo]:
     return sorted(found, key=lambda timer: timer.deliver_ms)
 
 
-async def _or_nothing(question: Awaitable[list[T]]) -> list[T]:
+async def _or_nothing(request: Awaitable[list[T]]) -> list[T]:
     try:
-        return await question
+        return await request
     except DLedgerError:
         return []
 

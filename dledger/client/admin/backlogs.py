@@ -45,8 +45,10 @@ from dledger.remoting.headers import to_ext
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
-ASK_S: Final = 2.0  # a consumer that takes longer to respond is reported as unresponsive
-MEMBERS_ASKED_MAX: Final = 64
+CONSUMER_TIMEOUT_S: Final = (
+    2.0  # a consumer that takes longer to respond is reported as unresponsive
+)
+MEMBERS_QUERIED_MAX: Final = 64
 RETRIES_MAX: Final = 200
 READ_BYTES_MAX: Final = 1024 * 1024
 
@@ -99,23 +101,23 @@ class Waiting:
 
     async def backlogs(self) -> Parts[Backlogs]:
         """Return the lag of every consumer group that this user may see."""
-        return await self._everywhere(RequestCode.GET_BACKLOGS, None, decode_backlogs)
+        return await self._query_all(RequestCode.GET_BACKLOGS, None, decode_backlogs)
 
     async def backlog(self, group: str) -> Parts[Backlog]:
         """Return a consumer group's offsets and lag in each queue."""
         header = BacklogHeader(group=group)
-        return await self._everywhere(RequestCode.GET_BACKLOG, to_ext(header), decode_backlog)
+        return await self._query_all(RequestCode.GET_BACKLOG, to_ext(header), decode_backlog)
 
     async def timers(
         self, topic: str = "", *, unique_key: str = "", count_max: int = 100
     ) -> Parts[TimerList]:
         """Return pending delayed messages, earliest delivery time first."""
         header = ListTimersHeader(topic=topic, unique_key=unique_key, count=count_max)
-        return await self._everywhere(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
+        return await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
 
     async def halves(self) -> Parts[HalfList]:
         """Return the half messages of open transactions, oldest first."""
-        return await self._everywhere(RequestCode.LIST_HALVES, None, decode_halves)
+        return await self._query_all(RequestCode.LIST_HALVES, None, decode_halves)
 
     async def standing(self, group: str) -> GroupStanding:
         """Return a consumer group's status, including the state reported by its members."""
@@ -125,10 +127,16 @@ class Waiting:
             self._or_none(self._admin.consumer_connections(group)),
         )
         members = {m.client_id for backlog in backlogs.found.values() for m in backlog.members}
-        asked = sorted(members)[:MEMBERS_ASKED_MAX]
-        place = next(iter(backlogs.found), "")
-        held = await asyncio.gather(*(self._held(place, group, each) for each in asked))
-        config = await self._or_none(group_config(self._session, place, group)) if place else None
+        asked = sorted(members)[:MEMBERS_QUERIED_MAX]
+        broker_name = next(iter(backlogs.found), "")
+        held = await asyncio.gather(
+            *(self._running_info(broker_name, group, each) for each in asked)
+        )
+        config = (
+            await self._or_none(group_config(self._session, broker_name, group))
+            if broker_name
+            else None
+        )
         return GroupStanding(
             name=group,
             backlogs=backlogs,
@@ -141,7 +149,7 @@ class Waiting:
     async def find(self, key: str) -> Parts[list[ReceivedMessage]]:
         """Search all topics for the newest messages with this key or unique key."""
         header = FindMessagesHeader(key=key)
-        parts = await self._everywhere(RequestCode.FIND_MESSAGES, to_ext(header), bytes)
+        parts = await self._query_all(RequestCode.FIND_MESSAGES, to_ext(header), bytes)
         found = {name: decode_messages(body, name) for name, body in parts.found.items()}
         return Parts(found, parts.missing)
 
@@ -168,7 +176,7 @@ class Waiting:
 
     # --- internals ----------------------------------------------------------------------------
 
-    async def _everywhere(
+    async def _query_all(
         self, code: RequestCode, ext: Ext, decode: Callable[[bytes], T]
     ) -> Parts[T]:
         names = await self._session.broker_names()
@@ -179,19 +187,21 @@ class Waiting:
         answers = await asyncio.gather(*map(ask, names), return_exceptions=True)
         return _parts(names, answers, decode)
 
-    async def _held(self, broker_name: str, group: str, client_id: str) -> RunningInfo | None:
+    async def _running_info(
+        self, broker_name: str, group: str, client_id: str
+    ) -> RunningInfo | None:
         header = GetRunningInfoHeader(group=group, client_id=client_id)
         code = RequestCode.GET_CONSUMER_RUNNING_INFO
         try:
-            async with asyncio.timeout(ASK_S):
-                answer = await self._session.call_leader(broker_name, code, header)
-            return decode_running_info(answer.body)
+            async with asyncio.timeout(CONSUMER_TIMEOUT_S):
+                response = await self._session.call_leader(broker_name, code, header)
+            return decode_running_info(response.body)
         except (DLedgerError, TimeoutError):
             return None
 
-    async def _or_none(self, question: Awaitable[T]) -> T | None:
+    async def _or_none(self, query: Awaitable[T]) -> T | None:
         try:
-            return await question
+            return await query
         except DLedgerError:
             return None
 
@@ -208,13 +218,13 @@ def _parts(
     """
     found: dict[str, T] = {}
     failures: dict[str, DLedgerError] = {}
-    for name, answer in zip(names, answers, strict=True):
-        if isinstance(answer, DLedgerError):
-            failures[name] = answer
-        elif isinstance(answer, BaseException):
-            raise answer
+    for name, response in zip(names, answers, strict=True):
+        if isinstance(response, DLedgerError):
+            failures[name] = response
+        elif isinstance(response, BaseException):
+            raise response
         else:
-            found[name] = decode(answer.body)
+            found[name] = decode(response.body)
     if failures and not found:
         raise next(iter(failures.values()))
     reasons = {

@@ -17,10 +17,10 @@ from dledger.client.admin.offset_resets import OffsetResets
 from dledger.client.admin.topics import route_has_queues
 from dledger.client.admin.topology import Topology
 from dledger.client.admin.users import Users
-from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import AdminConfig, nameserver_addresses, one_of
-from dledger.client.consumer.decompression import decode_messages, open_body
+from dledger.client.consumer.decompression import decode_messages, decompress_body
 from dledger.client.consumer.offsets import Offsets
 from dledger.client.credentials import client_credentials
 from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
@@ -199,7 +199,7 @@ class AsyncAdmin(AsyncLifetime):
                     group, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(configs[group])
                 )
 
-        await everywhere(groups, create)
+        await fan_out(groups, create)
         if wait_visible:
             await self._wait_visible(name, configs)
 
@@ -222,7 +222,7 @@ class AsyncAdmin(AsyncLifetime):
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
 
-        await everywhere(await self._broker_groups(None), delete)
+        await fan_out(await self._broker_groups(None), delete)
         header = DeleteTopicInNameserverHeader(topic=name)
         try:
             await self._session.every_nameserver(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
@@ -365,7 +365,7 @@ class AsyncAdmin(AsyncLifetime):
             code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
             await self._session.call_leader(group, code, None, encode_group_config(wanted))
 
-        await everywhere(await self._broker_groups(None), put)
+        await fan_out(await self._broker_groups(None), put)
 
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""
@@ -582,7 +582,7 @@ class AsyncAdmin(AsyncLifetime):
         ip, port, offset = parse_offset_message_id(message_id)
         embedded = f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
         header = ViewMessageHeader(physical_offset=offset)
-        refusal: NotPermittedError | None = None
+        error_to_raise: NotPermittedError | None = None
         groups = list((await self._session.cluster_info()).brokers.values())
         own = [data for data in groups if embedded in data.addresses.values()]
         for data in own or groups:
@@ -596,15 +596,15 @@ class AsyncAdmin(AsyncLifetime):
                         response.body, broker_name=data.broker_name, decompress=False
                     )
                 except NotPermittedError as error:
-                    refusal = error
+                    error_to_raise = error
                     continue
                 except DLedgerError:
                     continue
                 if message.offset_message_id == message_id.upper():
-                    open_body(message)
+                    decompress_body(message)
                     return message
-        if refusal is not None:
-            raise refusal
+        if error_to_raise is not None:
+            raise error_to_raise
         return None
 
     # --- cluster and replicas -------------------------------------------------------------------
@@ -630,14 +630,14 @@ class AsyncAdmin(AsyncLifetime):
         """
         await self._broker_groups([broker_name])
         header = TransferLeaderHeader(replica_id=replica_id or "")
-        answer = await self._session.call_leader(broker_name, RequestCode.TRANSFER_LEADER, header)
-        return answer.header(TransferLeaderResponse).replica_id
+        response = await self._session.call_leader(broker_name, RequestCode.TRANSFER_LEADER, header)
+        return response.header(TransferLeaderResponse).replica_id
 
     async def replicas(self, broker_name: str) -> GroupConfiguration:
         """Return the membership of a broker group, as reported by its leader."""
         await self._broker_groups([broker_name])
-        answer = await self._session.call_leader(broker_name, RequestCode.GET_REPLICAS)
-        return decode_group_configuration(answer.body)
+        response = await self._session.call_leader(broker_name, RequestCode.GET_REPLICAS)
+        return decode_group_configuration(response.body)
 
     async def add_replica(
         self, broker_name: str, replica_id: str, address: str, raft_address: str
@@ -662,8 +662,8 @@ class AsyncAdmin(AsyncLifetime):
         """
         await self._broker_groups([broker_name])
         header = AddReplicaHeader(replica_id=replica_id, address=address, raft_address=raft_address)
-        answer = await self._session.call_leader(broker_name, RequestCode.ADD_REPLICA, header)
-        return decode_group_configuration(answer.body)
+        response = await self._session.call_leader(broker_name, RequestCode.ADD_REPLICA, header)
+        return decode_group_configuration(response.body)
 
     async def remove_replica(self, broker_name: str, replica_id: str) -> GroupConfiguration:
         """Remove a replica from a broker group permanently, and return the new membership.
@@ -676,8 +676,8 @@ class AsyncAdmin(AsyncLifetime):
         """
         await self._broker_groups([broker_name])
         header = RemoveReplicaHeader(replica_id=replica_id)
-        answer = await self._session.call_leader(broker_name, RequestCode.REMOVE_REPLICA, header)
-        return decode_group_configuration(answer.body)
+        response = await self._session.call_leader(broker_name, RequestCode.REMOVE_REPLICA, header)
+        return decode_group_configuration(response.body)
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -693,10 +693,10 @@ class AsyncAdmin(AsyncLifetime):
         Raises:
             PartlyDoneError, DLedgerError: As for `fan_out`.
         """
-        call, doubt = self._session.call_leader, self._note_doubt
-        await everywhere(groups, lambda name: call(name, code, header, body, on_doubt=doubt))
+        call, doubt = self._session.call_leader, self._record_unknown_outcome
+        await fan_out(groups, lambda name: call(name, code, header, body, on_doubt=doubt))
 
-    def _note_doubt(self) -> None:
+    def _record_unknown_outcome(self) -> None:
         """Record that an attempt at a change had an unknown outcome. A hook for subclasses."""
 
     async def _broker_groups(self, names: Sequence[str] | None) -> list[str]:

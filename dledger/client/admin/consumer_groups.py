@@ -27,9 +27,9 @@ async def group_config(
     """Return a consumer group's settings, or None if the broker group does not have them."""
     code, header = RequestCode.GET_SUBSCRIPTION_GROUP_CONFIG, GetGroupConfigHeader(group=name)
     try:
-        answer = await session.call_leader(broker_name, code, header, timeout_s=timeout_s)
+        response = await session.call_leader(broker_name, code, header, timeout_s=timeout_s)
     except BrokerResponseError as error:
         if error.code not in _ABSENT:
             raise
         return None
-    return decode_group_config(answer.body)
+    return decode_group_config(response.body)

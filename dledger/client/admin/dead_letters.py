@@ -30,7 +30,7 @@ _PULL_COUNT: Final = 64
 _PULL_BYTES: Final = 1024 * 1024
 
 # Properties added by brokers and consumers. All other properties come from the producer.
-_OF_DELAYS = {
+_DELAY_PROPERTIES = {
     Property.DELAY,
     Property.TIMER_DELAY_SECONDS,
     Property.TIMER_DELAY_MS,
@@ -39,8 +39,11 @@ _OF_DELAYS = {
     Property.REAL_TOPIC,
     Property.REAL_QUEUE_ID,
 }
-_OF_DEATH = {Property.DEAD_LETTER_ORIGIN_TOPIC, Property.DEAD_LETTER_ORIGIN_MESSAGE_ID}
-_OF_RETRIES = {
+_DEAD_LETTER_PROPERTIES = {
+    Property.DEAD_LETTER_ORIGIN_TOPIC,
+    Property.DEAD_LETTER_ORIGIN_MESSAGE_ID,
+}
+_RETRY_PROPERTIES = {
     Property.RETRY_TOPIC,
     Property.ORIGIN_MESSAGE_ID,
     Property.RECONSUME_TIME,
@@ -175,13 +178,13 @@ class DeadLetters:
         """
         target = one_of(ReplayTarget, target, "target")
         message = letter.message
-        dropped = _OF_DELAYS | _OF_DEATH
+        dropped = _DELAY_PROPERTIES | _DEAD_LETTER_PROPERTIES
         if target is ReplayTarget.GROUP:
             topic = RETRY_PREFIX + letter.group
             extra = {Property.RETRY_TOPIC: letter.original_topic}
         else:
             topic, extra = letter.original_topic, {}
-            dropped |= _OF_RETRIES
+            dropped |= _RETRY_PROPERTIES
         kept = {name: value for name, value in message.properties.items() if name not in dropped}
         header = SendMessageHeaderV2(
             producer_group=REPLAY_GROUP,

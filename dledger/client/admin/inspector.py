@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from dledger.client.admin.consumer_groups import group_config
-from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
 _COPIES_MAX = 64
-_ASK_S = 2.0
+_LOCATE_TIMEOUT_S = 2.0
 
 
 class ReplicaCopy(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,17 +114,17 @@ class Inspector:
         info = await self._session.cluster_info()
         data = info.brokers.get(message.broker_name)
         addresses = sorted(data.addresses.values()) if data is not None else []
-        answers = await asyncio.gather(*(self._locate(each, message) for each in addresses))
-        places = [place for _, place in answers if place is not None]
+        results = await asyncio.gather(*(self._locate(each, message) for each in addresses))
+        locations = [location for _, location in results if location is not None]
         groups = [
             await self._group(name, message)
             for name in await self._admin.topic_consumers(message.topic)
         ]
         return Explanation(
             message=message,
-            index=places[0].index if places else None,
-            term=places[0].term if places else None,
-            replicas=[copy for copy, _ in answers],
+            index=locations[0].index if locations else None,
+            term=locations[0].term if locations else None,
+            replicas=[copy for copy, _ in results],
             groups=[view for view in groups if view is not None],
         )
 
@@ -166,7 +166,7 @@ class Inspector:
             header = topic_header(configs[group], ",".join(parts))
             await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
-        await everywhere(configs, change)
+        await fan_out(configs, change)
 
     async def change_group(self, name: str, changes: Mapping[str, str | None]) -> None:
         """Set a consumer group's attributes in every broker group that has the consumer group.
@@ -188,7 +188,7 @@ class Inspector:
             await self._session.call_leader(broker_name, code, None, body)
             return True
 
-        found = await everywhere(await self._session.broker_names(), change)
+        found = await fan_out(await self._session.broker_names(), change)
         if not any(found.values()):
             raise GroupNotFoundError(f"no broker has consumer group {name}")
 
@@ -199,30 +199,30 @@ class Inspector:
     ) -> tuple[ReplicaCopy, LocateMessageResponse | None]:
         ext = to_ext(LocateMessageHeader(physical_offset=message.physical_offset))
         try:
-            answer = await self._session.remoting.request(
-                address, RequestCode.LOCATE_MESSAGE, ext, timeout_s=_ASK_S
+            response = await self._session.remoting.request(
+                address, RequestCode.LOCATE_MESSAGE, ext, timeout_s=_LOCATE_TIMEOUT_S
             )
-            if answer.code == ResponseCode.QUERY_NOT_FOUND:
+            if response.code == ResponseCode.QUERY_NOT_FOUND:
                 return ReplicaCopy(address=address, holds=False), None
-            if answer.code != ResponseCode.SUCCESS:
+            if response.code != ResponseCode.SUCCESS:
                 return ReplicaCopy(address=address), None
-            place = answer.header(LocateMessageResponse)
+            location = response.header(LocateMessageResponse)
         except DLedgerError:
             return ReplicaCopy(address=address), None
-        holds = place.is_applied and place.unique_key == message.unique_key
+        holds = location.is_applied and location.unique_key == message.unique_key
         copy = ReplicaCopy(
             address=address,
-            replica_id=place.replica_id,
+            replica_id=location.replica_id,
             holds=holds,
-            is_durable=holds and place.is_durable,
-            is_leader=place.is_leader,
+            is_durable=holds and location.is_durable,
+            is_leader=location.is_leader,
         )
-        return copy, place if holds else None
+        return copy, location if holds else None
 
     async def _group(self, name: str, message: ReceivedMessage) -> GroupView | None:
         progress = await self._admin.consumer_progress(name, message.topic)
-        place = (message.broker_name, message.queue_id)
-        offsets = [p.consumer_offset for p in progress if (p.queue[1], p.queue[2]) == place]
+        location = (message.broker_name, message.queue_id)
+        offsets = [p.consumer_offset for p in progress if (p.queue[1], p.queue[2]) == location]
         if not offsets:
             return None
         return GroupView(

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dledger.client.cluster.broker_versions import BrokerVersions
-from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.offsets import Offsets
 from dledger.codes import RequestCode, ResponseCode
@@ -21,7 +21,7 @@ from dledger.remoting.bodies import decode_offset_table
 from dledger.remoting.headers import GetConsumerConnectionsHeader, to_ext
 
 _EARLIEST, _LATEST = 0, -1  # sentinel timestamps
-_NOBODY = (ResponseCode.CONSUMER_NOT_ONLINE, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
+_OFFLINE_CODES = (ResponseCode.CONSUMER_NOT_ONLINE, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
 
 
 class OffsetResets:
@@ -82,7 +82,7 @@ class OffsetResets:
                 return await self._commit(group, [queue] if queue else chosen, timestamp_ms, offset)
             return decode_offset_table(response.body)
 
-        moved = await everywhere(sorted(names), move)
+        moved = await fan_out(sorted(names), move)
         return dict(sorted(pair for table in moved.values() for pair in table.items()))
 
     async def _commit(
@@ -101,7 +101,7 @@ class OffsetResets:
             return target
 
         named = {f"queue {queue.queue_id}": queue for queue in queues}
-        moved = await everywhere(named, lambda name: move(named[name]))
+        moved = await fan_out(named, lambda name: move(named[name]))
         return {named[name]: target for name, target in moved.items()}
 
     async def _check_offline(self, group: str, broker_name: str) -> None:
@@ -111,7 +111,7 @@ class OffsetResets:
                 broker_name, RequestCode.GET_CONSUMER_CONNECTION_LIST, header
             )
         except BrokerResponseError as error:
-            if error.code in _NOBODY:
+            if error.code in _OFFLINE_CODES:
                 return
             raise
         raise InvalidParameterError(

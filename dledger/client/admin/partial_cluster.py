@@ -29,7 +29,7 @@ from dledger.remoting.bodies import ClusterInfo, decode_kv_table
 from dledger.remoting.headers import to_ext
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, GetKvListHeader
 
-_PATIENCE_S = 5.0  # an election takes about 1 s
+_ELECTION_WAIT_S = 5.0  # an election takes about 1 s
 
 
 class PartialSession(ClientSession):
@@ -48,14 +48,14 @@ class PartialSession(ClientSession):
             DLedgerError: No nameserver responds.
         """
         registered = (await self.cluster_info()).brokers
-        deadline = asyncio.get_running_loop().time() + _PATIENCE_S
+        deadline = asyncio.get_running_loop().time() + _ELECTION_WAIT_S
         lacks = await asyncio.gather(
             *(
-                self._what_lacks(name, list(data.addresses.values()), deadline)
+                self._unavailable_reason(name, list(data.addresses.values()), deadline)
                 for name, data in registered.items()
             )
         )
-        unregistered = [name for name in await self._remembered() if name not in registered]
+        unregistered = [name for name in await self._ever_registered() if name not in registered]
         self.missing = {
             **{name: why for name, why in zip(registered, lacks, strict=True) if why},
             **dict.fromkeys(unregistered, "none of its replicas is registered"),
@@ -85,18 +85,20 @@ class PartialSession(ClientSession):
             groups={name: data for name, data in route.groups.items() if name not in self.missing},
         )
 
-    async def _what_lacks(self, name: str, addresses: list[str], deadline: float) -> str:
+    async def _unavailable_reason(self, name: str, addresses: list[str], deadline: float) -> str:
         """Return the reason why a broker group is unavailable, or "" if it is available.
 
         Raises:
             NotAdmittedError: (definite) Authentication failed on every replica.
         """
         for _ in range(2):  # try twice: a local pause looks like unresponsive replicas
-            answers = await asyncio.gather(*map(self._probe, addresses), return_exceptions=True)
-            strangers = [answer for answer in answers if isinstance(answer, NotAdmittedError)]
-            if strangers and len(strangers) == len(answers):
-                raise strangers[0]
-            if not all(isinstance(answer, ConnectFailedError) for answer in answers):
+            results = await asyncio.gather(*map(self._probe, addresses), return_exceptions=True)
+            auth_errors = [
+                response for response in results if isinstance(response, NotAdmittedError)
+            ]
+            if auth_errors and len(auth_errors) == len(results):
+                raise auth_errors[0]
+            if not all(isinstance(response, ConnectFailedError) for response in results):
                 return "" if await self._is_led(name, deadline) else "it has no leader"
         return "none of its replicas responds"
 
@@ -109,23 +111,25 @@ class PartialSession(ClientSession):
             except ConnectFailedError:
                 return False
             try:
-                answer = await self._probe(address)
+                response = await self._probe(address)
             except DLedgerError as error:
                 self.note_failure(broker_name, address, error)
                 continue
-            self.note_answer(broker_name, address, answer)
-            if answer.code != ResponseCode.SERVICE_NOT_AVAILABLE:
+            self.note_answer(broker_name, address, response)
+            if response.code != ResponseCode.SERVICE_NOT_AVAILABLE:
                 return True
         return False
 
-    async def _remembered(self) -> list[str]:
+    async def _ever_registered(self) -> list[str]:
         """Return every broker group that ever registered. Apache's nameservers report none."""
         header = GetKvListHeader(namespace=BROKER_GROUPS_NAMESPACE)
         try:
-            answer = await self.ask_nameserver(RequestCode.GET_KVLIST_BY_NAMESPACE, to_ext(header))
+            response = await self.ask_nameserver(
+                RequestCode.GET_KVLIST_BY_NAMESPACE, to_ext(header)
+            )
         except BrokerResponseError:
             return []
-        return sorted(decode_kv_table(answer.body))
+        return sorted(decode_kv_table(response.body))
 
 
 class PartialAdmin(AsyncAdmin):

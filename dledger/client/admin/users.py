@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dledger.access.policies import Rule, make_rule
-from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode as Code
 from dledger.errors import NotFoundError
@@ -93,7 +93,7 @@ class Users:
 
     async def list(self) -> list[UserDescription]:
         """Return all users except the internal cluster user, sorted by name."""
-        found = await everywhere(await self._session.broker_names(), self._of_group)
+        found = await fan_out(await self._session.broker_names(), self._of_group)
         described: dict[str, UserDescription] = {}
         for users in found.values():
             described = {**users, **described}
@@ -143,12 +143,12 @@ class Users:
 
     async def delete(self, name: str) -> None:
         """Delete a user and its rules."""
-        await self._tell(Code.AUTH_DELETE_USER, {"username": name})
+        await self._change_on_leaders(Code.AUTH_DELETE_USER, {"username": name})
 
     async def grant(self, name: str, rules: Sequence[UserRule]) -> None:
         """Grant rules to a user, replacing existing rules for the same resources. See `add`."""
         fields, body = _acl(name, rules)
-        await self._tell(Code.AUTH_CREATE_ACL, fields, body)
+        await self._change_on_leaders(Code.AUTH_CREATE_ACL, fields, body)
 
     async def add(self, name: str, rules: Sequence[UserRule]) -> None:
         """Grant rules to a user, keeping existing rules for the same resources.
@@ -165,12 +165,12 @@ class Users:
             fields, body = _acl(name, merged_rules(user.rules, rules))
             await self._session.call_leader(group, Code.AUTH_CREATE_ACL, fields, body)
 
-        await everywhere(await self._session.broker_names(), add)
+        await fan_out(await self._session.broker_names(), add)
 
     async def revoke(self, name: str, resource: str | None = None) -> None:
         """Remove a user's rules for one resource, or all rules if `resource` is None."""
         fields = {"subject": SUBJECT + name, "resource": resource}
-        await self._tell(Code.AUTH_DELETE_ACL, fields)
+        await self._change_on_leaders(Code.AUTH_DELETE_ACL, fields)
 
     async def _put(
         self,
@@ -189,13 +189,13 @@ class Users:
             status=None if is_enabled is None else "enable" if is_enabled else "disable",
         )
         fields = {"username": name, "graceMs": grace_ms or None}
-        await self._tell(code, fields, encode_access(user))
+        await self._change_on_leaders(code, fields, encode_access(user))
 
-    async def _tell(self, code: Code, ext: Ext, body: bytes = b"") -> None:
-        async def tell(group: str) -> None:
+    async def _change_on_leaders(self, code: Code, ext: Ext, body: bytes = b"") -> None:
+        async def change(group: str) -> None:
             await self._session.call_leader(group, code, ext, body)
 
-        await everywhere(await self._session.broker_names(), tell)
+        await fan_out(await self._session.broker_names(), change)
 
     async def _of_group(self, group: str) -> dict[str, UserDescription]:
         users = await self._session.call_leader(group, Code.AUTH_LIST_USER)

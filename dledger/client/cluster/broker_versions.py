@@ -43,6 +43,6 @@ class BrokerVersions:
         return False
 
     async def _is_old_by_name(self, broker_name: str) -> bool:
-        answer = await self._session.call_leader(broker_name, RequestCode.GET_BROKER_RUNTIME_INFO)
-        told = decode_kv_table(answer.body)
-        return "raftServing" not in told and told.get("brokerVersionDesc", "").startswith(_OLD)
+        response = await self._session.call_leader(broker_name, RequestCode.GET_BROKER_RUNTIME_INFO)
+        info = decode_kv_table(response.body)
+        return "raftServing" not in info and info.get("brokerVersionDesc", "").startswith(_OLD)

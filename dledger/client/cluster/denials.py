@@ -13,7 +13,7 @@ _SILENCE_MS = 60_000
 _TEXTS_MAX = 100
 
 
-class Refusals:
+class DenialLog:
     """Log of permission errors that reports each distinct error at most once a minute.
 
     Attributes:

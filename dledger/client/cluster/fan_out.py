@@ -11,7 +11,7 @@ from dledger.errors import DLedgerError, PartlyDoneError
 T = TypeVar("T")
 
 
-async def everywhere(places: Iterable[str], change: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def fan_out(targets: Iterable[str], change: Callable[[str], Awaitable[T]]) -> dict[str, T]:
     """Apply a change to every target concurrently. A failure does not cancel the other calls.
 
     Args:
@@ -26,17 +26,17 @@ async def everywhere(places: Iterable[str], change: Callable[[str], Awaitable[T]
         DLedgerError: The change failed on all targets. The first error with an unknown outcome is
             raised, or else the first error.
     """
-    names = list(places)
-    answers = await asyncio.gather(*map(change, names), return_exceptions=True)
+    names = list(targets)
+    results = await asyncio.gather(*map(change, names), return_exceptions=True)
     done: dict[str, T] = {}
     failures: dict[str, DLedgerError] = {}
-    for name, answer in zip(names, answers, strict=True):
-        if isinstance(answer, DLedgerError):
-            failures[name] = answer
-        elif isinstance(answer, BaseException):
-            raise answer
+    for name, result in zip(names, results, strict=True):
+        if isinstance(result, DLedgerError):
+            failures[name] = result
+        elif isinstance(result, BaseException):
+            raise result
         else:
-            done[name] = answer
+            done[name] = result
     if failures and done:
         raise PartlyDoneError(list(done), failures)
     if failures:

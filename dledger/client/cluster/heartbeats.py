@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from dledger.client.cluster.denials import Refusals
+from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.routes import RouteCache
 from dledger.codes import RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
@@ -29,8 +29,8 @@ from dledger.runtime.lifecycle import start_task
 logger = logging.getLogger(__name__)
 
 _CHECK_S = 1.0
-_GOODBYE_S = 1.0
-_PATIENCE_S = 0.3  # how long to wait for responses from followers
+_UNREGISTER_TIMEOUT_S = 1.0
+_FOLLOWER_WAIT_S = 0.3  # how long to wait for responses from followers
 
 
 @dataclass(eq=False)
@@ -55,17 +55,17 @@ class Heartbeats:
         remoting: RemotingClient,
         interval_s: float,
         producer_group: str,
-        refusals: Refusals,
+        denials: DenialLog,
     ) -> None:
         self._routes = routes
         self._remoting = remoting
         self.client_id = ""  # set when the client starts
         self._interval_s = interval_s
         self._producer_group = producer_group
-        self._refusals = refusals
+        self._denials = denials
         self._members: dict[str, Member] = {}
         self._wake = asyncio.Event()
-        self._greeted: set[str] = set()  # replicas where this client is registered
+        self._registered: set[str] = set()  # replicas where this client is registered
         self._sending: dict[asyncio.Task[None], str] = {}
 
     def join(
@@ -82,7 +82,7 @@ class Heartbeats:
         if self._members.get(member.data.group) is member:
             del self._members[member.data.group]
         header = UnregisterClientHeader(client_id=self.client_id, consumer_group=member.data.group)
-        await self._tell_all(header)
+        await self._unregister(header)
 
     async def close(self) -> None:
         """Cancel heartbeats in flight and unregister the client from all brokers."""
@@ -92,8 +92,8 @@ class Heartbeats:
         await asyncio.gather(*tasks, return_exceptions=True)
         for member in list(self._members.values()):
             await self.leave(member)
-        if self._producer_group and self._greeted:
-            await self._tell_all(
+        if self._producer_group and self._registered:
+            await self._unregister(
                 UnregisterClientHeader(
                     client_id=self.client_id, producer_group=self._producer_group
                 )
@@ -111,7 +111,7 @@ class Heartbeats:
 
     def connection_lost(self, address: str) -> None:
         """Record a lost connection, with which the broker also dropped the registration."""
-        self._greeted.discard(address)
+        self._registered.discard(address)
 
     async def run(self) -> None:
         """Send heartbeats until cancelled."""
@@ -140,20 +140,20 @@ class Heartbeats:
         await self._send_to(self._addresses())
 
     def _missing(self) -> list[str]:
-        known = {*self._greeted, *self._sending.values()}
+        known = {*self._registered, *self._sending.values()}
         return [address for address in self._addresses() if address not in known]
 
     def _leaders(self) -> set[str | None]:
-        return {self._routes.book(name).leader for name in self._routes.broker_names()}
+        return {self._routes.leader_state(name).leader for name in self._routes.broker_names()}
 
     def _addresses(self) -> list[str]:
         addresses: dict[str, None] = {}
         for member in self._members.values():
             for name in self._names(member):
-                addresses.update(dict.fromkeys(self._routes.book(name).addresses))
+                addresses.update(dict.fromkeys(self._routes.leader_state(name).addresses))
         if self._producer_group:
             for name in self._routes.broker_names():
-                leader = self._routes.book(name).leader
+                leader = self._routes.leader_state(name).leader
                 if leader is not None:
                     addresses[leader] = None
         return list(addresses)
@@ -181,7 +181,7 @@ class Heartbeats:
         self._sending.update(tasks)
         for task in tasks:
             task.add_done_callback(self._sending.pop)
-        _, pending = await asyncio.wait(tasks, timeout=_PATIENCE_S)
+        _, pending = await asyncio.wait(tasks, timeout=_FOLLOWER_WAIT_S)
         leaders = self._leaders()
         needed = [task for task in pending if tasks[task] in leaders]
         if needed:
@@ -191,15 +191,15 @@ class Heartbeats:
         try:
             response = await self._remoting.request(address, RequestCode.HEART_BEAT, None, body)
         except DLedgerError as error:
-            self._greeted.discard(address)
+            self._registered.discard(address)
             logger.debug("heartbeat failed address=%s error=%s", address, error)
             return
         if response.code == ResponseCode.SUCCESS:
-            self._greeted.add(address)
+            self._registered.add(address)
         elif response.code == ResponseCode.NO_PERMISSION:
             # Ignore followers, which may not have applied a new grant yet.
             if address in self._leaders():
-                self._refusals.note(response_error(response, address))
+                self._denials.note(response_error(response, address))
         else:
             logger.warning(
                 "heartbeat rejected address=%s code=%s remark=%s",
@@ -208,16 +208,16 @@ class Heartbeats:
                 response.remark,
             )
 
-    async def _tell_all(self, header: UnregisterClientHeader) -> None:
+    async def _unregister(self, header: UnregisterClientHeader) -> None:
         ext = to_ext(header)
         results = await asyncio.gather(
             *(
                 start_task(
                     self._remoting.request(
-                        address, RequestCode.UNREGISTER_CLIENT, ext, timeout_s=_GOODBYE_S
+                        address, RequestCode.UNREGISTER_CLIENT, ext, timeout_s=_UNREGISTER_TIMEOUT_S
                     )
                 )
-                for address in sorted(self._greeted)
+                for address in sorted(self._registered)
             ),
             return_exceptions=True,
         )

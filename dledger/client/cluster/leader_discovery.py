@@ -55,7 +55,7 @@ class LeaderFinder:
         self._searches: dict[str, asyncio.Task[None]] = {}
         self._until: dict[str, float] = {}  # deadline of each search
         # Authentication errors of the current or latest search, by broker group and address.
-        self._refusals: dict[str, dict[str, NotAdmittedError]] = {}
+        self._auth_errors: dict[str, dict[str, NotAdmittedError]] = {}
         self._closed = False
 
     async def find(self, broker_name: str, deadline: float) -> str:
@@ -66,10 +66,10 @@ class LeaderFinder:
             ConnectFailedError: (definite) No leader was found before the deadline.
             ClientClosedError: (definite) The client was closed during the search.
         """
-        book = self._routes.book(broker_name)
+        leader_state = self._routes.leader_state(broker_name)
         try:
             async with asyncio.timeout_at(deadline):
-                while book.leader is None:
+                while leader_state.leader is None:
                     search = self._search(broker_name, deadline)
                     try:
                         await shielded(search)
@@ -77,18 +77,18 @@ class LeaderFinder:
                         if self._closed and search.done():
                             raise ClientClosedError("the client was closed") from None
                         raise
-                    if book.leader is None and self._is_refused(broker_name):
-                        refusals = self._refusals[broker_name]
-                        raise next(iter(refusals.values()))
+                    if leader_state.leader is None and self._all_deny_access(broker_name):
+                        auth_errors = self._auth_errors[broker_name]
+                        raise next(iter(auth_errors.values()))
         except TimeoutError as exc:
             raise ConnectFailedError(
-                f"no replica of {broker_name} leads; asked {book.addresses}"
+                f"no replica of {broker_name} leads; asked {leader_state.addresses}"
             ) from exc
-        return book.leader
+        return leader_state.leader
 
     def seek_soon(self, broker_name: str) -> None:
         """Start a time-limited background search if no leader is known."""
-        if not self._closed and self._routes.book(broker_name).leader is None:
+        if not self._closed and self._routes.leader_state(broker_name).leader is None:
             self._search(broker_name, asyncio.get_running_loop().time() + _SEEK_S)
 
     async def close(self) -> None:
@@ -116,19 +116,19 @@ class LeaderFinder:
             del self._until[broker_name]
         log_failure(task)
 
-    def _is_refused(self, broker_name: str) -> bool:
+    def _all_deny_access(self, broker_name: str) -> bool:
         """Return whether authentication failed on every replica of a broker group."""
-        refusals = self._refusals.get(broker_name, {})
-        addresses = self._routes.book(broker_name).addresses
-        return bool(addresses) and all(address in refusals for address in addresses)
+        auth_errors = self._auth_errors.get(broker_name, {})
+        addresses = self._routes.leader_state(broker_name).addresses
+        return bool(addresses) and all(address in auth_errors for address in addresses)
 
     async def _run(self, broker_name: str) -> None:
-        book = self._routes.book(broker_name)
+        leader_state = self._routes.leader_state(broker_name)
         loop = asyncio.get_running_loop()
-        book.leader = None
-        self._refusals.pop(broker_name, None)
+        leader_state.leader = None
+        self._auth_errors.pop(broker_name, None)
         found = asyncio.Event()
-        asking: dict[str, asyncio.Task[None]] = {}
+        probes: dict[str, asyncio.Task[None]] = {}
         refreshing: asyncio.Task[None] | None = None
         refreshed_at = loop.time() - _REFRESH_EVERY_S
         rounds = 0
@@ -136,35 +136,37 @@ class LeaderFinder:
             while not found.is_set() and loop.time() < self._until[broker_name]:
                 rounds += 1
                 pause = self._config.leader_poll_s * _poll_factor(rounds)
-                for address in book.addresses:
-                    if address not in asking or asking[address].done():
-                        asking[address] = start_task(self._ask(broker_name, address, found))
+                for address in leader_state.addresses:
+                    if address not in probes or probes[address].done():
+                        probes[address] = start_task(
+                            self._probe_replica(broker_name, address, found)
+                        )
                 idle = refreshing is None or refreshing.done()
                 if idle and loop.time() - refreshed_at >= _REFRESH_EVERY_S:
                     refreshed_at = loop.time()
                     refreshing = start_task(self._refresh())
                 await _wait_for(found, pause)
         finally:
-            others = [*asking.values(), *([refreshing] if refreshing is not None else [])]
+            others = [*probes.values(), *([refreshing] if refreshing is not None else [])]
             for task in others:
                 task.cancel()
             await asyncio.gather(*others, return_exceptions=True)
-        if not found.is_set() or self._is_refused(broker_name):
-            book.leader = None  # discard an unconfirmed hint
+        if not found.is_set() or self._all_deny_access(broker_name):
+            leader_state.leader = None  # discard an unconfirmed hint
 
-    async def _ask(self, broker_name: str, address: str, found: asyncio.Event) -> None:
-        book = self._routes.book(broker_name)
+    async def _probe_replica(self, broker_name: str, address: str, found: asyncio.Event) -> None:
+        leader_state = self._routes.leader_state(broker_name)
         now_ms = int(self._clock.monotonic() * 1000)
         try:
             response = await self._probe(address)
         except NotAdmittedError as error:
-            book.failed(address, now_ms)
-            self._refusals.setdefault(broker_name, {})[address] = error
-            if self._is_refused(broker_name):
+            leader_state.failed(address, now_ms)
+            self._auth_errors.setdefault(broker_name, {})[address] = error
+            if self._all_deny_access(broker_name):
                 found.set()  # end the search, which cannot succeed
             return
         except (ConnectFailedError, ConnectionLostError, RequestTimeoutError):
-            book.failed(address, now_ms)
+            leader_state.failed(address, now_ms)
             return
         except DLedgerError as error:
             logger.debug("probe failed address=%s error=%s", address, error)
@@ -174,9 +176,9 @@ class LeaderFinder:
         if response.code == ResponseCode.SERVICE_NOT_AVAILABLE:
             term = response.ext.get(EXT_TERM, "")
             hint = response.ext.get(EXT_LEADER_ADDRESS) or None
-            book.hinted(address, hint, int(term) if term.isdigit() else 0, now_ms)
+            leader_state.hinted(address, hint, int(term) if term.isdigit() else 0, now_ms)
             return
-        book.succeeded(address)
+        leader_state.succeeded(address)
         found.set()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.fan_out import fan_out
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
@@ -13,14 +13,14 @@ from dledger.errors import (
     DLedgerError,
     RequestTimeoutError,
 )
-from dledger.net.dns import unanswered
+from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.errors import response_error
 
 logger = logging.getLogger(__name__)
 
-_TURNS_MAX = 5
+_ROUNDS_MAX = 5
 
 
 class Nameservers:
@@ -35,7 +35,7 @@ class Nameservers:
     def __repr__(self) -> str:
         return f"<Nameservers {' '.join(self.addresses)}>"
 
-    async def ask(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
+    async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
         """Send a request to a nameserver, trying the next if the current is unreachable.
 
         Raises:
@@ -43,10 +43,10 @@ class Nameservers:
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
-        for turn in range(_TURNS_MAX * len(self.addresses)):
+        for turn in range(_ROUNDS_MAX * len(self.addresses)):
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.
-            if turn >= len(self.addresses) and not any(map(unanswered, self.addresses)):
+            if turn >= len(self.addresses) and not any(map(dns_timeout_reason, self.addresses)):
                 break
             address = self.addresses[self._at % len(self.addresses)]
             try:
@@ -55,26 +55,26 @@ class Nameservers:
                 failure = error
                 self._at += 1
                 continue
-            self._heard()
+            self._record_reachable()
             if response.code != ResponseCode.SUCCESS:
                 raise response_error(response, address)
             return response
-        self._missed(failure)
+        self._record_unreachable(failure)
         raise failure
 
-    async def tell_all(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> None:
+    async def request_all(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> None:
         """Send a request to all nameservers, which do not replicate to each other.
 
         Raises:
             PartlyDoneError, DLedgerError: As for `fan_out`.
         """
 
-        async def tell(address: str) -> None:
+        async def change(address: str) -> None:
             response = await self._remoting.request(address, code, ext, body)
             if response.code != ResponseCode.SUCCESS:
                 raise response_error(response, address)
 
-        await everywhere(self.addresses, tell)
+        await fan_out(self.addresses, change)
 
     async def check_reachable(self) -> None:
         """Log a warning if no nameserver is reachable. An idle consumer would not notice."""
@@ -84,14 +84,14 @@ class Nameservers:
                 return
             except ConnectFailedError as error:
                 failure = error
-        self._missed(failure)
+        self._record_unreachable(failure)
 
-    def _heard(self) -> None:
+    def _record_reachable(self) -> None:
         if self._is_silent:
             self._is_silent = False
             logger.warning("a nameserver responds again addresses=%s", " ".join(self.addresses))
 
-    def _missed(self, error: DLedgerError) -> None:
+    def _record_unreachable(self, error: DLedgerError) -> None:
         if not self._is_silent:
             self._is_silent = True
             logger.warning(

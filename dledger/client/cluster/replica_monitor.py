@@ -35,7 +35,7 @@ class _Watched:
         self.was_used = True
 
 
-class LeaderWatch:
+class ReplicaMonitor:
     """Monitor that runs one task per replica while the replica has long polls in flight."""
 
     def __init__(
@@ -83,7 +83,7 @@ class LeaderWatch:
             while watched.count or watched.was_used:
                 watched.was_used = False
                 await asyncio.sleep(WATCH_S)
-                if not watched.count or await self._is_well(address):
+                if not watched.count or await self._is_healthy(address):
                     continue
                 if await self._find_successor(broker_name, address):
                     logger.info("long polls move away from %s: another replica leads", address)
@@ -92,14 +92,14 @@ class LeaderWatch:
             # No other task runs between the last check of `count` and this line.
             del self._watched[key]
 
-    async def _is_well(self, address: str) -> bool:
+    async def _is_healthy(self, address: str) -> bool:
         """Return whether a replica responds and either is the leader or knows the leader."""
         try:
-            answer = await self._probe(address)
+            response = await self._probe(address)
         except RequestTimeoutError:
             return False
         except DLedgerError:
             return True  # a lost connection has already failed the polls
-        if answer.code != ResponseCode.SERVICE_NOT_AVAILABLE:
+        if response.code != ResponseCode.SERVICE_NOT_AVAILABLE:
             return True
-        return bool(answer.ext.get(EXT_LEADER_ADDRESS))
+        return bool(response.ext.get(EXT_LEADER_ADDRESS))

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 _COMPRESSED = 1
 
 
-class Requests:
+class PendingReplies:
     """One client's request messages that await a reply. Use on the client's event loop."""
 
     def __init__(self, client_id: str) -> None:
@@ -87,7 +87,7 @@ class Requests:
         )
 
 
-def handle_push(requests: Requests | None, command: Command) -> DLedgerError | None:
+def handle_push(requests: PendingReplies | None, command: Command) -> DLedgerError | None:
     """Handle PUSH_REPLY_MESSAGE_TO_CLIENT. Return the error to respond with, if any."""
     if requests is None or command.code != RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
         return InvalidParameterError("unexpected reply: this client has sent no request")

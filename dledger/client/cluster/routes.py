@@ -28,7 +28,7 @@ from dledger.remoting.bodies import TopicRouteData
 FAILED_FOR_MS = 1_000  # how long hints for a failed address are ignored
 
 
-class LeaderBook:
+class LeaderState:
     """The known leader and addresses of one broker group, up to `ADDRESSES_MAX` addresses."""
 
     ADDRESSES_MAX = 32
@@ -52,7 +52,7 @@ class LeaderBook:
 
     def reachable(self, now_ms: int) -> list[str]:
         """Return the addresses that have not failed recently, with the leader first."""
-        return [address for address in self.addresses if not self._doubtful(address, now_ms)]
+        return [address for address in self.addresses if not self._failed_recently(address, now_ms)]
 
     def registered(self, leader: str | None, addresses: list[str], now_ms: int) -> None:
         """Record the leader (broker id 0) and the addresses reported by a nameserver."""
@@ -61,7 +61,7 @@ class LeaderBook:
         if hinted is not None:
             self._addresses.setdefault(hinted)
         changed, self._registered = leader != self._registered, leader
-        if leader is None or self._doubtful(leader, now_ms):
+        if leader is None or self._failed_recently(leader, now_ms):
             return
         if self.leader is None or (changed and leader != self.leader):
             self.leader, self.term = leader, 0
@@ -74,9 +74,9 @@ class LeaderBook:
             return
         if term == self.term and self.leader is not None:
             return
-        if term <= self.term and self._doubtful(leader, now_ms):
+        if term <= self.term and self._failed_recently(leader, now_ms):
             return
-        if term > self.term and self._doubtful(leader, now_ms) and self.term == 0:
+        if term > self.term and self._failed_recently(leader, now_ms) and self.term == 0:
             # The failed leader's term is unknown, so the hint may refer to that same term.
             self.term = term
             return
@@ -99,7 +99,7 @@ class LeaderBook:
             self._addresses.setdefault(address)
             self.leader = address
 
-    def _doubtful(self, address: str, now_ms: int) -> bool:
+    def _failed_recently(self, address: str, now_ms: int) -> bool:
         failed_at_ms = self._failed_at_ms.get(address)
         return failed_at_ms is not None and now_ms - failed_at_ms < FAILED_FOR_MS
 
@@ -183,10 +183,10 @@ class RouteCache:
 
     def __init__(self) -> None:
         self._routes: dict[str, TopicRoute] = {}
-        self._books: dict[str, LeaderBook] = {}
+        self._leader_states: dict[str, LeaderState] = {}
 
     def __repr__(self) -> str:
-        return f"<RouteCache topics={len(self._routes)} groups={sorted(self._books)}>"
+        return f"<RouteCache topics={len(self._routes)} groups={sorted(self._leader_states)}>"
 
     @property
     def topics(self) -> list[str]:
@@ -200,17 +200,17 @@ class RouteCache:
     def update(self, route: TopicRoute, now_ms: int) -> bool:
         """Store a route and return whether the topic's queues or addresses changed."""
         for name, addresses in route.groups.items():
-            self.note_group(name, addresses, now_ms)
+            self.record_broker_group(name, addresses, now_ms)
         before = self._routes.pop(route.topic, None)
         if len(self._routes) >= self.TOPICS_MAX:
             del self._routes[next(iter(self._routes))]
         self._routes[route.topic] = route
         return before != route
 
-    def note_group(self, broker_name: str, addresses: dict[int, str], now_ms: int) -> None:
+    def record_broker_group(self, broker_name: str, addresses: dict[int, str], now_ms: int) -> None:
         """Record a broker group's addresses from a route or from cluster information."""
         if addresses:
-            self.book(broker_name).registered(
+            self.leader_state(broker_name).registered(
                 addresses.get(0), [addresses[number] for number in sorted(addresses)], now_ms
             )
 
@@ -218,12 +218,12 @@ class RouteCache:
         """Drop a topic's route, for example after the topic was deleted."""
         self._routes.pop(topic, None)
 
-    def book(self, broker_name: str) -> LeaderBook:
+    def leader_state(self, broker_name: str) -> LeaderState:
         """Return the leader state of a broker group, creating it if necessary."""
-        book = self._books.get(broker_name)
-        if book is None:
-            book = self._books[broker_name] = LeaderBook(broker_name)
-        return book
+        leader_state = self._leader_states.get(broker_name)
+        if leader_state is None:
+            leader_state = self._leader_states[broker_name] = LeaderState(broker_name)
+        return leader_state
 
     def broker_names(self, topics: Iterable[str] | None = None) -> list[str]:
         """Return the sorted broker groups of the given topics, or of all cached topics."""
@@ -233,4 +233,4 @@ class RouteCache:
 
     def group_names(self) -> list[str]:
         """Return the sorted names of all broker groups seen so far."""
-        return sorted(self._books)
+        return sorted(self._leader_states)

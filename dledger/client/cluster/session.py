@@ -15,15 +15,15 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from dledger.client.cluster.denials import Refusals
+from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.heartbeats import Heartbeats, Member
 from dledger.client.cluster.leader_discovery import LeaderFinder
 from dledger.client.cluster.nameservers import Nameservers
-from dledger.client.cluster.replica_monitor import LeaderWatch
-from dledger.client.cluster.replies import Requests, handle_push
+from dledger.client.cluster.replica_monitor import ReplicaMonitor
+from dledger.client.cluster.replies import PendingReplies, handle_push
 from dledger.client.cluster.routes import RouteCache, TopicRoute, topic_route
 from dledger.client.config import SessionConfig
-from dledger.client.retry import AT_ONCE_MAX, Step, backoff_s, judge
+from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error
 from dledger.client.tasks import TaskSet
 from dledger.clock import Clock
 from dledger.codes import (
@@ -68,7 +68,7 @@ logger = logging.getLogger(__name__)
 
 _ATTEMPT_MIN_S = 0.2
 SILENCE_S = 0.5  # time without a response before the other replicas are probed
-_MEET_MS = 5000  # minimum interval between checks for new broker groups
+_DISCOVERY_INTERVAL_MS = 5000  # minimum interval between checks for new broker groups
 _GUESS_REFRESH_S = 1.0  # refresh interval of a guessed route
 
 
@@ -104,7 +104,7 @@ class ClientSession:
             credentials=credentials,
         )
         self._clock = clock
-        self.refusals = Refusals(self.now_ms)
+        self.refusals = DenialLog(self.now_ms)
         self._nameservers = Nameservers(nameservers, self.remoting)
         self._tasks = TaskSet()
         self._finder = LeaderFinder(
@@ -113,22 +113,22 @@ class ClientSession:
         self._heartbeats = Heartbeats(
             self.routes, self.remoting, config.heartbeat_s, producer_group, self.refusals
         )
-        self._watch = LeaderWatch(
+        self._watch = ReplicaMonitor(
             probe=self._probe,
             find_successor=self._find_successor,
             give_up=lambda address: self.remoting.give_up(address, "it is no longer the leader"),
             spawn=self._tasks.spawn,
         )
-        self.requests: Requests | None = None  # created by the first request message
+        self.requests: PendingReplies | None = None  # created by the first request message
         self._fetching: dict[str, asyncio.Task[TopicRoute]] = {}
         # Handlers for requests from brokers, by code. The client's parts register them.
         self.request_handlers: dict[int, Callable[[ClientConnection, Command], None]] = {}
         self._route_listeners: list[Callable[[str], None]] = []
-        self._groups_met_ms: int | None = None
+        self._groups_discovered_ms: int | None = None
         self._loop_end: LoopEnd | None = None
         self._started = False
         self._closed = False
-        self._absence = "the client is closed or was not started"
+        self._closed_reason = "the client is closed or was not started"
 
     def __repr__(self) -> str:
         return f"<ClientSession {self.client_id} {self.routes!r}>"
@@ -148,11 +148,11 @@ class ClientSession:
                 open.
         """
         if self._closed:
-            raise ClientClosedError(self._absence)
+            raise ClientClosedError(self._closed_reason)
         if not self._started:
             self._started = True
             self.client_id = self._heartbeats.client_id = self.client_id or make_client_id()
-            forks.tell_in_child(self)
+            forks.register_fork_handler(self)
             self._loop_end = LoopEnd(end or self.close)
             await self._loop_end.watch()
             self._tasks.spawn(self._nameservers.check_reachable(), "nameserver check")
@@ -165,7 +165,7 @@ class ClientSession:
             return
         self._closed = True
         if self._loop_end is not None:
-            await self._loop_end.call_off()
+            await self._loop_end.disarm()
         tasks = [*self._tasks.cancel(), *self._fetching.values()]
         for task in self._fetching.values():
             task.cancel()
@@ -178,13 +178,13 @@ class ClientSession:
     def check_open(self) -> None:
         """Raise `ClientClosedError` unless the session was started in this process and is open."""
         if self._closed or not self._started:
-            raise ClientClosedError(self._absence)
+            raise ClientClosedError(self._closed_reason)
 
     def forked(self) -> None:
         """Disable the session in a forked child, leaving its connections to the parent."""
         if not self._closed:
             self._closed = True
-            self._absence = f"the client is not usable here: {forks.LEFT_BEHIND}"
+            self._closed_reason = f"the client is not usable here: {forks.USED_AFTER_FORK}"
             self.remoting.forked()
 
     # --- routes -------------------------------------------------------------------------------
@@ -236,8 +236,8 @@ class ClientSession:
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
         """
         if self._closed:
-            raise ClientClosedError(self._absence)
-        return await self._nameservers.ask(code, ext, body)
+            raise ClientClosedError(self._closed_reason)
+        return await self._nameservers.request_any(code, ext, body)
 
     async def every_nameserver(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> None:
         """Send a request to all nameservers, which do not replicate to each other.
@@ -245,7 +245,7 @@ class ClientSession:
         Raises:
             PartlyDoneError, DLedgerError: As for `fan_out`.
         """
-        await self._nameservers.tell_all(code, ext, body)
+        await self._nameservers.request_all(code, ext, body)
 
     async def broker_names(self) -> list[str]:
         """Return the sorted names of the broker groups known to a nameserver."""
@@ -256,8 +256,8 @@ class ClientSession:
 
         Resolving first keeps slow DNS from timing out one-off requests, such as admin commands.
         """
-        info = await self._ask_groups()
-        await NAMES.meet(at for data in info.brokers.values() for at in data.addresses.values())
+        info = await self._fetch_broker_groups()
+        await NAMES.warm_up(at for data in info.brokers.values() for at in data.addresses.values())
         return info
 
     async def meet_groups(self) -> None:
@@ -266,29 +266,32 @@ class ClientSession:
         The broker group that creates the topic then starts the consumer at the first message.
         """
         now_ms = self.now_ms()
-        if self._groups_met_ms is None or now_ms - self._groups_met_ms >= _MEET_MS:
-            self._groups_met_ms = now_ms
+        if (
+            self._groups_discovered_ms is None
+            or now_ms - self._groups_discovered_ms >= _DISCOVERY_INTERVAL_MS
+        ):
+            self._groups_discovered_ms = now_ms
             await self._refresh_groups()
             self._heartbeats.soon()
 
-    async def _ask_groups(self) -> ClusterInfo:
+    async def _fetch_broker_groups(self) -> ClusterInfo:
         """Fetch all broker groups from a nameserver and record their addresses."""
         response = await self.ask_nameserver(RequestCode.GET_BROKER_CLUSTER_INFO)
         info = decode_cluster_info(response.body)
         now_ms = self.now_ms()
         for name, data in info.brokers.items():
-            self.routes.note_group(name, data.addresses, now_ms)
+            self.routes.record_broker_group(name, data.addresses, now_ms)
         return info
 
     # --- leaders ------------------------------------------------------------------------------
 
     def has_leader(self, broker_name: str) -> bool:
         """Return whether a leader of the broker group is known."""
-        return self.routes.book(broker_name).leader is not None
+        return self.routes.leader_state(broker_name).leader is not None
 
     def known_leader(self, broker_name: str) -> str | None:
         """Return the address of the broker group's known leader, or None."""
-        return self.routes.book(broker_name).leader
+        return self.routes.leader_state(broker_name).leader
 
     def seek_leader(self, broker_name: str) -> None:
         """Search for the broker group's leader in the background."""
@@ -307,32 +310,32 @@ class ClientSession:
             ClientClosedError: (definite) The client was closed.
         """
         self.check_open()
-        book = self.routes.book(broker_name)
+        leader_state = self.routes.leader_state(broker_name)
         if confirm:
-            book.leader = None
-        return book.leader or await self._finder.find(broker_name, deadline)
+            leader_state.leader = None
+        return leader_state.leader or await self._finder.find(broker_name, deadline)
 
     def note_answer(self, broker_name: str, address: str, response: Command) -> None:
         """Update the leader state from the response to a leader-only request."""
-        book = self.routes.book(broker_name)
+        leader_state = self.routes.leader_state(broker_name)
         if response.code == ResponseCode.SERVICE_NOT_AVAILABLE:
             ext = response.ext
             term = ext.get(EXT_TERM)
             if term is None:
                 return  # not a "not leader" error, but a full disk, for example
-            book.hinted(
+            leader_state.hinted(
                 address,
                 ext.get(EXT_LEADER_ADDRESS) or None,
                 int(term) if term.isascii() and term.isdigit() else 0,
                 self.now_ms(),
             )
         elif response.ext.get(EXT_OUTCOME) != OUTCOME_UNKNOWN:
-            book.succeeded(address)
+            leader_state.succeeded(address)
 
     def note_failure(self, broker_name: str, address: str, error: DLedgerError) -> None:
         """Update the leader state after an attempt that got no response."""
         if isinstance(error, (ConnectFailedError, ConnectionLostError, RequestTimeoutError)):
-            self.routes.book(broker_name).failed(address, self.now_ms())
+            self.routes.leader_state(broker_name).failed(address, self.now_ms())
 
     async def ask_leader(
         self,
@@ -361,7 +364,7 @@ class ClientSession:
         """Return the connection to the leader if it can send immediately, otherwise None."""
         if self._closed or not self._started:
             return None
-        leader = self.routes.book(broker_name).leader
+        leader = self.routes.leader_state(broker_name).leader
         return None if leader is None else self.remoting.ready(leader)
 
     async def await_answer(
@@ -408,25 +411,25 @@ class ClientSession:
 
     async def _find_successor(self, broker_name: str, silent: str) -> bool:
         """Return whether a replica other than `silent` is serving as leader, and record it."""
-        book = self.routes.book(broker_name)
-        others = [address for address in book.addresses if address != silent]
-        answers = await asyncio.gather(*(start_task(self._serves(address)) for address in others))
-        for address, serves in zip(others, answers, strict=True):
+        leader_state = self.routes.leader_state(broker_name)
+        others = [address for address in leader_state.addresses if address != silent]
+        results = await asyncio.gather(*(start_task(self._serves(address)) for address in others))
+        for address, serves in zip(others, results, strict=True):
             if serves:
-                book.failed(silent, self.now_ms())
-                book.succeeded(address)
+                leader_state.failed(silent, self.now_ms())
+                leader_state.succeeded(address)
                 return True
         return False
 
     async def _serves(self, address: str) -> bool:
         """Return whether a dledger replica is the serving leader. Always False for Apache's."""
         try:
-            answer = await self._probe(address)
+            response = await self._probe(address)
         except DLedgerError:
             return False
         return (
-            answer.code == ResponseCode.SYSTEM_ERROR
-            and answer.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
+            response.code == ResponseCode.SYSTEM_ERROR
+            and response.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
         )
 
     async def call_leader(
@@ -460,7 +463,7 @@ class ClientSession:
         )
         ext[EXT_NO_FORWARD] = "1"
         failures = hints = 0
-        is_doubtful = False  # an attempt had an unknown outcome
+        has_unknown_outcome = False  # an attempt had an unknown outcome
         silent = ""  # address that has not responded since an attempt timed out
         try:
             while True:
@@ -485,9 +488,12 @@ class ClientSession:
                     error = exc
                 failures += 1
                 silent = address if isinstance(error, RequestTimeoutError) else silent
-                verdict = judge(error)
-                step, is_doubtful = verdict.step, is_doubtful or not verdict.definite
-                if on_doubt is not None and not verdict.definite:
+                decision = classify_error(error)
+                step, has_unknown_outcome = (
+                    decision.step,
+                    has_unknown_outcome or not decision.definite,
+                )
+                if on_doubt is not None and not decision.definite:
                     on_doubt()
                 # SYSTEM_ERROR from a serving leader is final, unless the outcome is unknown because
                 # leadership was lost. In that case, retry on the next leader.
@@ -500,13 +506,15 @@ class ClientSession:
                     raise error
                 has_moved = step is Step.FIND_LEADER and self.known_leader(broker_name) != address
                 hints = hints + 1 if has_moved else 0
-                pause_s = 0.0 if has_moved and failures <= AT_ONCE_MAX else backoff_s(failures)
+                pause_s = (
+                    0.0 if has_moved and failures <= IMMEDIATE_RETRIES_MAX else backoff_s(failures)
+                )
                 # An attempt without enough time would replace this error with a timeout.
                 if loop.time() + pause_s >= deadline - min(_ATTEMPT_MIN_S, limit / 4):
                     raise error
                 await asyncio.sleep(pause_s)
         except DLedgerError as last:
-            if is_doubtful:
+            if has_unknown_outcome:
                 last.definite = False  # type: ignore[misc]
             raise
 
@@ -533,7 +541,7 @@ class ClientSession:
     async def _fetch_route(self, topic: str, guess_queues: int) -> TopicRoute:
         known = self.routes.route(topic)
         try:
-            route = await self._ask_route(topic, topic)
+            route = await self._request_route(topic, topic)
         except BrokerResponseError as error:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 raise
@@ -552,7 +560,7 @@ class ClientSession:
                 listener(topic)
         return route
 
-    async def _ask_route(self, topic: str, answer_of: str, queues_max: int = 0) -> TopicRoute:
+    async def _request_route(self, topic: str, answer_of: str, queues_max: int = 0) -> TopicRoute:
         header = GetRouteHeader(topic=answer_of, accept_standard_json_only=True, own_addresses=True)
         response = await self.ask_nameserver(RequestCode.GET_ROUTEINFO_BY_TOPIC, to_ext(header))
         data = decode_topic_route(response.body)
@@ -560,7 +568,7 @@ class ClientSession:
 
     async def _guess_route(self, topic: str, queues_max: int) -> TopicRoute:
         try:
-            return await self._ask_route(topic, AUTO_CREATE_TOPIC, queues_max)
+            return await self._request_route(topic, AUTO_CREATE_TOPIC, queues_max)
         except BrokerResponseError as error:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 raise
@@ -581,7 +589,7 @@ class ClientSession:
 
     async def _refresh_groups(self) -> None:
         try:
-            await self._ask_groups()
+            await self._fetch_broker_groups()
         except DLedgerError as error:
             logger.debug("cluster refresh failed error=%s", error)
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.tasks import TaskSet
-from dledger.codes import EXT_PATIENCE_MS, RequestCode, ResponseCode
+from dledger.codes import EXT_LINGER_MS, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, ClientClosedError, DLedgerError, ReceiptHandleError
 from dledger.message import NORMAL_MARK, ReceiptHandle
 from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
@@ -26,8 +26,8 @@ from dledger.runtime.lifecycle import start_task
 
 BATCH_MAX: Final = 512
 SPAN_MAX: Final = 1024  # offset range of the messages of one pop
-UNDER_WAY_MAX: Final = 2
-PATIENT_MAX: Final = 16
+IN_FLIGHT_MAX: Final = 2
+LINGERING_MAX: Final = 16
 _BUSY: Final = (ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL)
 
 
@@ -35,18 +35,18 @@ class _Ack(NamedTuple):
     handle: ReceiptHandle
     topic: str
     done: asyncio.Future[None]
-    patience_ms: int
+    linger_ms: int
 
 
-class AckBatches:
+class AckBatcher:
     """The acknowledgement batches of one consumer group."""
 
     def __init__(self, session: ClientSession, group: str) -> None:
         self._session = session
         self._group = group
         self._waiting: dict[str, list[_Ack]] = {}  # by broker group
-        self._under_way: Counter[tuple[str, bool]] = Counter()  # by broker group and linger
-        self._alone: set[str] = set()  # brokers without BATCH_ACK_MESSAGE
+        self._in_flight: Counter[tuple[str, bool]] = Counter()  # by broker group and linger
+        self._no_batch_support: set[str] = set()  # brokers without BATCH_ACK_MESSAGE
         self._tasks = TaskSet()
 
     async def ack(self, handle: ReceiptHandle, topic: str) -> None:
@@ -54,7 +54,7 @@ class AckBatches:
 
         Cancelling the call does not cancel the acknowledgement.
         """
-        if self._may_share(handle):
+        if self._can_batch(handle):
             await self._add(handle, topic)
         else:
             await self._ack_one(handle, topic)
@@ -73,7 +73,7 @@ class AckBatches:
         """
         results: list[asyncio.Future[None]] = [
             self._add(handle, topic, round(patience_s * 1000))
-            if self._may_share(handle)
+            if self._can_batch(handle)
             else start_task(self._ack_one(handle, topic))
             for handle, topic in messages
         ]
@@ -83,16 +83,16 @@ class AckBatches:
             for result in results:
                 result.cancel()  # no effect on completed futures
 
-    def _may_share(self, handle: ReceiptHandle) -> bool:
+    def _can_batch(self, handle: ReceiptHandle) -> bool:
         """Return whether the acknowledgement can be part of a batch."""
         is_usual = handle.retry_mark == NORMAL_MARK and 0 <= handle.offset - handle.start < SPAN_MAX
-        return is_usual and handle.broker_name not in self._alone
+        return is_usual and handle.broker_name not in self._no_batch_support
 
-    def _add(self, handle: ReceiptHandle, topic: str, patience_ms: int = 0) -> asyncio.Future[None]:
+    def _add(self, handle: ReceiptHandle, topic: str, linger_ms: int = 0) -> asyncio.Future[None]:
         """Queue an acknowledgement and return a future for its outcome."""
         name = handle.broker_name
         loop = asyncio.get_running_loop()
-        ack = _Ack(handle, topic, loop.create_future(), patience_ms)
+        ack = _Ack(handle, topic, loop.create_future(), linger_ms)
         waiting = self._waiting.get(name)
         if waiting is not None:
             waiting.append(ack)
@@ -109,21 +109,21 @@ class AckBatches:
         waiting = self._waiting.get(name)
         if waiting is None:
             return
-        patience_ms = min([ack.patience_ms for ack in waiting])
-        kind = name, patience_ms > 0
-        if self._under_way[kind] >= (PATIENT_MAX if patience_ms else UNDER_WAY_MAX):
+        linger_ms = min([ack.linger_ms for ack in waiting])
+        kind = name, linger_ms > 0
+        if self._in_flight[kind] >= (LINGERING_MAX if linger_ms else IN_FLIGHT_MAX):
             return
         batch, rest = waiting[:BATCH_MAX], waiting[BATCH_MAX:]
         if rest:
             self._waiting[name] = rest
         else:
             del self._waiting[name]
-        self._under_way[kind] += 1
-        self._tasks.spawn(self._settle(name, batch, patience_ms), f"acknowledge {len(batch)}")
+        self._in_flight[kind] += 1
+        self._tasks.spawn(self._settle(name, batch, linger_ms), f"acknowledge {len(batch)}")
 
-    async def _settle(self, name: str, batch: list[_Ack], patience_ms: int) -> None:
+    async def _settle(self, name: str, batch: list[_Ack], linger_ms: int) -> None:
         try:
-            if len(batch) == 1 or not await self._ack_together(name, batch, patience_ms):
+            if len(batch) == 1 or not await self._ack_batch(name, batch, linger_ms):
                 await asyncio.gather(*(self._settle_one(ack) for ack in batch))
         except DLedgerError as error:
             for ack in batch:
@@ -136,7 +136,7 @@ class AckBatches:
                         "the client was closed during the acknowledgement", definite=False
                     ),
                 )
-            self._under_way[name, patience_ms > 0] -= 1
+            self._in_flight[name, linger_ms > 0] -= 1
             self._send(name)
 
     async def _settle_one(self, ack: _Ack) -> None:
@@ -147,7 +147,7 @@ class AckBatches:
         else:
             _succeed(ack)
 
-    async def _ack_together(self, name: str, batch: list[_Ack], patience_ms: int) -> bool:
+    async def _ack_batch(self, name: str, batch: list[_Ack], linger_ms: int) -> bool:
         """Send BATCH_ACK_MESSAGE; return `False` if the broker rejects any part of it.
 
         The response does not identify the rejected entries.
@@ -156,14 +156,14 @@ class AckBatches:
             await self._session.call_leader(
                 name,
                 RequestCode.BATCH_ACK_MESSAGE,
-                {EXT_PATIENCE_MS: str(patience_ms)} if patience_ms else None,
+                {EXT_LINGER_MS: str(linger_ms)} if linger_ms else None,
                 body=encode_batch_ack(name, _entries(self._group, batch)),
             )
         except BrokerResponseError as error:
             if error.code in _BUSY:
                 raise  # single requests would only add load
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                self._alone.add(name)
+                self._no_batch_support.add(name)
             return False
         for ack in batch:
             _succeed(ack)
@@ -177,10 +177,10 @@ class AckBatches:
             handle=handle.encode(),
             queue_offset=handle.offset,
         )
-        await settle(self._session, handle, RequestCode.ACK_MESSAGE, header)
+        await call_with_handle(self._session, handle, RequestCode.ACK_MESSAGE, header)
 
 
-async def settle(
+async def call_with_handle(
     session: ClientSession,
     handle: ReceiptHandle,
     code: RequestCode,

@@ -12,15 +12,15 @@ from weakref import WeakKeyDictionary
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
-from dledger.client.consumer.delivery_queue import Deliveries
+from dledger.client.consumer.delivery_queue import DeliveryQueue
 from dledger.client.consumer.filters import Subscription
-from dledger.client.consumer.initial_offsets import Beginnings
+from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offsets import Offsets
-from dledger.client.consumer.ordering import OrderedLine, QueueLocks
+from dledger.client.consumer.ordering import OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import UNKNOWN, ProcessQueue
 from dledger.client.consumer.pull_requests import Puller
 from dledger.client.retry import backoff_s
-from dledger.client.tasks import log_failure, side_by_side
+from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import ONLY_HIGHER
 from dledger.errors import DLedgerError
 from dledger.message import Property, ReceivedMessage
@@ -33,13 +33,13 @@ _FLOW_PAUSE_S = 0.02
 _PULL_FAILURE_MIN_S = 0.05
 _PULL_FAILURE_MAX_S = 3.0
 _CLOSE_COMMIT_S = 5.0
-_HAND_PAUSE_S = 0.01
+_UNACKED_POLL_S = 0.01
 _RESET_CHECK_INTERVAL_S = 1.0  # while a window is full
 _RESET_CHECK_TIMEOUT_S = 2.0
 _UNUSED_TAG = "dledger-reset-check"
 
 
-class HeldQueues:
+class AssignedQueues:
     """The assigned queues, each with a pull task and a window. Not thread-safe.
 
     Args:
@@ -57,24 +57,24 @@ class HeldQueues:
         session: ClientSession,
         group: str,
         subscriptions: Mapping[str, Subscription],
-        beginnings: Beginnings,
+        initial_offsets: InitialOffsets,
         config: PushConsumerConfig,
-        deliveries: Deliveries,
+        deliveries: DeliveryQueue,
         *,
         retry_topic: str,
         locks: QueueLocks | None,
-        line: OrderedLine[Any] | None,
+        ordered_buffer: OrderedBuffer[Any] | None,
         changed: Callable[[], None],
     ) -> None:
         self._session = session
         self._group = group
         self._subscriptions = subscriptions
-        self._beginnings = beginnings
+        self._initial_offsets = initial_offsets
         self._config = config
         self._deliveries = deliveries
         self._retry_topic = retry_topic
         self._locks = locks
-        self._line = line
+        self._ordered_buffer = ordered_buffer
         self._changed = changed
         self._messages_max = config.queue_messages_max
         self._puller = Puller(session, group)
@@ -113,7 +113,7 @@ class HeldQueues:
         for window in self.windows.values():
             window.dropped = True
         if self._locks is not None:  # includes queues dropped with an unacked message
-            await self._unlock(self._locks.queues, in_hand_too=is_idle)
+            await self._unlock(self._locks.queues, include_unacked=is_idle)
         self.windows.clear()
         self.offsets.close()
 
@@ -154,7 +154,7 @@ class HeldQueues:
                 raise result
 
     async def _commit_window(self, window: ProcessQueue, timeout_s: float | None) -> None:
-        async with self._turn(window):
+        async with self._commit_lock(window):
             offset = window.commit_offset
             if window.moved or offset == window.committed_offset:
                 return
@@ -176,20 +176,20 @@ class HeldQueues:
             window.committed_offset if self.offsets.are_shared and is_ours and is_certain else None
         )
 
-    def _turn(self, window: ProcessQueue) -> asyncio.Lock:
+    def _commit_lock(self, window: ProcessQueue) -> asyncio.Lock:
         return self._committing.setdefault(window, asyncio.Lock())
 
     async def lockable(self, queues: list[MessageQueue]) -> list[MessageQueue]:
         """Return the queues that may be pulled; an ordered consumer locks them first."""
-        if self._locks is None or self._line is None:
+        if self._locks is None or self._ordered_buffer is None:
             return queues
         # An unacked message from an earlier assignment of a queue must finish first.
-        line = self._line
-        free = [queue for queue in queues if not line.is_in_hand(queue)]
+        ordered_buffer = self._ordered_buffer
+        free = [queue for queue in queues if not ordered_buffer.has_unacked(queue)]
         granted = await self._locks.lock(free) if free else set()
         return [queue for queue in free if queue in granted]
 
-    async def give_up(self, queues: list[MessageQueue]) -> None:
+    async def revoke(self, queues: list[MessageQueue]) -> None:
         """Stop pulling `queues`, commit their offsets and unlock them."""
         windows: list[ProcessQueue] = []
         tasks: list[asyncio.Task[None]] = []
@@ -205,7 +205,7 @@ class HeldQueues:
         if not windows:
             return
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._wait_hands(windows)
+        await self._wait_unacked(windows)
         await asyncio.gather(*(start_task(self._commit_last(window)) for window in windows))
         await self.offsets.flush()
         await self._unlock(window.queue for window in windows)
@@ -222,40 +222,46 @@ class HeldQueues:
                 "commit of a revoked queue failed queue=%s error=%s", window.queue, error
             )
 
-    async def _wait_hands(self, windows: list[ProcessQueue]) -> None:
+    async def _wait_unacked(self, windows: list[ProcessQueue]) -> None:
         """If ordered, wait for the unacked messages, so that the new owner starts after them."""
-        line = self._line
-        if line is None:
+        ordered_buffer = self._ordered_buffer
+        if ordered_buffer is None:
             return
         for window in windows:
-            line.forget(window)
+            ordered_buffer.forget(window)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._config.drain_timeout_s
-        while any(line.is_in_hand(window.queue) for window in windows):
+        while any(ordered_buffer.has_unacked(window.queue) for window in windows):
             if loop.time() > deadline:
                 logger.warning(
                     "queues revoked while a message is still being processed group=%s", self._group
                 )
                 break
-            await asyncio.sleep(_HAND_PAUSE_S)
+            await asyncio.sleep(_UNACKED_POLL_S)
         self._deliveries.apply_finished()
 
-    async def _unlock(self, queues: Iterable[MessageQueue], *, in_hand_too: bool = False) -> None:
+    async def _unlock(
+        self, queues: Iterable[MessageQueue], *, include_unacked: bool = False
+    ) -> None:
         """Unlock an ordered consumer's queues; by default only those without an unacked message."""
-        if self._locks is not None and self._line is not None:
-            line = self._line
+        if self._locks is not None and self._ordered_buffer is not None:
+            ordered_buffer = self._ordered_buffer
             await self._locks.unlock(
-                [queue for queue in queues if in_hand_too or not line.is_in_hand(queue)]
+                [
+                    queue
+                    for queue in queues
+                    if include_unacked or not ordered_buffer.has_unacked(queue)
+                ]
             )
 
-    async def take_over(self, queue: MessageQueue) -> None:
+    async def assign(self, queue: MessageQueue) -> None:
         """Start pulling a queue at the group's committed or initial offset.
 
         Raises:
             DLedgerError: The start offset could not be determined.
         """
         # Every message in the retry topic is meant for the group, whatever `consume_from` says.
-        start = await self._beginnings.begin(
+        start = await self._initial_offsets.begin(
             self.offsets, queue, is_whole=queue.topic == self._retry_topic
         )
         window = ProcessQueue(
@@ -331,7 +337,7 @@ class HeldQueues:
         windows = [window for window in self.windows.values() if window.unfinished_count]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_RESET_CHECK_TIMEOUT_S):
-                await side_by_side([partial(self._follow_reset, window) for window in windows])
+                await run_concurrently([partial(self._follow_reset, window) for window in windows])
 
     async def _follow_reset(self, window: ProcessQueue) -> None:
         """Restart a queue at its new offset if the group's offset was reset.
@@ -369,7 +375,7 @@ class HeldQueues:
             if message.topic in self._subscriptions:
                 ours.append(message)
             else:
-                self._deliveries.refuse(
+                self._deliveries.fail_undelivered(
                     window, message, (f"the consumer is not subscribed to {message.topic}")
                 )
         return ours
@@ -384,7 +390,7 @@ class HeldQueues:
         )
         window.dropped = True
         try:
-            async with self._turn(window):
+            async with self._commit_lock(window):
                 window.moved = True
                 # Skipping deleted messages must never lower the offset. A lower offset is
                 # legitimate after a reset, or in a re-created queue.
@@ -403,8 +409,8 @@ class HeldQueues:
     def forget(self, window: ProcessQueue) -> None:
         """Drop a window, so that the next rebalance assigns its queue again."""
         window.dropped = True
-        if self._line is not None:
-            self._line.forget(window)
+        if self._ordered_buffer is not None:
+            self._ordered_buffer.forget(window)
         if self.windows.get(window.queue) is window:
             del self.windows[window.queue]
             reader = self._readers.pop(window.queue, None)

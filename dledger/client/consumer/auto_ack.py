@@ -24,8 +24,8 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
-from dledger.client.consumer.delivery_queue import Deliveries, Delivery
-from dledger.client.consumer.handler_runner import Hooked
+from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
+from dledger.client.consumer.handler_runner import HookRunner
 from dledger.client.consumer.loop_exit import LoopExit, LoopSite, loop_exit, loop_site
 from dledger.message import ReceivedMessage
 
@@ -35,7 +35,7 @@ class Unacked:
 
     __slots__ = ("_active", "_completed", "_deliveries", "_in_doubt", "owner_exited")
 
-    def __init__(self, deliveries: Deliveries) -> None:
+    def __init__(self, deliveries: DeliveryQueue) -> None:
         self._deliveries = deliveries
         self._active: dict[Delivery, None] = {}  # an ordered set
         self._completed: list[Delivery] = []
@@ -68,7 +68,7 @@ class Unacked:
         del self._active[delivery]
         if reason is LoopExit.ERROR:
             if _is_cancelled():
-                self._deliveries.give_back(delivery)
+                self._deliveries.requeue(delivery)
             else:
                 self._deliveries.fail_silently(delivery)
         elif self.owner_exited:
@@ -109,7 +109,7 @@ class Unacked:
     def requeue_all(self) -> None:
         """Make all messages available again at once, in their original order."""
         for delivery in reversed(self._take_all()):
-            self._deliveries.give_back(delivery)
+            self._deliveries.requeue(delivery)
 
     def _take_all(self) -> list[Delivery]:
         deliveries = [*self._active, *self._in_doubt, *self._completed]
@@ -122,7 +122,7 @@ class Unacked:
 class ThreadAcks(threading.local):
     """Thread-local storage for the unacknowledged messages of a blocking consumer."""
 
-    def __init__(self, deliveries: Deliveries) -> None:
+    def __init__(self, deliveries: DeliveryQueue) -> None:
         super().__init__()
         self.unacked = Unacked(deliveries)
 
@@ -134,7 +134,7 @@ class TaskAcks:
     Its completed messages therefore move to a shared set, which any task can acknowledge.
     """
 
-    def __init__(self, deliveries: Deliveries, hooked: Hooked) -> None:
+    def __init__(self, deliveries: DeliveryQueue, hooked: HookRunner) -> None:
         self.deliveries = deliveries
         self.hooked = hooked if hooked else None
         self._by_task: dict[asyncio.Task[object], Unacked] = {}
@@ -165,7 +165,7 @@ class TaskAcks:
         """Wait for a message that passes the consumer's hooks."""
         deliveries, hooked = self.deliveries, self.hooked
         while delivery := deliveries.take_nowait() or await deliveries.take(timeout_s):
-            if hooked is None or hooked.hand_over(delivery):
+            if hooked is None or hooked.before_delivery(delivery):
                 return delivery
         return None
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dledger.client.consumer.delivery_queue import Deliveries, Delivery
+from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.errors import ConfigError
 from dledger.message import ReceivedMessage
 
@@ -27,7 +27,7 @@ class Batch:
             window.singles_end = max(window.singles_end, delivery.message.queue_offset + 1)
 
 
-class Batches:
+class BatchCollector:
     """The collector of one worker's batches.
 
     A batch is due when it is full, or `wait_s` after its first message was taken. The messages of a
@@ -40,7 +40,7 @@ class Batches:
 
     def __init__(
         self,
-        deliveries: Deliveries,
+        deliveries: DeliveryQueue,
         count_max: int,
         wait_s: float,
         now_s: Callable[[], float] = time.monotonic,
@@ -64,7 +64,7 @@ class Batches:
                 break
             is_retry = delivery.is_retry
             if is_retry and taken:
-                deliveries.give_back(delivery)
+                deliveries.requeue(delivery)
                 return self._complete()
             if not taken:
                 self._due_s = self._now_s() + self._wait_s
@@ -84,7 +84,7 @@ class Batches:
             while (batch := self.take_nowait()) is None and not self._deliveries.is_stopping:
                 await self._deliveries.wait_ready(self.left_s)
         finally:
-            self.give_up()
+            self.requeue_pending()
         return batch
 
     @property
@@ -92,22 +92,22 @@ class Batches:
         """Seconds until the pending batch is due, or `None` if it is empty."""
         return max(0.0, self._due_s - self._now_s()) if self._taken else None
 
-    def give_up(self) -> None:
+    def requeue_pending(self) -> None:
         """Requeue the messages of the pending batch."""
         taken, self._taken = self._taken, []
         for delivery in reversed(taken):
-            self._deliveries.give_back(delivery)
+            self._deliveries.requeue(delivery)
 
     def _complete(self) -> Batch | None:
         if not self._deliveries.is_delivering:
-            self.give_up()
+            self.requeue_pending()
             return None
         taken, self._taken = self._taken, []
         ours = [delivery for delivery in taken if not delivery.window.dropped]
         if len(ours) < len(taken):  # some queues were revoked in the meantime
             for delivery in taken:
                 if delivery.window.dropped:
-                    self._deliveries.give_back(delivery)
+                    self._deliveries.requeue(delivery)
         return Batch(ours, [delivery.message for delivery in ours]) if ours else None
 
     # --- outcomes, as in `DeliveryQueue` ------------------------------------------------------
@@ -123,12 +123,12 @@ class Batches:
             self._deliveries.fail(batch.deliveries[0], error)
         else:
             batch.split()
-            self.give_back(batch)
+            self.requeue(batch)
 
-    def give_back(self, batch: Batch) -> None:
+    def requeue(self, batch: Batch) -> None:
         """Requeue the messages for immediate redelivery."""
         for delivery in reversed(batch.deliveries):
-            self._deliveries.give_back(delivery)
+            self._deliveries.requeue(delivery)
 
 
 def check_limits(count_max: int, wait_s: float) -> None:
@@ -139,7 +139,7 @@ def check_limits(count_max: int, wait_s: float) -> None:
         raise ConfigError("wait_s", wait_s, "must not be negative")
 
 
-class OrderedBatches:
+class OrderedBatchCollector:
     """The collector of one worker's batches in an ordered consumer.
 
     A batch contains the available messages of one queue. The collector does not wait for more,
@@ -149,7 +149,7 @@ class OrderedBatches:
 
     left_s: float | None = None
 
-    def __init__(self, deliveries: Deliveries, count_max: int, wait_s: float) -> None:
+    def __init__(self, deliveries: DeliveryQueue, count_max: int, wait_s: float) -> None:
         check_limits(count_max, wait_s)
         self._deliveries = deliveries
         self._count_max = count_max
@@ -161,7 +161,7 @@ class OrderedBatches:
             return None
         found = [first]
         if not first.is_retry:
-            found += self._deliveries.take_behind(first, self._count_max - 1)
+            found += self._deliveries.take_following(first, self._count_max - 1)
         return Batch(found, [delivery.message for delivery in found])
 
     async def take(self) -> Batch | None:
@@ -170,7 +170,7 @@ class OrderedBatches:
             await self._deliveries.wait_ready()
         return batch
 
-    def give_up(self) -> None:
+    def requeue_pending(self) -> None:
         """Do nothing: this collector never has a pending batch."""
 
     def finish(self, batch: Batch) -> None:
@@ -178,7 +178,7 @@ class OrderedBatches:
         deliveries = batch.deliveries
         for number, delivery in enumerate(deliveries, 1):
             if delivery.message.rejection is not None or number == len(deliveries):
-                self._deliveries.put_behind(deliveries[number:])
+                self._deliveries.requeue_following(deliveries[number:])
                 self._deliveries.finish(delivery)
                 return
             self._deliveries.finish_before(delivery, deliveries[number])
@@ -189,11 +189,11 @@ class OrderedBatches:
             self._deliveries.fail(batch.deliveries[0], error)
         else:
             batch.split()
-            self.give_back(batch)
+            self.requeue(batch)
 
-    def give_back(self, batch: Batch) -> None:
+    def requeue(self, batch: Batch) -> None:
         """Requeue the messages, in order, for immediate redelivery."""
         for delivery in batch.deliveries:
             delivery.message.rejection = None  # a `nack` counts only if the handler returns
-        self._deliveries.put_behind(batch.deliveries[1:])
-        self._deliveries.give_back(batch.deliveries[0])
+        self._deliveries.requeue_following(batch.deliveries[1:])
+        self._deliveries.requeue(batch.deliveries[0])

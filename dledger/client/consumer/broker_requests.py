@@ -34,11 +34,11 @@ from dledger.remoting.commands import Command
 
 _H = TypeVar("_H", GetRunningInfoHeader, GetConsumerStatusHeader, ConsumeDirectlyHeader)
 # Called with the reason for a failure, or with `None` on success.
-Ended = Callable[[str | None], None]
+OutcomeCallback = Callable[[str | None], None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class MemberView:
+class MemberState:
     """The state of a group member that admin tools can query.
 
     Attributes:
@@ -54,13 +54,13 @@ class MemberView:
     started_ms: int
     subscriptions: Sequence[SubscriptionData]
     windows: Callable[[], Mapping[MessageQueue, ProcessQueue]]
-    hand_over: Callable[[ProcessQueue, ReceivedMessage, Ended], None] | None
+    consume_directly: Callable[[ProcessQueue, ReceivedMessage, OutcomeCallback], None] | None
 
 
-class MemberAnswers:
+class BrokerRequestHandlers:
     """The request handlers of one group member."""
 
-    def __init__(self, session: ClientSession, view: MemberView) -> None:
+    def __init__(self, session: ClientSession, view: MemberState) -> None:
         self._session = session
         self._view = view
 
@@ -87,7 +87,7 @@ class MemberAnswers:
                 "PROP_CONSUMER_START_TIMESTAMP": str(view.started_ms),
             },
             subscriptions=list(view.subscriptions),
-            queues={queue: _held(window) for queue, window in sorted(view.windows().items())},
+            queues={queue: _queue_info(window) for queue, window in sorted(view.windows().items())},
             stacks=_stacks() if header.wants_stacks else None,
         )
         connection.reply(command, body=encode_running_info(info))
@@ -106,7 +106,7 @@ class MemberAnswers:
         header = self._checked(connection, command, ConsumeDirectlyHeader)
         if header is None:
             return
-        if self._view.hand_over is None:
+        if self._view.consume_directly is None:
             remark = "an ordered consumer cannot consume a message directly"
             connection.reply(command, ResponseCode.SYSTEM_ERROR, remark=remark)
             return
@@ -128,7 +128,7 @@ class MemberAnswers:
 
         queue = MessageQueue(message.topic, header.broker_name, message.queue_id)
         window = ProcessQueue(queue, message.queue_offset, messages_max=1, bytes_max=1)
-        self._view.hand_over(window, message, ended)
+        self._view.consume_directly(window, message, ended)
 
     def _checked(self, connection: ClientConnection, command: Command, kind: type[_H]) -> _H | None:
         """Return the header, or reject a request that is malformed or for another group."""
@@ -144,7 +144,7 @@ class MemberAnswers:
         return None
 
 
-def _held(window: ProcessQueue) -> ProcessQueueInfo:
+def _queue_info(window: ProcessQueue) -> ProcessQueueInfo:
     return ProcessQueueInfo(
         commit_offset=window.commit_offset,
         cached_min=window.commit_offset,

@@ -13,23 +13,23 @@ from collections.abc import Callable, Mapping
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
-from dledger.client.consumer.assigned_queues import HeldQueues
-from dledger.client.consumer.broker_requests import MemberAnswers, MemberView
-from dledger.client.consumer.delivery_queue import Deliveries, Delivery
+from dledger.client.consumer.assigned_queues import AssignedQueues
+from dledger.client.consumer.broker_requests import BrokerRequestHandlers, MemberState
+from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.consumer.filters import Subscription, subscribe
-from dledger.client.consumer.initial_offsets import Beginnings
+from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.local_offsets import open_local_offsets
-from dledger.client.consumer.manual_ack import AcknowledgedDeliveries
-from dledger.client.consumer.ordering import LockKeeper, OrderedLine, QueueLocks
+from dledger.client.consumer.manual_ack import ManualAckQueue
+from dledger.client.consumer.ordering import LockRenewer, OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import ProcessQueue
-from dledger.client.consumer.rebalance import Rebalance
+from dledger.client.consumer.rebalance import Rebalancer
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
 from dledger.client.consumer.subscription_check import (
-    check_agreement,
+    check_access,
+    check_consistent_filters,
     check_subscription,
-    check_welcome,
-    look_for,
-    wire,
+    prefetch_route,
+    to_subscription_data,
 )
 from dledger.client.tasks import TaskSet
 from dledger.client.tracing import Tracer
@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 _CLOSE_DRAIN_S = 5.0
 
 
-class GroupReader:
+class ConsumerCoordinator:
     """One member of a consumer group, with its background tasks."""
 
     def __init__(
@@ -79,20 +79,22 @@ class GroupReader:
                 ordered=ordered,
             )
         self._consume_from = consume_from
-        self._beginnings = Beginnings(session, group, consume_from, config.consume_timestamp_ms)
+        self._initial_offsets = InitialOffsets(
+            session, group, consume_from, config.consume_timestamp_ms
+        )
         self._config = config
         self._tracer = Tracer(session, group) if config.trace else None
         self._tasks = TaskSet()
         self._member: Member | None = None
         self._locks: QueueLocks | None = None
-        self._line: OrderedLine[Delivery] | None = None
+        self._ordered_buffer: OrderedBuffer[Delivery] | None = None
         if ordered:
             self._locks = _queue_locks(session, group, config)
-            self._line = OrderedLine(self._locks.is_held)
+            self._ordered_buffer = OrderedBuffer(self._locks.is_held)
         self._unbalanced = asyncio.Event()
-        make = AcknowledgedDeliveries if manual_ack else Deliveries
+        make = ManualAckQueue if manual_ack else DeliveryQueue
         self.deliveries = make(
-            line=self._line,
+            ordered_buffer=self._ordered_buffer,
             lost=self._lost,
             check_resets=self._check_resets,
             wall_ms=session.wall_ms,
@@ -100,19 +102,19 @@ class GroupReader:
             broker=self._broker_redelivery,
             tracer=self._tracer,
         )
-        self._queues = HeldQueues(
+        self._queues = AssignedQueues(
             session,
             group,
             self._subscriptions,
-            self._beginnings,
+            self._initial_offsets,
             config,
             self.deliveries,
             retry_topic=self._retry_topic,
             locks=self._locks,
-            line=self._line,
+            ordered_buffer=self._ordered_buffer,
             changed=self._unbalanced.set,
         )
-        self._rebalance = Rebalance(
+        self._rebalance = Rebalancer(
             session,
             group,
             self._subscriptions,
@@ -141,36 +143,38 @@ class GroupReader:
                 permission.
             ConfigError: The offset file of a broadcasting consumer cannot be used.
         """
-        self._beginnings.started()
+        self._initial_offsets.started()
         self.deliveries.start()
         if self._message_model is MessageModel.BROADCASTING:
             self._queues.offsets = open_local_offsets(self._session, self.group, self._config)
         for topic, subscription in self._subscriptions.items():
-            await look_for(self._session, topic)
+            await prefetch_route(self._session, topic)
             await check_subscription(self._session, self.group, subscription)
         data = ConsumerData(
             group=self.group,
             consume_type="CONSUME_PASSIVELY",
             message_model=self._message_model.value,
             consume_from=self._consume_from.value,
-            subscriptions=[wire(entry) for entry in self._subscriptions.values()],
+            subscriptions=[to_subscription_data(entry) for entry in self._subscriptions.values()],
         )
         self._member = self._session.join(data, list(self._subscriptions), self._unbalanced.set)
         self._session.on_route_change(self._rebalance.route_changed)
-        self._session.request_handlers[RequestCode.RESET_CONSUMER_CLIENT_OFFSET] = self._moved
-        self._answer_admins(data)
+        self._session.request_handlers[RequestCode.RESET_CONSUMER_CLIENT_OFFSET] = (
+            self._on_offset_reset
+        )
+        self._register_request_handlers(data)
         await self._session.heartbeat_now()
         is_shared = self._message_model is MessageModel.CLUSTERING
-        check = check_agreement if is_shared else check_welcome
+        check = check_consistent_filters if is_shared else check_access
         await check(self._session, self.group, self._subscriptions.values())
         topics = [topic for topic in self._subscriptions if topic != self._retry_topic]
-        await self._beginnings.record_end_offsets(self._queues.offsets, topics)
+        await self._initial_offsets.record_end_offsets(self._queues.offsets, topics)
         if self._tracer is not None:
             self._tracer.start()
         self._tasks.spawn(self._rebalance.run(), f"rebalance {self.group}")
         self._tasks.spawn(self._queues.commit_forever(), f"commit {self.group}")
         if self._locks is not None:
-            keeper = LockKeeper(
+            keeper = LockRenewer(
                 self._locks,
                 lambda: list(self._queues.windows.values()),
                 self._queues.forget,
@@ -178,16 +182,16 @@ class GroupReader:
             )
             self._tasks.spawn(keeper.run(), f"locks {self.group}")
 
-    def _answer_admins(self, data: ConsumerData) -> None:
-        view = MemberView(
+    def _register_request_handlers(self, data: ConsumerData) -> None:
+        view = MemberState(
             group=self.group,
-            ordered=self._line is not None,
+            ordered=self._ordered_buffer is not None,
             started_ms=self._session.wall_ms(),
             subscriptions=data.subscriptions,
             windows=self._current_windows,
-            hand_over=self.deliveries.offer_first if self._line is None else None,
+            consume_directly=self.deliveries.offer_first if self._ordered_buffer is None else None,
         )
-        MemberAnswers(self._session, view).register()
+        BrokerRequestHandlers(self._session, view).register()
 
     def _current_windows(self) -> Mapping[MessageQueue, ProcessQueue]:
         self.deliveries.apply_finished()
@@ -228,9 +232,9 @@ class GroupReader:
         return self._session.refusals.last
 
     @property
-    def hindrance(self) -> DLedgerError | None:
+    def last_error(self) -> DLedgerError | None:
         """The last error that prevented a rebalance, if any."""
-        return self._rebalance.hindrance
+        return self._rebalance.last_error
 
     def raise_prefetch_limit(self, messages_max: int) -> None:
         """Raise the prefetch limit of each queue to at least `messages_max`. Thread-safe."""
@@ -264,7 +268,7 @@ class GroupReader:
 
         self._tasks.spawn(check(), f"check resets {self.group}")
 
-    def _moved(self, _connection: ClientConnection, command: Command) -> None:
+    def _on_offset_reset(self, _connection: ClientConnection, command: Command) -> None:
         """Handle RESET_CONSUMER_CLIENT_OFFSET: restart the listed queues at their new offsets."""
         if command.ext.get("group") != self.group:
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from dledger.message import ReceivedMessage, decode_run, inflate
+from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 
 logger = logging.getLogger(__name__)
 
@@ -12,13 +12,13 @@ logger = logging.getLogger(__name__)
 def decode_messages(buffer: bytes, broker_name: str) -> list[ReceivedMessage]:
     """Decode and decompress the messages of a response; see `decompress_body`."""
     compressed: list[ReceivedMessage] = []
-    messages = decode_run(buffer, broker_name=broker_name, packed=compressed)
+    messages = decode_stored_batch(buffer, broker_name=broker_name, packed=compressed)
     for message in compressed:
-        open_body(message)
+        decompress_body(message)
     return messages
 
 
-def open_body(message: ReceivedMessage) -> None:
+def decompress_body(message: ReceivedMessage) -> None:
     """Decompress a body in place; log a warning and leave it unchanged if it is corrupt.
 
     A corrupt message must not block its queue. The application may still be able to read it, since

@@ -18,12 +18,12 @@ from dataclasses import dataclass
 
 import msgspec
 
-from dledger.client.consumer.broker_requests import Ended
-from dledger.client.consumer.decompression import open_body
-from dledger.client.consumer.ordering import OrderedLine
+from dledger.client.consumer.broker_requests import OutcomeCallback
+from dledger.client.consumer.decompression import decompress_body
+from dledger.client.consumer.ordering import OrderedBuffer
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
-from dledger.client.tracing import Handed, Tracer
+from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
 
@@ -42,8 +42,8 @@ class Delivery:
 
     window: ProcessQueue
     message: ReceivedMessage
-    ended: Ended | None = None
-    handed: Handed | None = None
+    ended: OutcomeCallback | None = None
+    handed: DeliveryTrace | None = None
     is_open: bool = False  # delivered, and without an outcome yet
     packed: tuple[bytes, int] | None = None  # the stored body and flags, if they may change
 
@@ -56,7 +56,7 @@ class Delivery:
     def unpack(self) -> None:
         """Decompress the body, keeping the stored form for a redelivery."""
         self.keep_body()
-        open_body(self.message)
+        decompress_body(self.message)
 
     def keep_body(self) -> None:
         """Save the body, so that later changes to it do not affect a redelivery."""
@@ -68,7 +68,7 @@ class Delivery:
         if self.packed is None:
             return self.message
         message = self.again().message
-        open_body(message)
+        decompress_body(message)
         return message
 
     def again(self) -> Delivery:
@@ -83,7 +83,7 @@ class Delivery:
 _COMPRESSED = int(MessageFlag.COMPRESSED)
 
 
-class Deliveries:
+class DeliveryQueue:
     """The messages that a push consumer has pulled and not yet delivered.
 
     Args:
@@ -98,7 +98,7 @@ class Deliveries:
     def __init__(
         self,
         *,
-        line: OrderedLine[Delivery] | None,
+        ordered_buffer: OrderedBuffer[Delivery] | None,
         lost: Callable[[ProcessQueue], None],
         check_resets: Callable[[Callable[[], None]], None],
         wall_ms: Callable[[], int],
@@ -106,7 +106,7 @@ class Deliveries:
         broker: BrokerRedelivery | None,
         tracer: Tracer | None,
     ) -> None:
-        self._line = line
+        self._ordered_buffer = ordered_buffer
         self._lost = lost
         self._check_resets = check_resets
         self._wall_ms = wall_ms
@@ -120,7 +120,7 @@ class Deliveries:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping = False
         self._paused = False
-        self._shut = False  # stopping or paused: one flag for the hot path
+        self._is_blocked = False  # stopping or paused: one flag for the hot path
         self._reset_checks: deque[None] = deque()  # one per pending check; delivery waits for all
 
     def __repr__(self) -> str:
@@ -134,16 +134,16 @@ class Deliveries:
 
     def request_stop(self) -> None:
         """Stop delivery without waking the waiters; `stop` also wakes them."""
-        self._stopping = self._shut = True
+        self._stopping = self._is_blocked = True
 
     def stop(self) -> None:
         """Stop delivery and wake all waiters. Call on the event loop."""
-        self._stopping = self._shut = True
+        self._stopping = self._is_blocked = True
         self._something_ready.set()
 
     def pause(self) -> None:
         """Suspend delivery until `resume`."""
-        self._paused = self._shut = True
+        self._paused = self._is_blocked = True
 
     def resume(self) -> None:
         """Resume delivery, after discarding prefetched messages that an offset reset skipped."""
@@ -151,9 +151,9 @@ class Deliveries:
             self._reset_checks.append(None)
             self._call_soon(self._check_resets, self._reset_check_done)
         self._paused = False
-        self._shut = False
+        self._is_blocked = False
         if self._stopping:  # another thread may have just set it
-            self._shut = True
+            self._is_blocked = True
         self._call_soon(self._something_ready.set)
 
     def _reset_check_done(self) -> None:
@@ -179,7 +179,7 @@ class Deliveries:
     @property
     def is_delivering(self) -> bool:
         """Whether delivery is active: not stopping, paused or checking for a reset."""
-        return not (self._shut or self._reset_checks)
+        return not (self._is_blocked or self._reset_checks)
 
     @property
     def unacknowledged(self) -> int:
@@ -200,14 +200,16 @@ class Deliveries:
     def offer(self, window: ProcessQueue, messages: list[ReceivedMessage]) -> None:
         """Enqueue pulled messages. Call on the event loop."""
         deliveries = [Delivery(window, message) for message in messages]
-        if self._line is not None:
-            first = self._line.offer(window, deliveries)
+        if self._ordered_buffer is not None:
+            first = self._ordered_buffer.offer(window, deliveries)
             deliveries = [] if first is None else [first]
         if deliveries:
             self._ready.extend(deliveries)
             self._something_ready.set()
 
-    def offer_first(self, window: ProcessQueue, message: ReceivedMessage, ended: Ended) -> None:
+    def offer_first(
+        self, window: ProcessQueue, message: ReceivedMessage, ended: OutcomeCallback
+    ) -> None:
         """Enqueue a message at the front and report its outcome to `ended`.
 
         Call on the event loop.
@@ -215,20 +217,20 @@ class Deliveries:
         self._ready.appendleft(Delivery(window, message, ended))
         self._something_ready.set()
 
-    def refuse(self, window: ProcessQueue, message: ReceivedMessage, reason: str) -> None:
+    def fail_undelivered(self, window: ProcessQueue, message: ReceivedMessage, reason: str) -> None:
         """Fail a pulled message without delivering it. Call on the event loop."""
         self._reject(Delivery(window, message), Rejection(reason=reason))
 
     def take_nowait(self) -> Delivery | None:
         """Return the next delivery, or `None` if there is none."""
-        while not (self._shut or self._reset_checks):
+        while not (self._is_blocked or self._reset_checks):
             try:
                 delivery = self._ready.popleft()
             except IndexError:
                 return None
             if delivery.window.dropped:
                 continue
-            if self._line is None or self._line.take(delivery):
+            if self._ordered_buffer is None or self._ordered_buffer.take(delivery):
                 if self._tracer is not None:
                     delivery.handed = self._tracer.handed(delivery.message)
                 delivery.is_open = True
@@ -238,9 +240,13 @@ class Deliveries:
             self._call_soon(self._lost, delivery.window)
         return None
 
-    def take_behind(self, delivery: Delivery, count_max: int) -> list[Delivery]:
+    def take_following(self, delivery: Delivery, count_max: int) -> list[Delivery]:
         """Take up to `count_max` messages that follow `delivery` in an ordered queue."""
-        found = [] if self._line is None else self._line.take_behind(delivery, count_max)
+        found = (
+            []
+            if self._ordered_buffer is None
+            else self._ordered_buffer.take_following(delivery, count_max)
+        )
         for other in found:
             if self._tracer is not None:
                 other.handed = self._tracer.handed(other.message)
@@ -249,13 +255,13 @@ class Deliveries:
                 other.unpack()
         return found
 
-    def put_behind(self, deliveries: list[Delivery]) -> None:
+    def requeue_following(self, deliveries: list[Delivery]) -> None:
         """Requeue, in order, deliveries that came from `take_following`."""
         for delivery in deliveries:
             delivery.is_open = False
-            self._note_end(delivery, success=False)
-        if self._line is not None:
-            self._line.put_behind([delivery.again() for delivery in deliveries])
+            self._trace_outcome(delivery, success=False)
+        if self._ordered_buffer is not None:
+            self._ordered_buffer.requeue_following([delivery.again() for delivery in deliveries])
 
     async def wait_ready(self, timeout_s: float | None = None) -> bool:
         """Wait until a message may be available; return `False` on timeout or when stopping."""
@@ -294,7 +300,7 @@ class Deliveries:
         if rejection is not None:
             self._call_soon(self._reject, delivery, rejection)
             return
-        self._note_end(delivery, success=True)
+        self._trace_outcome(delivery, success=True)
         if delivery.ended is not None:
             self._call_soon(delivery.ended, None)
         else:
@@ -303,9 +309,9 @@ class Deliveries:
     def finish_before(self, delivery: Delivery, following: Delivery) -> None:
         """Acknowledge a message of an ordered batch; `following` stays unacknowledged."""
         delivery.is_open = False
-        self._note_end(delivery, success=True)
-        if self._line is not None:
-            self._line.pass_on(delivery, following)
+        self._trace_outcome(delivery, success=True)
+        if self._ordered_buffer is not None:
+            self._ordered_buffer.pass_on(delivery, following)
         self._finished.append(delivery)
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
@@ -327,7 +333,7 @@ class Deliveries:
         """End a delivery without evidence of success or failure; retry as `fail_silently` does."""
         self._retry(delivery, "its iterator ended without `break`; commit() would acknowledge it")
 
-    def give_back(self, delivery: Delivery) -> None:
+    def requeue(self, delivery: Delivery) -> None:
         """Redeliver a message immediately, or reject it if its `nack` was called."""
         if not delivery.is_open:
             return
@@ -336,9 +342,9 @@ class Deliveries:
         if rejection is not None:
             self._call_soon(self._reject, delivery, rejection)
             return
-        self._note_end(delivery, success=False)
-        if self._line is not None:
-            self._line.fail(delivery)
+        self._trace_outcome(delivery, success=False)
+        if self._ordered_buffer is not None:
+            self._ordered_buffer.fail(delivery)
         self._ready.appendleft(delivery.again())
         self._call_soon(self._something_ready.set)
 
@@ -353,7 +359,7 @@ class Deliveries:
 
     # --- internals ----------------------------------------------------------------------------
 
-    def _note_end(self, delivery: Delivery, *, success: bool) -> None:
+    def _trace_outcome(self, delivery: Delivery, *, success: bool) -> None:
         if self._tracer is not None and delivery.handed is not None:
             self._tracer.finished(delivery.handed, delivery.message, success=success)
             delivery.handed = None
@@ -361,8 +367,8 @@ class Deliveries:
     def _settle(self, delivery: Delivery) -> None:
         """Let the group's offset advance past a message."""
         self._finished.append(delivery)
-        if self._line is not None:
-            following = self._line.finish(delivery)
+        if self._ordered_buffer is not None:
+            following = self._ordered_buffer.finish(delivery)
             if following is not None:
                 self._ready.append(following)
                 self._call_soon(self._something_ready.set)
@@ -376,14 +382,14 @@ class Deliveries:
         rejection = delivery.message.rejection
         reason = Rejection(reason=cause)
         if rejection is None and delivery.ended is None and not delivery.message.reconsume_times:
-            self._note_end(delivery, success=False)
+            self._trace_outcome(delivery, success=False)
             self._offer_later(delivery, reason)
         else:
             self._reject(delivery, rejection or reason)
 
     def _reject(self, delivery: Delivery, rejection: Rejection) -> None:
         delivery.message.rejection = None
-        self._note_end(delivery, success=False)
+        self._trace_outcome(delivery, success=False)
         if delivery.ended is not None:
             delivery.ended(rejection.reason or "rejected")
             return
@@ -401,8 +407,8 @@ class Deliveries:
             self._offer_later(delivery, rejection)
 
     def _offer_later(self, delivery: Delivery, rejection: Rejection) -> None:
-        if self._line is not None:
-            self._line.fail(delivery)
+        if self._ordered_buffer is not None:
+            self._ordered_buffer.fail(delivery)
         delay_s = self._local.failed(delivery.message)
         logger.warning(
             "message will be delivered again topic=%s queue=%s offset=%s in_s=%.1f reason=%s",

@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.batches import Batch
-from dledger.client.consumer.delivery_queue import Deliveries, Delivery
+from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.handler_validation import FailureLog, check_ran
 from dledger.client.hooks import EVERYWHERE, HandleHook, Incoming, around
 from dledger.errors import LocalProtocolError
@@ -17,7 +17,7 @@ from dledger.errors import LocalProtocolError
 _D = TypeVar("_D", Delivery, Batch)
 
 
-class Source(Protocol[_D]):
+class WorkSource(Protocol[_D]):
     """A source of work for a handler: a `DeliveryQueue` or a batch collector."""
 
     def take_nowait(self) -> _D | None:
@@ -32,11 +32,11 @@ class Source(Protocol[_D]):
     def fail(self, delivery: _D, error: BaseException, /) -> None:
         """Fail an item, so that it is redelivered later."""
 
-    def give_back(self, delivery: _D, /) -> None:
+    def requeue(self, delivery: _D, /) -> None:
         """Return an unprocessed item for immediate redelivery."""
 
 
-def check_handled(source: Source[_D], delivery: _D, result: object) -> None:
+def check_handled(source: WorkSource[_D], delivery: _D, result: object) -> None:
     """Requeue the delivery and raise if `result` shows that the handler's body did not run.
 
     Raises:
@@ -45,17 +45,17 @@ def check_handled(source: Source[_D], delivery: _D, result: object) -> None:
     try:
         check_ran(result, "the handler")
     except LocalProtocolError:
-        source.give_back(delivery)
+        source.requeue(delivery)
         raise
 
 
-class Hooked:
+class HookRunner:
     """The hooks of one consumer, run around its handlers and before messages are returned."""
 
     def __init__(
         self,
         hooks: Sequence[HandleHook],
-        deliveries: Deliveries,
+        deliveries: DeliveryQueue,
         failures: FailureLog,
         session: ClientSession,
         group: str,
@@ -83,7 +83,7 @@ class Hooked:
             return await result if inspect.isawaitable(result) else result
         return None
 
-    def hand_over(self, delivery: Delivery) -> bool:
+    def before_delivery(self, delivery: Delivery) -> bool:
         """Run the hooks for a message that an iterator or `poll` is about to return.
 
         If a hook raises, fail the delivery and return `False`.
@@ -95,7 +95,7 @@ class Hooked:
             self._failures.note(delivery.message, error)
             self._deliveries.fail(delivery, error)
         except BaseException:
-            self._deliveries.give_back(delivery)
+            self._deliveries.requeue(delivery)
             raise
         return False
 
@@ -111,38 +111,38 @@ class Hooked:
         )
 
 
-class Handling:
+class HandlerRunner:
     """The handler calls of an asyncio consumer, tracked by task. Not thread-safe."""
 
-    def __init__(self, deliveries: Deliveries, failures: FailureLog, hooked: Hooked) -> None:
+    def __init__(self, deliveries: DeliveryQueue, failures: FailureLog, hooked: HookRunner) -> None:
         self._deliveries = deliveries
         self._failures = failures
         self._hooked = hooked
-        self._at_work: set[asyncio.Task[object] | None] = set()
+        self._running: set[asyncio.Task[object] | None] = set()
         self._idle = asyncio.Event()
         self._idle.set()
         self.misuse: LocalProtocolError | None = None  # set if a handler's body did not run
 
     @property
-    def is_here(self) -> bool:
+    def in_handler(self) -> bool:
         """Whether the current task is running a handler."""
-        return asyncio.current_task() in self._at_work
+        return asyncio.current_task() in self._running
 
     @property
     def is_idle(self) -> bool:
         """Whether no handler is running."""
-        return not self._at_work
+        return not self._running
 
     async def wait_idle(self) -> None:
         """Wait until no handler is running."""
         await self._idle.wait()
 
-    async def work(self, handler: Callable[[Any], object], source: Source[_D]) -> None:
+    async def work(self, handler: Callable[[Any], object], source: WorkSource[_D]) -> None:
         """Call `handler` with each item of `source` until the consumer stops."""
         me = asyncio.current_task()
-        at_work, hooked = self._at_work, self._hooked if self._hooked else None
+        running, hooked = self._running, self._hooked if self._hooked else None
         while delivery := source.take_nowait() or await source.take():
-            at_work.add(me)
+            running.add(me)
             self._idle.clear()
             try:
                 if hooked is None:
@@ -153,7 +153,7 @@ class Handling:
                     result = await result
             except BaseException as error:
                 if not _is_failure(error, me):
-                    source.give_back(delivery)
+                    source.requeue(delivery)
                     raise
                 self._failures.note(delivery.message, error)
                 source.fail(delivery, error)
@@ -163,17 +163,17 @@ class Handling:
                 else:
                     self._finish(delivery, result, source)
             finally:
-                at_work.discard(me)
-                if not at_work:
+                running.discard(me)
+                if not running:
                     self._idle.set()
 
-    def _finish(self, delivery: _D, result: object, source: Source[_D]) -> None:
+    def _finish(self, delivery: _D, result: object, source: WorkSource[_D]) -> None:
         """Acknowledge a delivery, or stop the consumer if the handler's body did not run."""
         try:
             check_ran(result, "the handler")
         except LocalProtocolError as error:
             self.misuse = error
-            source.give_back(delivery)
+            source.requeue(delivery)
             self._deliveries.stop()
         else:
             source.finish(delivery)

@@ -19,14 +19,14 @@ from typing import Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.offsets import Offsets
-from dledger.client.tasks import side_by_side
+from dledger.client.tasks import run_concurrently
 from dledger.codes import ONLY_FIRST
 from dledger.errors import DLedgerError, RequestTimeoutError
 from dledger.model import ConsumeFrom, MessageQueue
 
 logger = logging.getLogger(__name__)
 
-_NOTE_S: Final = 3.0
+_RECORD_TIMEOUT_S: Final = 3.0
 # The assumed lead of our clock over that of a broker that does not report its time.
 _SKEW_MS: Final = 2000
 
@@ -38,7 +38,7 @@ class _Moment(NamedTuple):
     wall_ms: int
 
 
-class Beginnings:
+class InitialOffsets:
     """The initial offsets of a consumer group, as one member determines them. Not thread-safe.
 
     Args:
@@ -87,9 +87,9 @@ class Beginnings:
             if self._session.has_leader(queue.broker_name)
         ]
         try:
-            async with asyncio.timeout(_NOTE_S):
-                results = await side_by_side(
-                    [partial(self._note, offsets, queue) for queue in queues]
+            async with asyncio.timeout(_RECORD_TIMEOUT_S):
+                results = await run_concurrently(
+                    [partial(self._record_end_offset, offsets, queue) for queue in queues]
                 )
                 await offsets.flush()
         except TimeoutError:
@@ -101,7 +101,7 @@ class Beginnings:
                     "cannot record the end offset of a queue queue=%s error=%s", queue, error
                 )
 
-    async def _note(self, offsets: Offsets, queue: MessageQueue) -> None:
+    async def _record_end_offset(self, offsets: Offsets, queue: MessageQueue) -> None:
         if await offsets.committed(self._group, queue) is None:
             end = self._ends[queue] = await offsets.maximum(queue)
             await offsets.commit(self._group, queue, end, only=ONLY_FIRST)
@@ -130,7 +130,7 @@ class Beginnings:
         known = await offsets.committed(self._group, queue)  # another member may have won
         return first if known is None else known
 
-    async def begin_all(
+    async def ensure_committed(
         self, offsets: Offsets, queues: Iterable[MessageQueue], timeout_s: float
     ) -> None:
         """For `LATEST`, ensure that the group has a committed offset in each of `queues`.
@@ -146,7 +146,7 @@ class Beginnings:
         fresh = [queue for queue in queues if queue not in self._begun]
         try:
             async with asyncio.timeout(timeout_s):
-                results = await side_by_side(
+                results = await run_concurrently(
                     [partial(self.begin, offsets, queue) for queue in fresh]
                 )
         except TimeoutError as error:

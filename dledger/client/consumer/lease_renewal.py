@@ -14,17 +14,17 @@ from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import Final, Protocol, TypeAlias
 
-from dledger.client.consumer.pop_requests import is_lasting
+from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.tasks import TaskSet
 from dledger.errors import DLedgerError, ReceiptHandleError
 from dledger.message import ReceivedMessage
 
 logger = logging.getLogger(__name__)
 
-PATIENCE_S: Final = 0.1
-_MANY: Final = 8
+ACK_LINGER_S: Final = 0.1
+_LINGER_BATCH_MIN: Final = 8
 _RENEWALS: Final = 3  # per lease duration
-_PATIENCE_S: Final = 60.0
+_RETRY_TIMEOUT_S: Final = 60.0
 _PAUSE_S: Final = 0.5
 _LATE_MAX: Final = 4096
 
@@ -56,44 +56,44 @@ class Receiver(Protocol):
         ...
 
 
-class Ending(Enum):
+class Disposition(Enum):
     """The way in which a lease ends."""
 
-    DONE = "acknowledged"
-    AGAIN = "requeued"
-    DEAD = "dead-lettered"
+    ACK = "acknowledged"
+    REQUEUE = "requeued"
+    DEAD_LETTER = "dead-lettered"
 
 
 # Identifies a message across redeliveries: consumer group, broker group, physical offset, id.
-Place: TypeAlias = tuple[str, str, int, str]
+MessageKey: TypeAlias = tuple[str, str, int, str]
 
 
-class Held:
+class Lease:
     """The lease on one message."""
 
-    __slots__ = ("due_s", "ended", "ending", "key", "lock", "message", "receiver")
+    __slots__ = ("disposition", "due_s", "ended", "key", "lock", "message", "receiver")
 
     def __init__(self, receiver: Receiver, message: ReceivedMessage, due_s: float) -> None:
         self.receiver = receiver
         self.message = message
-        self.key = place_of(receiver.group, message)
+        self.key = message_key(receiver.group, message)
         self.due_s = due_s  # time of the next renewal
-        self.ending: Ending | None = None
+        self.disposition: Disposition | None = None
         self.ended = asyncio.Event()  # set once the broker is notified, or that has failed
         self.lock = asyncio.Lock()
 
     @property
     def is_ending(self) -> bool:
         """Whether a disposition has been chosen."""
-        return self.ending is not None
+        return self.disposition is not None
 
 
-def place_of(group: str, message: ReceivedMessage) -> Place:
+def message_key(group: str, message: ReceivedMessage) -> MessageKey:
     """Return the key that identifies a message across redeliveries to `group`."""
     return group, message.broker_name, message.physical_offset, message.message_id
 
 
-class Holds:
+class LeaseManager:
     """The leases of one consumer. Use on the event loop only.
 
     If a leader fails during a renewal, the outcome is unknown and the new receipt handle may be
@@ -106,144 +106,146 @@ class Holds:
 
     def __init__(self, lease_s: float) -> None:
         self._lease_s = lease_s
-        self._held: dict[Place, Held] = {}
-        self._late: dict[Place, None] = {}  # processed, but the ack came too late
-        self._endings = TaskSet()
+        self._leases: dict[MessageKey, Lease] = {}
+        self._late_acks: dict[MessageKey, None] = {}  # processed, but the ack came too late
+        self._tasks = TaskSet()
         self._renewing: asyncio.Task[None] | None = None
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._leases)
 
-    def add(self, receiver: Receiver, message: ReceivedMessage) -> Held | None:
+    def add(self, receiver: Receiver, message: ReceivedMessage) -> Lease | None:
         """Start renewing the lease on a message that was just received.
 
         Returns:
             The lease, or `None` if the message's task is already running or has finished.
         """
         loop = asyncio.get_running_loop()
-        held = Held(receiver, message, loop.time() + self._lease_s / _RENEWALS)
-        known = self._held.get(held.key)
-        if known is not None and known.ending in (None, Ending.DONE):
-            known.message, known.due_s = message, held.due_s
+        lease = Lease(receiver, message, loop.time() + self._lease_s / _RENEWALS)
+        known = self._leases.get(lease.key)
+        if known is not None and known.disposition in (None, Disposition.ACK):
+            known.message, known.due_s = message, lease.due_s
             return None
-        self._held[held.key] = held
+        self._leases[lease.key] = lease
         if self._renewing is None:
             self._renewing = loop.create_task(self._renew_all(), name="lease renewal")
-        if held.key in self._late:
-            self.end(held, Ending.DONE)
+        if lease.key in self._late_acks:
+            self.end(lease, Disposition.ACK)
             return None
-        return held
+        return lease
 
-    def end(self, held: Held, ending: Ending) -> None:
+    def end(self, lease: Lease, disposition: Disposition) -> None:
         """End a lease and notify the broker in the background. Only the first call counts."""
-        if held.ending is None:
-            held.ending = ending
-            self._endings.spawn(self._end(held, ending), f"message {ending.value}")
+        if lease.disposition is None:
+            lease.disposition = disposition
+            self._tasks.spawn(self._end(lease, disposition), f"message {disposition.value}")
 
-    def end_processed(self, found: Iterable[Held]) -> None:
+    def end_processed(self, found: Iterable[Lease]) -> None:
         """Acknowledge several messages in the background, with one call per receiver.
 
         An asyncio task per message would dominate the cost of short Celery tasks. For a large batch
         the broker may linger to combine it with others, since a fast worker does not wait for the
         result.
         """
-        together: dict[Receiver, list[Held]] = {}
-        for held in found:
-            if held.lock.locked():  # a renewal is in flight
-                self.end(held, Ending.DONE)
-            elif held.ending is None:
-                held.ending = Ending.DONE
-                together.setdefault(held.receiver, []).append(held)
+        together: dict[Receiver, list[Lease]] = {}
+        for lease in found:
+            if lease.lock.locked():  # a renewal is in flight
+                self.end(lease, Disposition.ACK)
+            elif lease.disposition is None:
+                lease.disposition = Disposition.ACK
+                together.setdefault(lease.receiver, []).append(lease)
         for receiver, batch in together.items():
-            self._endings.spawn(self._end_together(receiver, batch), "messages acknowledged")
+            self._tasks.spawn(self._end_together(receiver, batch), "messages acknowledged")
 
-    async def acknowledge(self, held: Held, ending: Ending = Ending.DONE) -> None:
+    async def acknowledge(self, lease: Lease, disposition: Disposition = Disposition.ACK) -> None:
         """End a lease as `end` does, and wait until the broker has been notified."""
-        self.end(held, ending)
-        await held.ended.wait()
+        self.end(lease, disposition)
+        await lease.ended.wait()
 
-    def forget(self, held: Held) -> None:
+    def forget(self, lease: Lease) -> None:
         """Stop renewing a lease, so that the message is redelivered when it expires."""
-        if held.ending is None:
-            held.ending = Ending.AGAIN
-            self._drop(held)
+        if lease.disposition is None:
+            lease.disposition = Disposition.REQUEUE
+            self._drop(lease)
 
-    def _drop(self, held: Held) -> None:
-        if self._held.get(held.key) is held:
-            del self._held[held.key]
-        held.ended.set()
+    def _drop(self, lease: Lease) -> None:
+        if self._leases.get(lease.key) is lease:
+            del self._leases[lease.key]
+        lease.ended.set()
 
-    async def settle(self) -> None:
+    async def flush(self) -> None:
         """Wait until the broker has been notified of every lease ended so far."""
-        while any(held.ending is not None for held in self._held.values()):
-            await self._endings.drain(_PAUSE_S)
+        while any(lease.disposition is not None for lease in self._leases.values()):
+            await self._tasks.drain(_PAUSE_S)
 
     async def close(self, timeout_s: float) -> None:
         """Requeue all leased messages and wait up to `timeout_s` for the pending requests."""
-        for held in list(self._held.values()):
-            self.end(held, Ending.AGAIN)
-        await self._endings.drain(timeout_s)
-        self._endings.cancel()
+        for lease in list(self._leases.values()):
+            self.end(lease, Disposition.REQUEUE)
+        await self._tasks.drain(timeout_s)
+        self._tasks.cancel()
         if self._renewing is not None:
             self._renewing.cancel()
             self._renewing = None
 
-    async def _end(self, held: Held, ending: Ending) -> None:
+    async def _end(self, lease: Lease, disposition: Disposition) -> None:
         try:
-            async with held.lock:
-                await self._tell(held, ending)
-            self._late.pop(held.key, None)
+            async with lease.lock:
+                await self._send_disposition(lease, disposition)
+            self._late_acks.pop(lease.key, None)
         except ReceiptHandleError:
-            if ending is Ending.DONE:
-                self._late[held.key] = None
-                if len(self._late) > _LATE_MAX:
-                    del self._late[next(iter(self._late))]
+            if disposition is Disposition.ACK:
+                self._late_acks[lease.key] = None
+                if len(self._late_acks) > _LATE_MAX:
+                    del self._late_acks[next(iter(self._late_acks))]
                 text = (
                     "acknowledged too late, another worker may run the task again: topic=%s id=%s"
                 )
-                logger.warning(text, held.message.topic, held.message.message_id)
+                logger.warning(text, lease.message.topic, lease.message.message_id)
         except DLedgerError as error:
             text = "message not %s, its task will run again: topic=%s id=%s error=%s"
-            logger.warning(text, ending.value, held.message.topic, held.message.message_id, error)
+            logger.warning(
+                text, disposition.value, lease.message.topic, lease.message.message_id, error
+            )
         finally:
-            self._drop(held)
+            self._drop(lease)
 
-    async def _end_together(self, receiver: Receiver, batch: list[Held]) -> None:
+    async def _end_together(self, receiver: Receiver, batch: list[Lease]) -> None:
         left = set(batch)
         try:
-            patience_s = PATIENCE_S if len(batch) >= _MANY else 0.0
-            messages = [held.message for held in batch]
+            patience_s = ACK_LINGER_S if len(batch) >= _LINGER_BATCH_MIN else 0.0
+            messages = [lease.message for lease in batch]
             errors = await receiver.ack_all(messages, patience_s=patience_s)
-            for held, error in zip(batch, errors, strict=True):
+            for lease, error in zip(batch, errors, strict=True):
                 if error is not None:  # retry it individually
-                    left.discard(held)
-                    self._endings.spawn(self._end(held, Ending.DONE), "message acknowledged")
+                    left.discard(lease)
+                    self._tasks.spawn(self._end(lease, Disposition.ACK), "message acknowledged")
                 else:
-                    self._late.pop(held.key, None)
+                    self._late_acks.pop(lease.key, None)
         finally:
-            for held in left:
-                self._drop(held)
+            for lease in left:
+                self._drop(lease)
 
-    async def _tell(self, held: Held, ending: Ending) -> None:
+    async def _send_disposition(self, lease: Lease, disposition: Disposition) -> None:
         """Send a message's disposition to the broker, retrying after transient errors."""
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + _PATIENCE_S
+        retry_deadline = loop.time() + _RETRY_TIMEOUT_S
         while True:
-            message = held.message
+            message = lease.message
             try:
-                if ending is Ending.DONE:
-                    await held.receiver.ack(message)
-                elif ending is Ending.DEAD:
-                    await held.receiver.reject(message, "rejected by a worker")
+                if disposition is Disposition.ACK:
+                    await lease.receiver.ack(message)
+                elif disposition is Disposition.DEAD_LETTER:
+                    await lease.receiver.reject(message, "rejected by a worker")
                 else:
-                    await held.receiver.change_invisible_duration(message, 0)
+                    await lease.receiver.change_invisible_duration(message, 0)
                 return
             except ReceiptHandleError:
-                if message is held.message:
+                if message is lease.message:
                     raise
                 continue  # a redelivery brought a new handle
             except DLedgerError as error:
-                if is_lasting(error) or loop.time() >= give_up:
+                if is_permanent(error) or loop.time() >= retry_deadline:
                     raise
             await asyncio.sleep(_PAUSE_S)
 
@@ -253,27 +255,29 @@ class Holds:
             await asyncio.sleep(self._lease_s / _RENEWALS / 4)
             now_s = loop.time()
             due = [
-                held for held in self._held.values() if held.due_s <= now_s and held.ending is None
+                lease
+                for lease in self._leases.values()
+                if lease.due_s <= now_s and lease.disposition is None
             ]
-            for held in due:
-                held.due_s = now_s + self._lease_s / _RENEWALS
-                self._endings.spawn(self._renew(held), "renew lease")
+            for lease in due:
+                lease.due_s = now_s + self._lease_s / _RENEWALS
+                self._tasks.spawn(self._renew(lease), "renew lease")
 
-    async def _renew(self, held: Held) -> None:
-        if held.lock.locked():
+    async def _renew(self, lease: Lease) -> None:
+        if lease.lock.locked():
             return  # a renewal or the final request is in flight
-        async with held.lock:
-            message = held.message
-            if held.ending is not None:
+        async with lease.lock:
+            message = lease.message
+            if lease.disposition is not None:
                 return
             try:
-                await held.receiver.change_invisible_duration(message, self._lease_s)
+                await lease.receiver.change_invisible_duration(message, self._lease_s)
             except ReceiptHandleError:
-                if message is not held.message:
+                if message is not lease.message:
                     return  # a redelivery brought a new handle
                 text = "lease lost, another worker may also run the task: topic=%s id=%s"
                 logger.warning(text, message.topic, message.message_id)
-                held.due_s = math.inf
+                lease.due_s = math.inf
             except DLedgerError as error:
                 logger.debug("lease renewal failed id=%s error=%s", message.message_id, error)
-                held.due_s = 0.0  # retry at the next check
+                lease.due_s = 0.0  # retry at the next check

@@ -40,7 +40,7 @@ from dledger.model import MessageQueue
 from dledger.runtime.private_files import make_folder, open_private, write_file
 
 _FILES_MAX = 256
-_SIGN_OF_LIFE_MS = 10_000
+_TOUCH_INTERVAL_MS = 10_000
 _UNSAFE = re.compile(r"[^A-Za-z0-9_%.@-]")
 
 
@@ -57,7 +57,7 @@ class _File(msgspec.Struct):
     since_ms: int = 0
     until_ms: int = 0
 
-    def lived_with(self, other: _File) -> bool:
+    def overlaps(self, other: _File) -> bool:
         """Return whether the last owners of the two files ran at the same time."""
         known = min(self.since_ms, other.since_ms) > 0
         return known and self.since_ms <= other.until_ms and other.since_ms <= self.until_ms
@@ -90,7 +90,7 @@ class LocalOffsets(Offsets):
                 fcntl.flock(turn, fcntl.LOCK_EX)  # consumers choose their files one at a time
                 self._path, self._lock = _take(directory, stem)
                 try:
-                    self._offsets = _take_up(directory, stem, self._path)
+                    self._offsets = _resume_offsets(directory, stem, self._path)
                     self._write()
                 except BaseException:
                     self._lock.close()
@@ -127,7 +127,7 @@ class LocalOffsets(Offsets):
         Raises:
             ConfigError: The file cannot be written.
         """
-        if self._dirty or self._wall_ms() - self._until_ms >= _SIGN_OF_LIFE_MS:
+        if self._dirty or self._wall_ms() - self._until_ms >= _TOUCH_INTERVAL_MS:
             try:
                 self._write()
             except OSError as error:
@@ -187,7 +187,7 @@ def _lock(path: Path) -> IO[bytes] | None:
     return lock
 
 
-def _take_up(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
+def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
     """Return the offsets at which the new owner of a file resumes.
 
     These are the minimum over the file and all unowned files whose owners ran at the same time.
@@ -202,7 +202,7 @@ def _take_up(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
         lock.close()
         with contextlib.suppress(ConfigError):  # a corrupt file is reported to its next owner
             content = _read(other)
-            if content.lived_with(mine):
+            if content.overlaps(mine):
                 left.append((other, content))
     for _, content in left:
         for queue, offset in _offsets(content).items():

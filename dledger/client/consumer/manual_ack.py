@@ -6,13 +6,13 @@ import asyncio
 import datetime
 from typing import Any
 
-from dledger.client.consumer.delivery_queue import Deliveries, Delivery
+from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.message import ReceivedMessage
 
 _Key = tuple[str, int, int, int, bool]
 
 
-class AcknowledgedDeliveries(Deliveries):
+class ManualAckQueue(DeliveryQueue):
     """A delivery queue in which only an explicit `ack` acknowledges a message.
 
     When a handler returns or the next message is requested, the delivery stays open until `ack` or
@@ -22,30 +22,30 @@ class AcknowledgedDeliveries(Deliveries):
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._open: dict[_Key, Delivery] = {}
-        self._let_go: dict[_Key, None] = {}
+        self._awaiting_ack: dict[_Key, None] = {}
         self._changed = asyncio.Event()
-        self._hurries = False
+        self._is_drain_aborted = False
 
     @property
     def unacknowledged(self) -> int:
         """The number of messages that have left their handler or loop and await `ack` or `nack`."""
-        return len(self._let_go)
+        return len(self._awaiting_ack)
 
     def forget_open(self) -> None:
         """Ignore further acknowledgements, which could no longer be committed."""
         self._open.clear()
-        self._let_go.clear()
+        self._awaiting_ack.clear()
 
     async def wait_acknowledged(self) -> None:
         """Wait until `unacknowledged` is 0 or `abort_drain` is called."""
-        while self._let_go and not self._hurries:
+        while self._awaiting_ack and not self._is_drain_aborted:
             self._changed.clear()
-            if self._let_go:
+            if self._awaiting_ack:
                 await self._changed.wait()
 
     def abort_drain(self) -> None:
         """Make `wait_acknowledged` return. Call on the event loop."""
-        self._hurries = True
+        self._is_drain_aborted = True
         self._changed.set()
 
     def take_nowait(self) -> Delivery | None:
@@ -58,7 +58,7 @@ class AcknowledgedDeliveries(Deliveries):
 
     def acknowledge(self, message: ReceivedMessage) -> bool:
         """Acknowledge all open deliveries of a message; return whether there were any."""
-        found = [self._forget(_key(message, out_of_turn)) for out_of_turn in (False, True)]
+        found = [self._forget(_key(message, is_direct)) for is_direct in (False, True)]
         for delivery in found:
             if delivery is not None:
                 super().finish(delivery)
@@ -91,7 +91,7 @@ class AcknowledgedDeliveries(Deliveries):
             self._forget_this(delivery)
             super().finish(delivery)
         elif self._open.get(key) is delivery:
-            self._let_go[key] = None
+            self._awaiting_ack[key] = None
             if key not in self._open:  # another thread has just acknowledged it
                 self._forget(key)
 
@@ -109,17 +109,17 @@ class AcknowledgedDeliveries(Deliveries):
         """Leave the message open: the application will call `ack` or `nack`."""
         self.finish(delivery)
 
-    def give_back(self, delivery: Delivery) -> None:
+    def requeue(self, delivery: Delivery) -> None:
         """Redeliver a message immediately."""
         self._forget_this(delivery)
-        super().give_back(delivery)
+        super().requeue(delivery)
 
     # --- internals ----------------------------------------------------------------------------
 
     def _forget(self, key: _Key) -> Delivery | None:
         delivery = self._open.pop(key, None)
-        self._let_go.pop(key, None)
-        if self.is_stopping and not self._let_go:
+        self._awaiting_ack.pop(key, None)
+        if self.is_stopping and not self._awaiting_ack:
             self._call_soon(self._changed.set)
         return delivery
 
@@ -129,7 +129,7 @@ class AcknowledgedDeliveries(Deliveries):
             self._forget(key)
 
 
-def _key(message: ReceivedMessage, out_of_turn: bool) -> _Key:
+def _key(message: ReceivedMessage, is_direct: bool) -> _Key:
     """Return a key that identifies a stored message, even in a copy of the object."""
     place = message.broker_name, message.physical_offset, message.queue_id, message.queue_offset
-    return (*place, out_of_turn)
+    return (*place, is_direct)

@@ -85,10 +85,10 @@ class Offsets:
             commit_offset=offset,
         )
         ext, code = to_ext(header), RequestCode.UPDATE_CONSUMER_OFFSET
-        ask = partial(self._session.call_leader, queue.broker_name, code, timeout_s=timeout_s)
-        answer = await ask(ext | {EXT_ONLY: only or ONLY_HIGHER})
-        if not only and EXT_KEPT in answer.ext:
-            await ask(ext)
+        request = partial(self._session.call_leader, queue.broker_name, code, timeout_s=timeout_s)
+        response = await request(ext | {EXT_ONLY: only or ONLY_HIGHER})
+        if not only and EXT_KEPT in response.ext:
+            await request(ext)
 
     async def flush(self) -> None:
         """Persist the committed offsets. Brokers already have, so this does nothing."""
@@ -115,8 +115,8 @@ class Offsets:
             queue.broker_name, RequestCode.GET_MAX_OFFSET, header
         )
         time_ms = response.ext.get(EXT_WALL_MS, "")
-        is_said = time_ms.isascii() and time_ms.isdigit()
-        return response.header(OffsetResponse).offset, int(time_ms) if is_said else None
+        is_reported = time_ms.isascii() and time_ms.isdigit()
+        return response.header(OffsetResponse).offset, int(time_ms) if is_reported else None
 
     async def at_time(self, queue: MessageQueue, timestamp_ms: int) -> int:
         """Return the offset of the first message stored at or after a time, or the end offset."""

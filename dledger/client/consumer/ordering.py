@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 _UNLOCK_S = 3.0
 
 
-class Handed(Protocol):
+class WindowedDelivery(Protocol):
     """The part of a `Delivery` that ordering needs."""
 
     @property
@@ -40,7 +40,7 @@ class Handed(Protocol):
         ...
 
 
-D = TypeVar("D", bound=Handed)
+D = TypeVar("D", bound=WindowedDelivery)
 
 
 class QueueLocks:
@@ -71,7 +71,7 @@ class QueueLocks:
         self._in_doubt: set[MessageQueue] = set()  # an unlock may still be in flight
         self._renamed: Counter[MessageQueue] = Counter()
         # By broker group. A renewal in flight must not arrive after an unlock.
-        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._request_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def is_held(self, queue: MessageQueue) -> bool:
         """Return whether the lock on `queue` is still valid."""
@@ -97,11 +97,11 @@ class QueueLocks:
 
     async def _lock(self, name: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
         held: set[MessageQueue] = set()
-        async with self._turns[name]:
+        async with self._request_locks[name]:
             doubted = self._in_doubt.intersection(wanted)
             try:
                 for owner, queues in _grouped(doubted, self._owner).items():
-                    await self._give_back(name, owner, queues)  # the old name would block the new
+                    await self._send_unlock(name, owner, queues)  # the old name would block the new
                     self._in_doubt.difference_update(queues)
                     self._renamed.update(queues)
                 for owner, queues in _grouped(wanted, self._owner).items():
@@ -112,14 +112,14 @@ class QueueLocks:
 
     async def _take(self, name: str, owner: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
         # Count from before the request: the broker's own timer starts later.
-        asked_s = self._now_s()
+        requested_s = self._now_s()
         response = await self._session.call_leader(
             name, RequestCode.LOCK_BATCH_MQ, None, self._body(owner, wanted)
         )
         held = set(decode_locked_queues(response.body)).intersection(wanted)
         for queue in wanted:
             if queue in held:
-                self._until[queue] = asked_s + self._valid_s
+                self._until[queue] = requested_s + self._valid_s
             else:
                 self._until.pop(queue, None)
         return held
@@ -134,16 +134,16 @@ class QueueLocks:
         )
 
     async def _unlock(self, name: str, given_up: list[MessageQueue]) -> None:
-        async with self._turns[name]:
+        async with self._request_locks[name]:
             for queue in given_up:
                 self._until.pop(queue, None)
             try:
                 for owner, queues in _grouped(given_up, self._owner).items():
-                    await self._give_back(name, owner, queues)
+                    await self._send_unlock(name, owner, queues)
             except DLedgerError as error:
                 logger.info("cannot unlock queues broker=%s error=%s", name, error)
 
-    async def _give_back(self, name: str, owner: str, queues: list[MessageQueue]) -> None:
+    async def _send_unlock(self, name: str, owner: str, queues: list[MessageQueue]) -> None:
         await self._session.call_leader(
             name,
             RequestCode.UNLOCK_BATCH_MQ,
@@ -164,7 +164,7 @@ class QueueLocks:
         )
 
 
-class OrderedLine(dict[ProcessQueue, deque[D]]):
+class OrderedBuffer(dict[ProcessQueue, deque[D]]):
     """The messages that wait for their predecessors, by window. Thread-safe.
 
     Invariant: at most one delivery (or batch) per window is outside this buffer, whether it is
@@ -176,7 +176,7 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
         self._is_held = is_held
         self._lock = threading.Lock()
         self._outside: set[ProcessQueue] = set()
-        self._in_hand: dict[MessageQueue, D] = {}
+        self._unacked: dict[MessageQueue, D] = {}
 
     def offer(self, window: ProcessQueue, deliveries: list[D]) -> D | None:
         """Buffer deliveries and return the one that is ready now, if any."""
@@ -192,13 +192,13 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
             if window.dropped or not self._is_held(window.queue):
                 window.dropped = True
                 return False
-            self._in_hand[window.queue] = delivery
+            self._unacked[window.queue] = delivery
             return True
 
     def finish(self, delivery: D) -> D | None:
         """Record that a delivery is processed and return its successor, if any."""
         with self._lock:
-            self._leave_hand(delivery)
+            self._clear_unacked(delivery)
             window = delivery.window
             self._outside.discard(window)
             return self._next(window)
@@ -206,9 +206,9 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
     def fail(self, delivery: D) -> None:
         """Record that a delivery failed. Its successors keep waiting for it."""
         with self._lock:
-            self._leave_hand(delivery)
+            self._clear_unacked(delivery)
 
-    def take_behind(self, delivery: D, count_max: int) -> list[D]:
+    def take_following(self, delivery: D, count_max: int) -> list[D]:
         """Remove and return up to `count_max` successors of `delivery`."""
         with self._lock:
             waiting = self.get(delivery.window)
@@ -216,7 +216,7 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
                 return []
             return [waiting.popleft() for _ in range(min(count_max, len(waiting)))]
 
-    def put_behind(self, deliveries: Sequence[D]) -> None:
+    def requeue_following(self, deliveries: Sequence[D]) -> None:
         """Put deliveries from `take_following` back at the front of their buffer."""
         with self._lock:
             waiting = self.get(deliveries[0].window) if deliveries else None
@@ -226,8 +226,8 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
     def pass_on(self, delivery: D, following: D) -> None:
         """Record that `delivery` is processed and `following` is now the unacked one."""
         with self._lock:
-            if self._in_hand.get(delivery.window.queue) is delivery:
-                self._in_hand[delivery.window.queue] = following
+            if self._unacked.get(delivery.window.queue) is delivery:
+                self._unacked[delivery.window.queue] = following
 
     def forget(self, window: ProcessQueue) -> None:
         """Discard the buffered messages of a window. Its unacked message is still tracked."""
@@ -235,14 +235,14 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
             self.pop(window, None)
             self._outside.discard(window)
 
-    def is_in_hand(self, queue: MessageQueue) -> bool:
+    def has_unacked(self, queue: MessageQueue) -> bool:
         """Return whether a message of `queue` is being processed, from any window."""
-        return queue in self._in_hand
+        return queue in self._unacked
 
-    def _leave_hand(self, delivery: D) -> None:
+    def _clear_unacked(self, delivery: D) -> None:
         queue = delivery.window.queue
-        if self._in_hand.get(queue) is delivery:
-            del self._in_hand[queue]
+        if self._unacked.get(queue) is delivery:
+            del self._unacked[queue]
 
     def _next(self, window: ProcessQueue) -> D | None:
         waiting = self.get(window)
@@ -252,7 +252,7 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
         return waiting.popleft()
 
 
-class LockKeeper:
+class LockRenewer:
     """A task that renews the queue locks and reports windows whose lock was lost."""
 
     def __init__(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.ack_batcher import AckBatches, settle
+from dledger.client.consumer.ack_batcher import AckBatcher, call_with_handle
 from dledger.client.consumer.decompression import decode_messages
 from dledger.client.consumer.filters import MATCH_ALL, Subscription
 from dledger.codes import EXT_NO_FORWARD, RETRY_PREFIX, RequestCode, ResponseCode
@@ -50,7 +50,7 @@ _NOTHING = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class PopSource:
     """A topic in one broker group."""
 
     topic: str
@@ -63,11 +63,11 @@ class Popper:
     def __init__(self, session: ClientSession, group: str) -> None:
         self._session = session
         self._group = group
-        self._acks = AckBatches(session, group)
+        self._acks = AckBatcher(session, group)
 
     async def pop(
         self,
-        source: Source,
+        source: PopSource,
         subscription: Subscription,
         *,
         count_max: int,
@@ -104,14 +104,14 @@ class Popper:
             expression_type=subscription.expression_type,
             expression=subscription.expression,
         )
-        answer = await self._ask(
+        response = await self._request(
             source, RequestCode.POP_MESSAGE, to_ext(header), wait_s=wait_s, timeout_s=timeout_s
         )
-        if answer.code in _NOTHING:
+        if response.code in _NOTHING:
             return []
-        return self._messages(source, answer)
+        return self._messages(source, response)
 
-    async def wait(self, source: Source, subscription: Subscription, wait_s: float) -> bool:
+    async def wait(self, source: PopSource, subscription: Subscription, wait_s: float) -> bool:
         """Long-poll without popping; return whether messages are available. Raises like `pop`."""
         header = NotificationHeader(
             consumer_group=self._group,
@@ -122,10 +122,10 @@ class Popper:
             expression_type=subscription.expression_type,
             expression=subscription.expression,
         )
-        answer = await self._ask(
+        response = await self._request(
             source, RequestCode.NOTIFICATION, to_ext(header), wait_s=wait_s, timeout_s=wait_s
         )
-        return answer.header(NotificationResponse).has_message
+        return response.header(NotificationResponse).has_message
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
@@ -150,8 +150,8 @@ class Popper:
             invisible_ms=invisible_ms,
         )
         code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
-        answer = await settle(self._session, handle, code, header)
-        changed = answer.header(ChangeInvisibleTimeResponse)
+        response = await call_with_handle(self._session, handle, code, header)
+        changed = response.header(ChangeInvisibleTimeResponse)
         message.properties[Property.POP_CHECKPOINT] = handle._replace(
             start=handle.offset,
             pop_ms=changed.pop_ms,
@@ -165,9 +165,9 @@ class Popper:
 
     # --- internals ----------------------------------------------------------------------------
 
-    async def _ask(
+    async def _request(
         self,
-        source: Source,
+        source: PopSource,
         code: RequestCode,
         ext: dict[str, str],
         *,
@@ -178,21 +178,21 @@ class Popper:
         deadline = asyncio.get_running_loop().time() + max(timeout_s, 0.05)
         address = await session.leader(name, deadline)
         try:
-            answer = await session.long_poll(
+            response = await session.long_poll(
                 name, address, code, {**ext, EXT_NO_FORWARD: "1"}, timeout_s=wait_s + _GRACE_S
             )
         except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
             session.note_failure(name, address, error)
             raise
-        session.note_answer(name, address, answer)
-        if answer.code != ResponseCode.SUCCESS and answer.code not in _NOTHING:
-            raise response_error(answer, address)
-        return answer
+        session.note_answer(name, address, response)
+        if response.code != ResponseCode.SUCCESS and response.code not in _NOTHING:
+            raise response_error(response, address)
+        return response
 
-    def _messages(self, source: Source, answer: Command) -> list[ReceivedMessage]:
-        header = answer.header(PopMessageResponse)
+    def _messages(self, source: PopSource, response: Command) -> list[ReceivedMessage]:
+        header = response.header(PopMessageResponse)
         starts = decode_start_offsets(header.start_offsets)
-        found = decode_messages(answer.body, source.broker_name)
+        found = decode_messages(response.body, source.broker_name)
         for message in found:
             # Brokers that redeliver through a separate retry topic set the handle themselves.
             if Property.POP_CHECKPOINT in message.properties:
@@ -228,12 +228,12 @@ class Popper:
         return handle, topic
 
 
-def everything(topic: str, version: int) -> Subscription:
+def subscribe_unfiltered(topic: str, version: int) -> Subscription:
     """Return an unfiltered subscription without validating the topic name."""
     return Subscription(topic, MATCH_ALL, (), version)
 
 
-def is_lasting(error: DLedgerError) -> bool:
+def is_permanent(error: DLedgerError) -> bool:
     """Return whether a retry cannot succeed, on this broker or any other."""
     if isinstance(error, NotAdmittedError):
         return True

@@ -10,16 +10,16 @@ from functools import partial
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PullConsumerConfig, nameserver_addresses, one_of
-from dledger.client.consumer.decompression import open_body
+from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.filters import Sql, Subscription, subscribe
-from dledger.client.consumer.initial_offsets import Beginnings
+from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offsets import Offsets, epoch_ms
 from dledger.client.consumer.pull_requests import Puller
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
 from dledger.client.results import PullResult
-from dledger.client.retry import Step, backoff_s, judge
-from dledger.client.tasks import side_by_side
+from dledger.client.retry import Step, backoff_s, classify_error
+from dledger.client.tasks import run_concurrently
 from dledger.clock import Clock, SystemClock
 from dledger.errors import (
     ClientClosedError,
@@ -99,7 +99,9 @@ class AsyncPullConsumer(AsyncLifetime):
         )
         self._hooks = (*EVERYWHERE.handle, *hooks)
         self._consume_from = consume_from
-        self._beginnings = Beginnings(self._session, group, consume_from, consume_timestamp_ms)
+        self._initial_offsets = InitialOffsets(
+            self._session, group, consume_from, consume_timestamp_ms
+        )
         self._puller = Puller(self._session, group)
         self._offsets = Offsets(self._session)
         self._positions: dict[MessageQueue, int] = {}
@@ -124,7 +126,7 @@ class AsyncPullConsumer(AsyncLifetime):
         if self._closed:
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
         await self._session.start()
-        self._beginnings.started()
+        self._initial_offsets.started()
 
     async def close(self) -> None:
         """Disconnect without committing; call `commit` first. Further calls do nothing."""
@@ -211,7 +213,7 @@ class AsyncPullConsumer(AsyncLifetime):
         if position is None:
             position = await self._offsets.committed(self.group, queue)
             if position is None:
-                position = await self._beginnings.first(self._offsets, queue)
+                position = await self._initial_offsets.first(self._offsets, queue)
             position = self._positions.setdefault(queue, position)
         return position
 
@@ -257,7 +259,7 @@ class AsyncPullConsumer(AsyncLifetime):
         """Commit offsets concurrently, so that a broker can combine them in one log entry."""
         for queue, _ in offsets:
             self._committed.pop(queue, None)  # unknown if the commit fails
-        results = await side_by_side(
+        results = await run_concurrently(
             [partial(self._offsets.commit, self.group, queue, value) for queue, value in offsets]
         )
         for (queue, value), result in zip(offsets, results, strict=True):
@@ -338,17 +340,17 @@ class AsyncPullConsumer(AsyncLifetime):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit_s
         # Even a non-blocking pull needs time for the request and its retries.
-        give_up = loop.time() + max(limit_s, self.config.session.operation_timeout_s)
+        retry_deadline = loop.time() + max(limit_s, self.config.session.operation_timeout_s)
         failures = 0
         while True:
             position = await self.position(queue)
             wait_s = max(0.0, deadline - loop.time())
             try:
-                result = await self._ask(queue, position, subscription, count_max, wait_s)
+                result = await self._request(queue, position, subscription, count_max, wait_s)
             except DLedgerError as error:
                 failures += 1
-                retry = judge(error).step in (Step.FIND_LEADER, Step.WAIT)
-                if not retry or loop.time() >= give_up:
+                retry = classify_error(error).step in (Step.FIND_LEADER, Step.WAIT)
+                if not retry or loop.time() >= retry_deadline:
                     raise
                 await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
                 continue
@@ -361,7 +363,7 @@ class AsyncPullConsumer(AsyncLifetime):
                 # This replica is behind, for example while it rebuilds its state. Had the position
                 # been past the end of the queue, the leader would have reported an illegal offset.
                 failures += 1
-                if loop.time() >= give_up:
+                if loop.time() >= retry_deadline:
                     raise RequestTimeoutError(
                         f"no reachable replica has {queue} up to offset {position}"
                     )
@@ -382,7 +384,7 @@ class AsyncPullConsumer(AsyncLifetime):
                 if loop.time() >= deadline:
                     return []
 
-    async def _ask(
+    async def _request(
         self,
         queue: MessageQueue,
         position: int,
@@ -414,7 +416,7 @@ class AsyncPullConsumer(AsyncLifetime):
         """Decompress and return as many messages as fit in `pull_bytes_max`, at least one."""
         size = 0
         for number, message in enumerate(messages):
-            open_body(message)
+            decompress_body(message)
             size += len(message.body)
             if number and size > self.config.pull_bytes_max:
                 return messages[:number]

@@ -16,7 +16,7 @@ from dledger.errors import (
     RemoteProtocolError,
     RequestTimeoutError,
 )
-from dledger.message import ReceivedMessage, decode_run
+from dledger.message import ReceivedMessage, decode_stored_batch
 from dledger.model import MessageQueue, PullStatus
 from dledger.remoting.commands import Command
 from dledger.remoting.errors import response_error
@@ -151,26 +151,26 @@ class Puller:
 
     async def _address(self, queue: MessageQueue) -> str:
         name = queue.broker_name
-        book = self._session.routes.book(name)
+        leader_state = self._session.routes.leader_state(name)
         suggested = self._suggested.get(queue, 0)
         if suggested:
             route = self._session.routes.route(queue.topic)
             group = route.groups.get(name, {}) if route is not None else {}
             if suggested in group:
                 return group[suggested]
-        if book.leader is not None:
-            return book.leader
-        reachable = book.reachable(self._session.now_ms())
+        if leader_state.leader is not None:
+            return leader_state.leader
+        reachable = leader_state.reachable(self._session.now_ms())
         if reachable:
             return reachable[0]
-        if not book.addresses:
+        if not leader_state.addresses:
             await self._session.route(queue.topic, refresh=True)
         try:
             loop = asyncio.get_running_loop()
             return await self._session.leader(name, loop.time() + 1.0)
         except DLedgerError:
-            if book.addresses:
-                return book.addresses[0]
+            if leader_state.addresses:
+                return leader_state.addresses[0]
             raise
 
 
@@ -182,7 +182,7 @@ def _decode(
     packed: list[ReceivedMessage],
 ) -> list[ReceivedMessage]:
     """Decode messages, dropping those before `offset` and those with another tag."""
-    messages = decode_run(body, broker_name=queue.broker_name, packed=packed)
+    messages = decode_stored_batch(body, broker_name=queue.broker_name, packed=packed)
     if subscription.tags:
         messages = [message for message in messages if subscription.matches(message.tags)]
     if messages and messages[0].queue_offset >= offset:

@@ -13,16 +13,16 @@ from typing import Any
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses, one_of
 from dledger.client.consumer.auto_ack import AsyncMessageIterator, TaskAcks
-from dledger.client.consumer.batches import Batches, OrderedBatches
-from dledger.client.consumer.coordinator import GroupReader
+from dledger.client.consumer.batches import BatchCollector, OrderedBatchCollector
+from dledger.client.consumer.coordinator import ConsumerCoordinator
 from dledger.client.consumer.filters import Sql, subscribe_all
-from dledger.client.consumer.handler_runner import Handling, Hooked
+from dledger.client.consumer.handler_runner import HandlerRunner, HookRunner
 from dledger.client.consumer.loop_exit import loop_site
-from dledger.client.consumer.manual_ack import AcknowledgedDeliveries
+from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog, check_handler
 from dledger.client.hooks import HandleHook
-from dledger.client.tasks import hurry
+from dledger.client.tasks import finish_closing
 from dledger.clock import Clock, SystemClock
 from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError
 from dledger.message import ReceivedMessage, validate_group
@@ -126,7 +126,7 @@ class AsyncPushConsumer(AsyncLifetime):
             tls=client_tls(tls),
             credentials=client_credentials(access_key, secret_key),
         )
-        self._reader = GroupReader(
+        self._reader = ConsumerCoordinator(
             self._session,
             group,
             wanted,
@@ -139,9 +139,9 @@ class AsyncPushConsumer(AsyncLifetime):
         self._ordered = ordered
         self._deliveries = self._reader.deliveries
         self.failures = FailureLog(group)
-        self.hooked = Hooked(hooks, self._deliveries, self.failures, self._session, group)
+        self.hooked = HookRunner(hooks, self._deliveries, self.failures, self._session, group)
         self._acks = TaskAcks(self._deliveries, self.hooked)
-        self._handling = Handling(self._deliveries, self.failures, self.hooked)
+        self._handling = HandlerRunner(self._deliveries, self.failures, self.hooked)
         self._started = False
         self._closed = False
         self._closing: asyncio.Task[None] | None = None
@@ -171,7 +171,7 @@ class AsyncPushConsumer(AsyncLifetime):
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
         if not self._started:
             self._started = True
-            forks.tell_in_child(self)
+            forks.register_fork_handler(self)
             await self._session.start(self._loop_ends)
             try:
                 await self._reader.start()
@@ -200,7 +200,7 @@ class AsyncPushConsumer(AsyncLifetime):
         closes the consumer after all handlers have returned. If the call is cancelled, closing
         continues in the background.
         """
-        if self._handling.is_here:
+        if self._handling.in_handler:
             self._closes_after_run = True
             self._deliveries.stop()
             return
@@ -237,7 +237,7 @@ class AsyncPushConsumer(AsyncLifetime):
         if self._closing is None:
             await self.close()
         else:
-            await hurry(self._closing, self._session.close)
+            await finish_closing(self._closing, self._session.close)
 
     async def __aexit__(
         self,
@@ -438,15 +438,15 @@ class AsyncPushConsumer(AsyncLifetime):
             lambda: self._handling.work(handler, self.batches(count_max, wait_s)), concurrency
         )
 
-    def batches(self, count_max: int, wait_s: float) -> Batches | OrderedBatches:
+    def batches(self, count_max: int, wait_s: float) -> BatchCollector | OrderedBatchCollector:
         """Return a batch collector for one worker. For internal use; see `run_batches`."""
         if not self._ordered:
-            return Batches(self._deliveries, count_max, wait_s)
-        if isinstance(self._deliveries, AcknowledgedDeliveries):
+            return BatchCollector(self._deliveries, count_max, wait_s)
+        if isinstance(self._deliveries, ManualAckQueue):
             raise ConfigError(
                 "manual_ack", True, ("cannot be combined with `ordered` in run_batches")
             )
-        return OrderedBatches(self._deliveries, count_max, wait_s)
+        return OrderedBatchCollector(self._deliveries, count_max, wait_s)
 
     async def _run(self, work: Callable[[], Coroutine[Any, Any, None]], concurrency: int) -> None:
         """Run `work` in `concurrency` tasks until all have returned."""
@@ -475,12 +475,12 @@ class AsyncPushConsumer(AsyncLifetime):
     # --- internals ----------------------------------------------------------------------------
 
     @property
-    def reader(self) -> GroupReader:
+    def reader(self) -> ConsumerCoordinator:
         """The consumer's coordinator. For internal use."""
         return self._reader
 
-    def _acknowledged(self) -> AcknowledgedDeliveries:
-        if not isinstance(self._deliveries, AcknowledgedDeliveries):
+    def _acknowledged(self) -> ManualAckQueue:
+        if not isinstance(self._deliveries, ManualAckQueue):
             text = "ack() and nack() require a consumer created with manual_ack=True"
             raise LocalProtocolError(text)
         return self._deliveries

@@ -10,9 +10,9 @@ from functools import partial
 from dledger.allocation import Change, difference, strategy
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
-from dledger.client.consumer.assigned_queues import HeldQueues
+from dledger.client.consumer.assigned_queues import AssignedQueues
 from dledger.client.retry import backoff_s
-from dledger.client.tasks import log_failure, side_by_side
+from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
 from dledger.model import MessageModel, MessageQueue
@@ -24,11 +24,11 @@ logger = logging.getLogger(__name__)
 
 _UNBALANCED_S = 1.0
 _RETRY_TOPIC_MIN_S = 0.25
-_HAND_OVER_S = 0.1
-_PATIENCE_S = 1.0  # for a broker group that does not respond while others do
+_HANDOFF_DELAY_S = 0.1
+_BROKER_TIMEOUT_S = 1.0  # for a broker group that does not respond while others do
 
 
-class Rebalance:
+class Rebalancer:
     """The task that keeps a member's queue assignment up to date. Not thread-safe.
 
     Args:
@@ -45,7 +45,7 @@ class Rebalance:
         topics: Iterable[str],
         config: PushConsumerConfig,
         message_model: MessageModel,
-        assigned: HeldQueues,
+        assigned: AssignedQueues,
         *,
         retry_topic: str,
         unbalanced: asyncio.Event,
@@ -55,13 +55,13 @@ class Rebalance:
         self._topics = frozenset(topics)
         self._config = config
         self._message_model = message_model
-        self._held = assigned
+        self._assigned = assigned
         self._retry_topic = retry_topic
         self._unbalanced = unbalanced
         self._balanced_once = asyncio.Event()
         self._moving: dict[tuple[str, str], asyncio.Task[bool]] = {}  # by topic and broker group
         self._wanted: dict[str, Sequence[MessageQueue]] = {}
-        self.hindrance: DLedgerError | None = None
+        self.last_error: DLedgerError | None = None
         self._allocate = strategy(
             config.strategy,
             virtual_nodes=config.strategy_virtual_nodes,
@@ -89,7 +89,7 @@ class Rebalance:
             await self._run()
         finally:
             if self._moving:  # let revoked queues commit their offsets
-                _, late = await asyncio.wait(list(self._moving.values()), timeout=_PATIENCE_S)
+                _, late = await asyncio.wait(list(self._moving.values()), timeout=_BROKER_TIMEOUT_S)
                 for task in late:
                     task.cancel()
 
@@ -98,23 +98,23 @@ class Rebalance:
         while True:
             self._unbalanced.clear()
             topics = sorted(self._topics)
-            shared = await side_by_side([partial(self._rebalance, topic) for topic in topics])
+            shared = await run_concurrently([partial(self._rebalance, topic) for topic in topics])
             ready = settled = True
             for topic, result in zip(topics, shared, strict=True):
                 if isinstance(result, DLedgerError):
                     logger.info("rebalance failed topic=%s error=%s", topic, result)
-                    self.hindrance = result
+                    self.last_error = result
                 done = result is True
                 if topic == self._retry_topic:
                     retry_misses = 0 if done else retry_misses + 1
                 else:
                     ready &= done
-                    settled &= done or self._lacks_only_silent_ones(topic)
+                    settled &= done or self._only_leaderless_missing(topic)
             if settled:
                 self._balanced_once.set()
             pause = self._config.rebalance_interval_s
             if ready:
-                self.hindrance = None
+                self.last_error = None
             else:
                 pause = min(pause, _UNBALANCED_S)
             if ready and retry_misses:
@@ -147,7 +147,7 @@ class Rebalance:
                 members = await self._members(topic, names)
             wanted = self._allocate(route.subscribe_queues, members, self._session.client_id)
         self._wanted[topic] = wanted
-        assigned = [queue for queue in self._held.windows if queue.topic == topic]
+        assigned = [queue for queue in self._assigned.windows if queue.topic == topic]
         change = difference(assigned, wanted)
         if change.revoked or change.added:
             logger.info(
@@ -181,7 +181,7 @@ class Rebalance:
                 task.add_done_callback(partial(self._moved, (topic, name)))
             (tasks if self._session.has_leader(name) else late).add(task)
         if tasks:
-            tasks, slow = await asyncio.wait(tasks, timeout=_PATIENCE_S)
+            tasks, slow = await asyncio.wait(tasks, timeout=_BROKER_TIMEOUT_S)
             late |= slow
         for task in late:
             task.add_done_callback(lambda _: self._unbalanced.set())
@@ -195,25 +195,27 @@ class Rebalance:
         If the consumer group has other members, pause first so that the previous owner of an added
         queue can commit.
         """
-        await self._held.give_up(revoked)
+        await self._assigned.revoke(revoked)
         if added and has_others:
-            await asyncio.sleep(_HAND_OVER_S)
-        takeable = await self._held.lockable(added)
-        results = await side_by_side([partial(self._held.take_over, queue) for queue in takeable])
+            await asyncio.sleep(_HANDOFF_DELAY_S)
+        takeable = await self._assigned.lockable(added)
+        results = await run_concurrently(
+            [partial(self._assigned.assign, queue) for queue in takeable]
+        )
         for queue, error in zip(takeable, results, strict=True):
             if error is not None:
                 logger.info("cannot start an assigned queue yet queue=%s error=%s", queue, error)
-                self.hindrance = error
+                self.last_error = error
         return len(takeable) == len(added) and not any(results)
 
     def _moved(self, key: tuple[str, str], task: asyncio.Task[bool]) -> None:
         del self._moving[key]
         log_failure(task)
 
-    def _lacks_only_silent_ones(self, topic: str) -> bool:
+    def _only_leaderless_missing(self, topic: str) -> bool:
         """Return whether some queues are being pulled and all missing ones have no leader."""
         wanted = self._wanted.get(topic, ())
-        lacking = [queue for queue in wanted if queue not in self._held.windows]
+        lacking = [queue for queue in wanted if queue not in self._assigned.windows]
         return len(lacking) < len(wanted) and not any(
             self._session.has_leader(queue.broker_name) for queue in lacking
         )
@@ -234,7 +236,7 @@ class Rebalance:
                     name,
                     RequestCode.GET_CONSUMER_LIST_BY_GROUP,
                     GetConsumerListHeader(consumer_group=self._group, topic=topic),
-                    timeout_s=None if name == names[-1] else _PATIENCE_S,
+                    timeout_s=None if name == names[-1] else _BROKER_TIMEOUT_S,
                 )
             except BrokerResponseError as error:
                 self._session.refusals.note(error)

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 _REASON_LENGTH_MAX = 512
 _FIRST_LEVEL = 3  # the delay level that brokers use for the first retry
-_ASK_S = 1.0
+_CONFIG_TIMEOUT_S = 1.0
 _IS_GONE = "look message by offset failed"  # the remark of dledger and RocketMQ brokers
 
 
@@ -93,7 +93,7 @@ class BrokerRedelivery:
             try:
                 verdict = rejection
                 if self._ordered and not rejection.dead_letter:
-                    is_dead = await self._has_failed_for_good(message, broker_name)
+                    is_dead = await self._retries_exhausted(message, broker_name)
                     verdict = msgspec.structs.replace(rejection, dead_letter=is_dead)
                 if verdict.dead_letter or not self._ordered:
                     is_taken = await self.send_back(message, broker_name, verdict)
@@ -106,7 +106,7 @@ class BrokerRedelivery:
         """Wait up to `timeout_s` for the requests in flight."""
         await self._tasks.drain(timeout_s)
 
-    async def _has_failed_for_good(self, message: ReceivedMessage, broker_name: str) -> bool:
+    async def _retries_exhausted(self, message: ReceivedMessage, broker_name: str) -> bool:
         """Return whether a failed message has used up its retries."""
         limit = self._reconsume_max
         if limit is None:
@@ -114,7 +114,7 @@ class BrokerRedelivery:
                 return False
             try:
                 config = await group_config(
-                    self._session, broker_name, self._group, timeout_s=_ASK_S
+                    self._session, broker_name, self._group, timeout_s=_CONFIG_TIMEOUT_S
                 )
             except DLedgerError as error:
                 logger.info(

@@ -10,15 +10,20 @@ from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SimpleConsumerConfig, nameserver_addresses, one_of
 from dledger.client.consumer.filters import Sql, Subscription, subscribe, subscribe_all
-from dledger.client.consumer.initial_offsets import Beginnings
+from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offsets import Offsets
-from dledger.client.consumer.pop_requests import Popper, Source, everything, is_lasting
+from dledger.client.consumer.pop_requests import (
+    Popper,
+    PopSource,
+    is_permanent,
+    subscribe_unfiltered,
+)
 from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.consumer.subscription_check import (
-    check_agreement,
+    check_consistent_filters,
     check_subscription,
-    look_for,
-    wire,
+    prefetch_route,
+    to_subscription_data,
 )
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog
@@ -45,7 +50,7 @@ logger = logging.getLogger(__name__)
 
 COUNT_MAX = 32
 INVISIBLE_MAX_S = 3 * 86_400
-_RETRY_TOPIC_LOOK_S = 2.0
+_RETRY_TOPIC_CHECK_S = 2.0
 
 
 class AsyncSimpleConsumer(AsyncLifetime):
@@ -116,14 +121,14 @@ class AsyncSimpleConsumer(AsyncLifetime):
         self._failures = FailureLog(group)
         self._consume_from = consume_from
         self._offsets = Offsets(self._session)
-        self._beginnings = Beginnings(self._session, group, consume_from, 0)
+        self._initial_offsets = InitialOffsets(self._session, group, consume_from, 0)
         self._popper = Popper(self._session, group)
-        self._retry = everything(RETRY_PREFIX + group, self._clock.wall_ms())
-        self._retry_looked_s: float | None = None
+        self._retry = subscribe_unfiltered(RETRY_PREFIX + group, self._clock.wall_ms())
+        self._retry_checked_s: float | None = None
         self._member: Member | None = None
         # Long polls in flight, at most one per source. They outlive the call that started them.
-        self._questions: dict[Source, asyncio.Task[bool]] = {}
-        self._turn = 0
+        self._long_polls: dict[PopSource, asyncio.Task[bool]] = {}
+        self._round_robin = 0
         self._closed = False
 
     def __repr__(self) -> str:
@@ -146,14 +151,14 @@ class AsyncSimpleConsumer(AsyncLifetime):
         if self._closed:
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
         await self._session.start(self.close)
-        self._beginnings.started()
+        self._initial_offsets.started()
         try:
             for subscription in self._subscriptions.values():
-                await self._look_for(subscription)
+                await self._validate(subscription)
             self._member = self._session.join(self._data(), list(self._subscriptions), lambda: None)
             await self._session.heartbeat_now()
-            await check_agreement(self._session, self.group, self._subscriptions.values())
-            await self._beginnings.record_end_offsets(self._offsets, self._subscriptions)
+            await check_consistent_filters(self._session, self.group, self._subscriptions.values())
+            await self._initial_offsets.record_end_offsets(self._offsets, self._subscriptions)
         except BaseException:
             await self.close()
             raise
@@ -164,10 +169,10 @@ class AsyncSimpleConsumer(AsyncLifetime):
         Unacknowledged messages are redelivered when their leases expire.
         """
         self._closed = True
-        questions = list(self._questions.values())
-        for question in questions:
-            question.cancel()
-        await asyncio.gather(*questions, return_exceptions=True)
+        long_polls = list(self._long_polls.values())
+        for long_poll in long_polls:
+            long_poll.cancel()
+        await asyncio.gather(*long_polls, return_exceptions=True)
         await self._session.close()
 
     # --- subscriptions --------------------------------------------------------------------------
@@ -184,16 +189,16 @@ class AsyncSimpleConsumer(AsyncLifetime):
             BrokerResponseError: A broker rejects the SQL filter.
         """
         subscription = subscribe(topic, expression, self._clock.wall_ms())
-        await self._look_for(subscription)
+        await self._validate(subscription)
         if topic not in self._subscriptions:
-            await self._beginnings.subscribed(self._offsets, topic)
+            await self._initial_offsets.subscribed(self._offsets, topic)
         self._subscriptions[topic] = subscription
-        await self._tell()
+        await self._send_subscriptions()
 
     async def unsubscribe(self, topic: str) -> None:
         """Stop receiving from a topic. Messages already received can still be acknowledged."""
         self._subscriptions.pop(topic, None)
-        await self._tell()
+        await self._send_subscriptions()
 
     # --- receiving ------------------------------------------------------------------------------
 
@@ -264,7 +269,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         # Even a non-blocking receive needs time for the request and its retries.
         retry_deadline = loop.time() + max(wait_s, self.config.session.operation_timeout_s)
         failures = 0
-        hint: Source | None = None
+        hint: PopSource | None = None
         while True:
             found, error = await self._pop_once(max_messages, invisible_s, hint, retry_deadline)
             if found and self._hooks:
@@ -280,7 +285,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 continue
             failures += 1
             limit = deadline if isinstance(error, RouteNotFoundError) else retry_deadline
-            if is_lasting(error) or loop.time() >= limit:
+            if is_permanent(error) or loop.time() >= limit:
                 raise error
             await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
 
@@ -367,7 +372,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
     # --- internals ------------------------------------------------------------------------------
 
     async def _pop_once(
-        self, count: int, invisible_s: float, hint: Source | None, retry_deadline: float
+        self, count: int, invisible_s: float, hint: PopSource | None, retry_deadline: float
     ) -> tuple[list[ReceivedMessage], DLedgerError | None]:
         """Pop from each source in turn until one returns messages.
 
@@ -381,7 +386,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         if hint in sources:
             sources.remove(hint)
             sources.insert(0, hint)
-        answered = False
+        responded = False
         last: DLedgerError | None = None
         forbidden: DLedgerError | None = None
         for source in sources:
@@ -392,7 +397,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             try:
                 if source.topic != self._retry.topic:
                     queues = self._queues(source)
-                    await self._beginnings.begin_all(self._offsets, queues, limit_s)
+                    await self._initial_offsets.ensure_committed(self._offsets, queues, limit_s)
                 popped = await self._popper.pop(
                     source,
                     subscription,
@@ -409,11 +414,11 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 if isinstance(error, PermissionDeniedError):
                     forbidden = error
                 continue
-            answered = True
+            responded = True
             found = [message for message in popped if self._is_wanted(message, subscription)]
             if found:
                 return found, None
-        return [], forbidden or (None if answered else last)
+        return [], forbidden or (None if responded else last)
 
     def _apply_hooks(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
         """Return the messages that pass the hooks; the others stay unacknowledged."""
@@ -442,84 +447,85 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 "cannot acknowledge a filtered message id=%s error=%s", message.message_id, error
             )
 
-    async def _wait(self, left_s: float) -> Source | None:
+    async def _wait(self, left_s: float) -> PopSource | None:
         """Long-poll all sources and return one that has messages, or `None`."""
         wait_s = min(left_s, self.config.poll_s)
         for source in await self._sources():
             subscription = self._subscription(source)
-            if source not in self._questions and subscription is not None:
-                self._questions[source] = start_task(
+            if source not in self._long_polls and subscription is not None:
+                self._long_polls[source] = start_task(
                     self._popper.wait(source, subscription, wait_s), f"wait {source}"
                 )
-        questions = dict(self._questions)
-        if not questions:  # no subscriptions
+        long_polls = dict(self._long_polls)
+        if not long_polls:  # no subscriptions
             await asyncio.sleep(wait_s)
             return None
         done, _ = await asyncio.wait(
-            questions.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+            long_polls.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
         )
-        hint: Source | None = None
+        hint: PopSource | None = None
         has_failed = False
-        for source, question in questions.items():
-            if question not in done:
+        for source, long_poll in long_polls.items():
+            if long_poll not in done:
                 continue
-            self._questions.pop(source, None)
-            if question.cancelled() or question.exception() is not None:
+            self._long_polls.pop(source, None)
+            if long_poll.cancelled() or long_poll.exception() is not None:
                 has_failed = True
-            elif question.result():
+            elif long_poll.result():
                 hint = source
         if has_failed and hint is None:
             await asyncio.sleep(min(left_s, 0.05))  # the next pop finds the leader
         return hint
 
-    async def _sources(self) -> list[Source]:
+    async def _sources(self) -> list[PopSource]:
         """Return the sources to pop from, rotated round robin."""
-        sources: list[Source] = []
+        sources: list[PopSource] = []
         missing: RouteNotFoundError | None = None
         for topic in self._subscriptions:
             try:
-                sources.extend(await self._places(topic))
+                sources.extend(await self._topic_sources(topic))
             except RouteNotFoundError as error:
                 missing = error
         if not sources and missing is not None:
             raise missing
-        self._turn += 1
-        at = self._turn % max(1, len(sources))
+        self._round_robin += 1
+        at = self._round_robin % max(1, len(sources))
         # Messages that failed in the group's push consumers wait in the retry topic.
-        return sources[at:] + sources[:at] + await self._retry_places()
+        return sources[at:] + sources[:at] + await self._retry_sources()
 
-    async def _places(self, topic: str) -> list[Source]:
+    async def _topic_sources(self, topic: str) -> list[PopSource]:
         route = await self._session.route(topic)
         return [
-            Source(topic, name) for name in sorted({q.broker_name for q in route.subscribe_queues})
+            PopSource(topic, name)
+            for name in sorted({q.broker_name for q in route.subscribe_queues})
         ]
 
-    def _queues(self, source: Source) -> list[MessageQueue]:
+    def _queues(self, source: PopSource) -> list[MessageQueue]:
         route = self._session.routes.route(source.topic)
         queues = () if route is None else route.subscribe_queues
         return [queue for queue in queues if queue.broker_name == source.broker_name]
 
-    async def _retry_places(self) -> list[Source]:
+    async def _retry_sources(self) -> list[PopSource]:
         """Return the sources of the retry topic, which may not exist."""
         topic = self._retry.topic
         now = asyncio.get_running_loop().time()
         if self._session.routes.route(topic) is None:
-            looked = self._retry_looked_s
-            if looked is not None and now - looked < _RETRY_TOPIC_LOOK_S:
+            looked = self._retry_checked_s
+            if looked is not None and now - looked < _RETRY_TOPIC_CHECK_S:
                 return []
-            self._retry_looked_s = now
+            self._retry_checked_s = now
         try:
-            return await self._places(topic)
+            return await self._topic_sources(topic)
         except DLedgerError:
             return []
 
-    def _subscription(self, source: Source) -> Subscription | None:
+    def _subscription(self, source: PopSource) -> Subscription | None:
         if source.topic == self._retry.topic:
             return self._retry
         return self._subscriptions.get(source.topic)
 
-    async def _look_for(self, subscription: Subscription) -> None:
-        await look_for(self._session, subscription.topic)
+    async def _validate(self, subscription: Subscription) -> None:
+        await prefetch_route(self._session, subscription.topic)
         await check_subscription(self._session, self.group, subscription)
 
     def _data(self) -> ConsumerData:
@@ -527,10 +533,10 @@ class AsyncSimpleConsumer(AsyncLifetime):
             group=self.group,
             consume_type="CONSUME_POP",
             consume_from=self._consume_from.value,
-            subscriptions=[wire(entry) for entry in self._subscriptions.values()],
+            subscriptions=[to_subscription_data(entry) for entry in self._subscriptions.values()],
         )
 
-    async def _tell(self) -> None:
+    async def _send_subscriptions(self) -> None:
         if self._member is not None:
             self._member.data, self._member.topics = self._data(), list(self._subscriptions)
             await self._session.heartbeat_now()

@@ -23,10 +23,10 @@ logger = logging.getLogger(__name__)
 
 _CHECK_S = 3.0
 _DIFFERS = ResponseCode.ILLEGAL_OPERATION
-_UNWELCOME = (NotAdmittedError, NotPermittedError)
+_AUTH_ERRORS = (NotAdmittedError, NotPermittedError)
 
 
-def wire(subscription: Subscription) -> SubscriptionData:
+def to_subscription_data(subscription: Subscription) -> SubscriptionData:
     """Convert a subscription to the form used in heartbeats and checks."""
     return SubscriptionData(
         topic=subscription.topic,
@@ -38,7 +38,7 @@ def wire(subscription: Subscription) -> SubscriptionData:
     )
 
 
-async def look_for(session: ClientSession, topic: str) -> None:
+async def prefetch_route(session: ClientSession, topic: str) -> None:
     """Fetch a topic's route, tolerating a missing topic or unreachable nameservers.
 
     Raises:
@@ -46,7 +46,7 @@ async def look_for(session: ClientSession, topic: str) -> None:
     """
     try:
         await session.route(topic)
-    except _UNWELCOME:
+    except _AUTH_ERRORS:
         raise
     except RouteNotFoundError:
         await session.meet_groups()
@@ -68,14 +68,14 @@ async def check_subscription(
         return
     for name in sorted(route.groups):
         try:
-            await _ask(session, group, subscription, name)
+            await _request(session, group, subscription, name)
         except BrokerResponseError:
             raise
         except DLedgerError as error:
             logger.info("cannot validate the subscription broker=%s error=%s", name, error)
 
 
-async def check_agreement(
+async def check_consistent_filters(
     session: ClientSession, group: str, subscriptions: Iterable[Subscription]
 ) -> None:
     """Check that existing members use the same filters and that this client may consume.
@@ -88,13 +88,13 @@ async def check_agreement(
         NotAdmittedError, NotPermittedError: See `check_access`.
     """
     for subscription in subscriptions:
-        error = await _objection(session, group, subscription)
+        error = await _check_with_leader(session, group, subscription)
         differs = isinstance(error, BrokerResponseError) and error.code == _DIFFERS
-        if error is not None and (differs or isinstance(error, _UNWELCOME)):
+        if error is not None and (differs or isinstance(error, _AUTH_ERRORS)):
             raise error
 
 
-async def check_welcome(
+async def check_access(
     session: ClientSession, group: str, subscriptions: Iterable[Subscription]
 ) -> None:
     """Check that the brokers allow this client to consume.
@@ -104,12 +104,12 @@ async def check_welcome(
         NotPermittedError: The user lacks a permission.
     """
     for subscription in subscriptions:
-        error = await _objection(session, group, subscription)
-        if isinstance(error, _UNWELCOME):
+        error = await _check_with_leader(session, group, subscription)
+        if isinstance(error, _AUTH_ERRORS):
             raise error
 
 
-async def _objection(
+async def _check_with_leader(
     session: ClientSession, group: str, subscription: Subscription
 ) -> DLedgerError | None:
     """Check a subscription with the first known leader and return its error, if any."""
@@ -117,7 +117,7 @@ async def _objection(
     for name in sorted(route.groups if route else ()):
         if session.has_leader(name):
             try:
-                await _ask(session, group, subscription, name)
+                await _request(session, group, subscription, name)
             except DLedgerError as error:
                 logger.info("subscription check failed broker=%s error=%s", name, error)
                 return error
@@ -125,14 +125,14 @@ async def _objection(
     return None
 
 
-async def _ask(
+async def _request(
     session: ClientSession, group: str, subscription: Subscription, broker_name: str
 ) -> None:
     body = msgspec.json.encode(
         {
             "clientId": session.client_id,
             "group": group,
-            "subscriptionData": msgspec.to_builtins(wire(subscription)),
+            "subscriptionData": msgspec.to_builtins(to_subscription_data(subscription)),
         }
     )
     code = RequestCode.CHECK_CLIENT_CONFIG

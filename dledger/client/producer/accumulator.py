@@ -49,7 +49,7 @@ _keys = operator.attrgetter("keys")
 _STREAM_COUNT_MIN = 2
 _STREAM_COUNT_MAX = 256
 _STREAM_BYTES_MAX = 256 * 1024
-_STREAM_ANSWER_MAX_S = 0.02
+_STREAM_LATENCY_MAX_S = 0.02
 _KEY_MARK = "UNIQ_KEY\x01"
 _KEY_BYTES = len(f"{_KEY_MARK}{'0' * 32}\x02")  # all generated keys have this size
 
@@ -59,7 +59,7 @@ _ALONE_PROPERTIES = frozenset(
 )
 
 
-def wants_to_be_alone(properties: dict[str, str]) -> bool:
+def needs_own_request(properties: dict[str, str]) -> bool:
     """Return whether a message with these properties needs a request of its own."""
     return bool(properties) and not _ALONE_PROPERTIES.isdisjoint(properties)
 
@@ -107,7 +107,7 @@ class Pending(msgspec.Struct):
         return _FIXED_BYTES + len(self.body) + len(self.properties) + key_bytes
 
 
-def give_keys(items: Sequence[Pending], new_keys: Callable[[int], list[str]]) -> None:
+def assign_keys(items: Sequence[Pending], new_keys: Callable[[int], list[str]]) -> None:
     """Assign a unique key to each item that has none. Retries keep the same key.
 
     Args:
@@ -149,7 +149,7 @@ def encode_elements(items: list[Pending]) -> bytes:
     return b"".join(pieces)
 
 
-def encode_similar(bodies: Sequence[bytes], properties: bytes, keys: Sequence[str]) -> bytes:
+def encode_uniform_batch(bodies: Sequence[bytes], properties: bytes, keys: Sequence[str]) -> bytes:
     """Encode a uniform batch, whose messages differ only in body and key.
 
     The format is that of `encode_elements`.
@@ -185,7 +185,7 @@ def check_properties(properties: bytes) -> bytes:
     return properties
 
 
-class Lane:
+class QueueBuffer:
     """Send buffer of one queue: its pinned messages in order, and at most one request in flight."""
 
     __slots__ = ("busy", "queue", "stored_at", "waiting")
@@ -240,7 +240,7 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
     return batch
 
 
-def allow_time(batch: list[Pending], stored_at: float, now: float, timeout_s: float) -> None:
+def extend_deadlines(batch: list[Pending], stored_at: float, now: float, timeout_s: float) -> None:
     """Extend the deadlines of unsent messages that waited while earlier messages were stored.
 
     A message that cannot be batched may wait behind thousands of requests. Its timeout starts when
@@ -269,7 +269,7 @@ def total_messages(items: Sequence[Pending]) -> int:
     return len(items) + sum([len(item.keys) - 1 for item in items if item.keys])
 
 
-def is_stream(batch: list[Pending], answer_s: float) -> bool:
+def is_stream(batch: list[Pending], latency_s: float) -> bool:
     """Return whether later messages should accumulate until this batch gets its response.
 
     Small requests have a nearly fixed cost on the replicas, and concurrent requests only queue
@@ -285,18 +285,18 @@ def is_stream(batch: list[Pending], answer_s: float) -> bool:
     """
     return (
         _STREAM_COUNT_MIN <= len(batch) <= _STREAM_COUNT_MAX
-        and answer_s <= _STREAM_ANSWER_MAX_S
+        and latency_s <= _STREAM_LATENCY_MAX_S
         and sum([len(item.body) for item in batch]) <= _STREAM_BYTES_MAX
     )
 
 
-def share_count(waiting: int, idle_lanes: int, *, count_min: int, count_max: int) -> int:
+def share_count(waiting: int, idle_count: int, *, count_min: int, count_max: int) -> int:
     """Return how many waiting messages the next idle queue should take.
 
     An even split keeps all queues and broker groups busy. `count_min` prevents batches so small
     that the cost per request dominates.
     """
-    even = -(-waiting // max(idle_lanes, 1))
+    even = -(-waiting // max(idle_count, 1))
     return max(1, min(count_max, max(even, count_min)))
 
 
@@ -331,7 +331,7 @@ class PublishList:
         self.queues = tuple(queues)
         self.broker_names = tuple(dict.fromkeys(queue.broker_name for queue in queues))
         self._topic = topic
-        self._places = {queue: place for place, queue in enumerate(self.queues)}
+        self._indexes = {queue: place for place, queue in enumerate(self.queues)}
         # Iterate in reverse, so that the first broker group with a queue id wins.
         self._by_id = {queue.queue_id: queue for queue in reversed(self.queues)}
         self._by_priority: dict[int, tuple[MessageQueue, ...]] = {}
@@ -341,7 +341,7 @@ class PublishList:
 
     def place(self, queue: MessageQueue) -> int | None:
         """Return the index of a queue in the list, or None if it is absent."""
-        return self._places.get(queue)
+        return self._indexes.get(queue)
 
     def by_priority(self, priority: Priority) -> tuple[MessageQueue, ...]:
         """Return the queue for a priority in each broker group."""
@@ -361,7 +361,7 @@ class PublishList:
             InvalidParameterError: The topic has no such queue. Nothing was sent.
         """
         if isinstance(wanted, MessageQueue):
-            if wanted in self._places:
+            if wanted in self._indexes:
                 return wanted
         elif (queue := self._by_id.get(wanted)) is not None:
             return queue
@@ -388,14 +388,14 @@ Target = MessageQueue | int | Priority | None
 _SPREAD_MIN = 32
 
 
-class TopicLines:
+class TopicAccumulator:
     """The unsent messages of one topic.
 
     Messages that any queue may take wait in `shared`. Pinned messages wait in their `QueueBuffer`,
     or in `_unplaced` until the route contains their queue.
     """
 
-    def __init__(self, name: str, turn: int = 0) -> None:
+    def __init__(self, name: str, start_index: int = 0) -> None:
         """Start the round robin at the given index, modulo the number of queues."""
         self.name = name
         self.route: TopicRoute | None = None
@@ -403,12 +403,12 @@ class TopicLines:
         self.shared: deque[Pending] = deque()
         self._batched = 0  # messages in `shared` minus items, due to explicit batches
         self._unplaced: deque[tuple[Pending, Target, str | None]] = deque()
-        self._buffers: dict[MessageQueue, Lane] = {}
+        self._buffers: dict[MessageQueue, QueueBuffer] = {}
         self._publish = PublishList(name)
-        self._publish_lanes: list[Lane] = []
-        self._ready: dict[MessageQueue, Lane] = {}  # idle buffers with pinned messages
-        self.streams: set[Lane] = set()  # their broker groups get no shared batch for now
-        self._turn = RoundRobin(turn)
+        self._publish_buffers: list[QueueBuffer] = []
+        self._ready: dict[MessageQueue, QueueBuffer] = {}  # idle buffers with pinned messages
+        self.streams: set[QueueBuffer] = set()  # their broker groups get no shared batch for now
+        self._round_robin = RoundRobin(start_index)
         self._stored_at = 0.0
 
     def __repr__(self) -> str:
@@ -420,8 +420,8 @@ class TopicLines:
     @property
     def needs_route(self) -> bool:
         """Whether the route is missing or has no queue for a waiting message."""
-        has_no_lane = bool(self.shared) and not self._publish_lanes
-        return self.route is None or bool(self._unplaced) or has_no_lane
+        has_no_queue = bool(self.shared) and not self._publish_buffers
+        return self.route is None or bool(self._unplaced) or has_no_queue
 
     @property
     def has_more(self) -> bool:
@@ -432,14 +432,14 @@ class TopicLines:
         """Switch to a new route. Buffers of removed queues still send their messages."""
         self.route = route
         self._publish = PublishList(self.name, route.publish_queues)
-        self._publish_lanes = [self.lane(queue) for queue in route.publish_queues]
+        self._publish_buffers = [self.buffer(queue) for queue in route.publish_queues]
 
-    def lane(self, queue: MessageQueue) -> Lane:
+    def buffer(self, queue: MessageQueue) -> QueueBuffer:
         """Return a queue's buffer, creating it if necessary."""
-        lane = self._buffers.get(queue)
-        if lane is None:
-            lane = self._buffers[queue] = Lane(queue)
-        return lane
+        buffer = self._buffers.get(queue)
+        if buffer is None:
+            buffer = self._buffers[queue] = QueueBuffer(queue)
+        return buffer
 
     def place(self, pending: Pending, queue: Target, shard_key: str | None) -> None:
         """Add a message to the shared buffer, to its queue's buffer or to the unplaced list."""
@@ -485,8 +485,8 @@ class TopicLines:
             raise RouteNotFoundError(f"topic {self.name} has no writable queue")
         if shard_key is not None:
             return queue_of_key(queues, shard_key)
-        index = next(self._turn.order(len(queues)))
-        self._turn.taken(index)
+        index = next(self._round_robin.order(len(queues)))
+        self._round_robin.taken(index)
         return queues[index]
 
     def count_min(self, configured: int) -> int:
@@ -533,31 +533,31 @@ class TopicLines:
         self._unplaced.clear()
         return taken
 
-    def take_ready(self) -> list[Lane]:
+    def take_ready(self) -> list[QueueBuffer]:
         """Remove and return the idle buffers with pinned messages, for the caller to send."""
         ready = list(self._ready.values())
         self._ready.clear()
         return ready
 
-    def put_back(self, lane: Lane, batch: list[Pending]) -> None:
+    def put_back(self, buffer: QueueBuffer, batch: list[Pending]) -> None:
         """Return messages to the front of a busy buffer, in order."""
-        lane.waiting.extendleft(reversed(batch))
+        buffer.waiting.extendleft(reversed(batch))
 
-    def stored(self, lane: Lane, now: float) -> None:
+    def stored(self, buffer: QueueBuffer, now: float) -> None:
         """Record a successful send from a buffer."""
-        lane.stored_at = self._stored_at = now
+        buffer.stored_at = self._stored_at = now
 
-    def stored_at(self, lane: Lane, batch: list[Pending]) -> float:
+    def stored_at(self, buffer: QueueBuffer, batch: list[Pending]) -> float:
         """Return the time of the last successful send from the buffer in which `batch` waited."""
-        return lane.stored_at if batch[0].pinned else self._stored_at
+        return buffer.stored_at if batch[0].pinned else self._stored_at
 
-    def settled(self, lane: Lane) -> None:
+    def settled(self, buffer: QueueBuffer) -> None:
         """Mark a busy buffer as idle."""
-        lane.busy = False
-        if lane.waiting:
-            self._ready[lane.queue] = lane
+        buffer.busy = False
+        if buffer.waiting:
+            self._ready[buffer.queue] = buffer
 
-    def free_lanes(self, count_max: int, *conditions: Callable[[str], bool]) -> list[Lane]:
+    def idle_buffers(self, count_max: int, *conditions: Callable[[str], bool]) -> list[QueueBuffer]:
         """Return idle buffers of the preferred broker groups, in round-robin order.
 
         The scan stops early, because a topic may have ten thousand queues. Broker groups with a
@@ -576,31 +576,31 @@ class TopicLines:
                 names = fit
                 break
         if self.streams and count_max == 1 and not self.shared[0].alone:
-            awaited = {lane.queue.broker_name for lane in self.streams}
+            awaited = {buffer.queue.broker_name for buffer in self.streams}
             names = tuple([name for name in names if name not in awaited])
             if not names:
                 return []
-        lanes = self._publish_lanes
+        buffers = self._publish_buffers
         is_any = len(names) == len(self._publish.broker_names)
         idle = (
-            lane
-            for index in self._turn.order(len(lanes))
-            if not (lane := lanes[index]).busy and (is_any or lane.queue.broker_name in names)
+            buffer
+            for index in self._round_robin.order(len(buffers))
+            if not (buffer := buffers[index]).busy and (is_any or buffer.queue.broker_name in names)
         )
         return list(islice(idle, count_max))
 
-    def turn_taken(self, lane: Lane) -> None:
+    def advance_past(self, buffer: QueueBuffer) -> None:
         """Advance the round robin past a buffer that took a batch from the shared buffer."""
-        place = self._publish.place(lane.queue)
+        place = self._publish.place(buffer.queue)
         if place is not None:
-            self._turn.taken(place)
+            self._round_robin.taken(place)
 
-    def has_elsewhere(self, lane: Lane) -> bool:
+    def has_other_broker_group(self, buffer: QueueBuffer) -> bool:
         """Return whether the topic has writable queues in a broker group other than this one."""
-        return any(name != lane.queue.broker_name for name in self._publish.broker_names)
+        return any(name != buffer.queue.broker_name for name in self._publish.broker_names)
 
     def _pin(self, pending: Pending, queue: MessageQueue) -> None:
-        lane = self.lane(queue)
-        lane.waiting.append(pending)
-        if not lane.busy:
-            self._ready[queue] = lane
+        buffer = self.buffer(queue)
+        buffer.waiting.append(pending)
+        if not buffer.busy:
+            self._ready[queue] = buffer

@@ -14,11 +14,11 @@ from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import (
     Pending,
     Priority,
+    assign_keys,
     check_properties,
     encode_elements,
-    encode_similar,
-    give_keys,
-    wants_to_be_alone,
+    encode_uniform_batch,
+    needs_own_request,
 )
 from dledger.codes import PROPERTIES_BYTES_MAX
 from dledger.errors import InvalidParameterError, MessageRejectedError
@@ -108,7 +108,7 @@ def delayed(
     return msgspec.structs.replace(message, properties={**message.properties, name: value})
 
 
-def prioritized(message: Message, priority: int | None, *places: object) -> Message:
+def prioritized(message: Message, priority: int | None, *targets: object) -> Message:
     """Return a copy of the message with a priority, or the message itself if that is None.
 
     Args:
@@ -121,7 +121,7 @@ def prioritized(message: Message, priority: int | None, *places: object) -> Mess
     """
     if priority is None:
         return message
-    if any(place is not None for place in places):
+    if any(place is not None for place in targets):
         raise InvalidParameterError("give a priority, a queue or a shard key, not two of them")
     if type(priority) is not int or not 0 <= priority < _PRIORITY_END:
         raise InvalidParameterError(f"a priority is a whole number from 0, not {priority!r}")
@@ -129,13 +129,13 @@ def prioritized(message: Message, priority: int | None, *places: object) -> Mess
     return msgspec.structs.replace(message, properties=properties)
 
 
-def place_of(message: Message) -> Priority | None:
+def priority_target(message: Message) -> Priority | None:
     """Return the send target for a message's priority, or None if it has no priority."""
     text = message.properties.get(Property.PRIORITY, "")
     return Priority(int(text)) if text.isascii() and text.isdigit() else None
 
 
-def refuse_delay(message: Message) -> None:
+def reject_delay(message: Message) -> None:
     """Reject a delay on a half message, for which brokers would ignore it.
 
     Raises:
@@ -178,9 +178,9 @@ class MessageEncoder:
                 return Pending(future, "", body, tags)
         return self._encode_any(message, future)
 
-    def give_keys(self, items: Sequence[Pending]) -> None:
+    def assign_keys(self, items: Sequence[Pending]) -> None:
         """Assign unique keys to the messages that have none."""
-        give_keys(items, self._unique_keys.take)
+        assign_keys(items, self._unique_keys.take)
 
     def _encode_any(self, message: Message, future: asyncio.Future[Any]) -> Pending:
         """Encode a message without the fast path. See `encode`."""
@@ -195,7 +195,7 @@ class MessageEncoder:
             raise MessageRejectedError(f"message flag {message.flag} does not fit 32 bits")
         key, properties = self._properties(message)
         pending = Pending(future, key, body, properties, message.flag)
-        if message.properties and wants_to_be_alone(message.properties):
+        if message.properties and needs_own_request(message.properties):
             pending.alone = True
         compress_min = self._config.compress_min_bytes
         if compress_min and len(body) >= compress_min:
@@ -215,16 +215,16 @@ class MessageEncoder:
         """
         if not messages:
             raise MessageRejectedError("a batch needs at least one message")
-        similar = self._encode_similar(messages)
-        if similar is not None:
-            body, unique_keys = similar
+        uniform = self._encode_uniform_batch(messages)
+        if uniform is not None:
+            body, unique_keys = uniform
             return Pending(future, "", body, b"", keys=tuple(unique_keys))
         elements: list[Pending] = []
         size = 0
         for message in messages:
             if message.topic != messages[0].topic:
                 raise MessageRejectedError("all messages of a batch must have the same topic")
-            if wants_to_be_alone(message.properties):
+            if needs_own_request(message.properties):
                 raise MessageRejectedError("delayed and transactional messages cannot be batched")
             key, properties = self._properties(message)
             element = Pending(future, key, self._as_bytes(message.body), properties, message.flag)
@@ -235,11 +235,11 @@ class MessageEncoder:
                     "bytes; send it in parts"
                 )
             elements.append(element)
-        self.give_keys(elements)
+        self.assign_keys(elements)
         keys = tuple(element.key for element in elements)
         return Pending(future, "", encode_elements(elements), b"", keys=keys)
 
-    def _encode_similar(self, messages: Sequence[Message]) -> tuple[bytes, list[str]] | None:
+    def _encode_uniform_batch(self, messages: Sequence[Message]) -> tuple[bytes, list[str]] | None:
         """Return the body and keys of a uniform batch, whose messages differ only in their bodies.
 
         Return None if the batch is not uniform or may be too large. The general path then encodes
@@ -267,7 +267,7 @@ class MessageEncoder:
         ):
             return None
         unique_keys = self._unique_keys.take(len(bodies))
-        return encode_similar(bodies, properties, unique_keys), unique_keys
+        return encode_uniform_batch(bodies, properties, unique_keys), unique_keys
 
     def _properties(self, message: Message) -> tuple[str, bytes]:
         """Return the unique key and the encoded properties. The key is "" if assigned later."""

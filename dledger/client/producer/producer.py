@@ -29,18 +29,18 @@ from dledger.client.config import ProducerConfig, nameserver_addresses
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import SendHook, Sends
 from dledger.client.producer.accumulator import (
-    Lane,
     Pending,
+    QueueBuffer,
     Target,
-    TopicLines,
-    allow_time,
+    TopicAccumulator,
+    extend_deadlines,
     is_stream,
     share_count,
     take_batch,
     total_messages,
 )
-from dledger.client.producer.encoding import MessageEncoder, delayed, place_of, prioritized
-from dledger.client.producer.request_reply import Question, send_reply
+from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, priority_target
+from dledger.client.producer.request_reply import RequestExchange, send_reply
 from dledger.client.producer.sender import (
     Attempt,
     BatchSender,
@@ -51,7 +51,7 @@ from dledger.client.producer.sender import (
 )
 from dledger.client.results import ProducerStatistics, SendResult
 from dledger.client.retry import backoff_s
-from dledger.client.tasks import TaskSet, hurry
+from dledger.client.tasks import TaskSet, finish_closing
 from dledger.client.tracing import Tracer
 from dledger.clock import Clock, SystemClock
 from dledger.codes import MessageFlag, RequestCode, ResponseCode
@@ -87,13 +87,13 @@ from dledger.tls.config import TlsConfig, client_tls
 logger = logging.getLogger(__name__)
 
 
-class Result(asyncio.Future[SendResult]):
+class SendFuture(asyncio.Future[SendResult]):
     """Future for the result of a send."""
 
     __slots__ = ()
 
 
-class Sending(Result):
+class CoroutineSendFuture(SendFuture):
     """A `SendFuture` that also acts as a coroutine, until it is first hashed.
 
     `asyncio.wait` and similar functions reject coroutines, but put their arguments into a set
@@ -104,10 +104,10 @@ class Sending(Result):
 
     def __hash__(self) -> int:
         """Convert this object to a plain `SendFuture` and return its hash."""
-        self.__class__ = Result  # type: ignore[assignment]
+        self.__class__ = SendFuture  # type: ignore[assignment]
         return hash(self)
 
-    def send(self, _value: None) -> Sending:
+    def send(self, _value: None) -> CoroutineSendFuture:
         """Resume as a coroutine: yield this future if pending, otherwise finish with its result."""
         if self.done():
             raise StopIteration(self.result())
@@ -122,7 +122,7 @@ class Sending(Result):
         """Close the coroutine. The message is still sent."""
 
 
-_NAMESERVER_PATIENCE_S = 3.0
+_NAMESERVER_RETRY_S = 3.0
 
 
 class AsyncProducer(AsyncLifetime):
@@ -186,27 +186,27 @@ class AsyncProducer(AsyncLifetime):
         self._encoder = MessageEncoder(self.config, self._unique_keys)
         self._sender = BatchSender(self._session, self.config, group, clock)
         self._tracer = Tracer(self._session, group) if self.config.trace else None
-        self._topics: dict[str, TopicLines] = {}
-        self._turn = 0  # first round-robin index of each topic; set by `start`
+        self._topics: dict[str, TopicAccumulator] = {}
+        self._start_index = 0  # first round-robin index of each topic; set by `start`
         self._dirty: dict[str, None] = {}  # topics to dispatch, in order of first message
         self._held_back: dict[str, None] = {}  # topics whose shared buffer found no idle queue
-        self._overflow: deque[tuple[TopicLines, Pending, Target, str | None]] = deque()
+        self._overflow: deque[tuple[TopicAccumulator, Pending, Target, str | None]] = deque()
         self._in_flight = 0
         self._in_flight_bytes = 0
         self._sent = 0
         self._failed = 0
         self._tasks = TaskSet()
         self._idle = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
         self._full = False  # true while `_has_capacity` is cleared
         self._idle.set()
-        self._room.set()
+        self._has_capacity.set()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._now = clock.monotonic  # replaced by the loop's clock in `start`
         self._closing = False
         self._closed_at = self._stored_at = 0.0  # on the loop's clock
         self._end: asyncio.Task[None] | None = None
-        self._absence = "the producer is closed or was not started"
+        self._closed_reason = "the producer is closed or was not started"
 
     def __repr__(self) -> str:
         return (
@@ -229,8 +229,8 @@ class AsyncProducer(AsyncLifetime):
             self._now = self._loop.time
             self._sender.producer_id = producer_id_of(self._unique_keys())
             # Start at a random queue, so that short-lived producers do not all use the first.
-            self._turn = int(self._sender.producer_id, 16)
-            forks.tell_in_child(self)
+            self._start_index = int(self._sender.producer_id, 16)
+            forks.register_fork_handler(self)
             _started.add(self)
             await self._session.start(self._loop_ends)
             if self._tracer is not None:
@@ -262,7 +262,7 @@ class AsyncProducer(AsyncLifetime):
         if self._end is None:
             await self.close()
         else:  # disconnecting resolves every remaining future
-            await hurry(self._end, self._session.close)
+            await finish_closing(self._end, self._session.close)
 
     def interpreter_ends(self) -> None:
         """Warn at interpreter exit if the event loop was closed with messages in flight."""
@@ -274,7 +274,7 @@ class AsyncProducer(AsyncLifetime):
     def forked(self) -> None:
         """Disable the producer in a forked child, leaving its messages to the parent."""
         self._loop, self._closing = None, True
-        self._absence = f"the producer is not usable here: {forks.LEFT_BEHIND}"
+        self._closed_reason = f"the producer is not usable here: {forks.USED_AFTER_FORK}"
 
     # --- sending ------------------------------------------------------------------------------
 
@@ -326,10 +326,10 @@ class AsyncProducer(AsyncLifetime):
             A result means that the message is committed, on the disks of a majority of replicas.
         """
         if self._loop is None or self._closing:
-            refused = Sending(loop=asyncio.get_running_loop())
-            refused.set_exception(ClientClosedError(self._absence))
+            refused = CoroutineSendFuture(loop=asyncio.get_running_loop())
+            refused.set_exception(ClientClosedError(self._closed_reason))
             return refused
-        future = Sending(loop=self._loop)
+        future = CoroutineSendFuture(loop=self._loop)
         try:
             if delay is not None or deliver_at is not None:
                 message = delayed(message, delay, deliver_at)
@@ -338,11 +338,11 @@ class AsyncProducer(AsyncLifetime):
             if self._sends is not None:
                 [message] = self._hooked([message], future)
             if queue is None and shard_key is None and message.properties:
-                queue = place_of(message)
+                queue = priority_target(message)
             pending = self._encoder.encode(message, future)
             self._accept(message.topic, pending, queue, shard_key)
             if self._tracer is not None:
-                self._encoder.give_keys((pending,))
+                self._encoder.assign_keys((pending,))
                 self._tracer.sending(message, pending.key, future)
         except DLedgerError as error:
             future.set_exception(error)
@@ -369,7 +369,7 @@ class AsyncProducer(AsyncLifetime):
             if self._sends is not None:
                 [message] = self._hooked([message], future, is_half=True)
             pending = self._encoder.encode(message, future)
-            self._encoder.give_keys((pending,))
+            self._encoder.assign_keys((pending,))
             pending.properties += encode_properties(extra)
             pending.sys_flag |= int(MessageFlag.TRANSACTION_PREPARED)
             pending.alone = True
@@ -434,7 +434,7 @@ class AsyncProducer(AsyncLifetime):
             [message] = self._hooked([message], unknown)
             unknown.set_result([])
         pending = self._encoder.encode(message, future)
-        self._encoder.give_keys((pending,))
+        self._encoder.assign_keys((pending,))
         future.cancel()
         topic = self._topic(message.topic)
         route = await self._session.route(
@@ -442,7 +442,7 @@ class AsyncProducer(AsyncLifetime):
         )
         topic.use(route)
         if queue is None and shard_key is None:
-            queue = place_of(message)
+            queue = priority_target(message)
         target = topic.choose(queue, shard_key)
         deadline = loop.time() + self.config.send_timeout_s
         address = await self._session.leader(target.broker_name, deadline)
@@ -470,8 +470,8 @@ class AsyncProducer(AsyncLifetime):
             The request is stored like any other message. The reply is not stored.
         """
         self._check_open()
-        question = Question(self._session, message, timeout_s)
-        return await question.ask(self.send, guess_queues=self.config.default_topic_queue_count)
+        exchange = RequestExchange(self._session, message, timeout_s)
+        return await exchange.run(self.send, guess_queues=self.config.default_topic_queue_count)
 
     async def reply(
         self, request: ReceivedMessage, body: bytes, *, properties: dict[str, str] | None = None
@@ -531,8 +531,8 @@ class AsyncProducer(AsyncLifetime):
 
         Call this before `send` to apply backpressure when you do not await each result.
         """
-        while not self._room.is_set() and not self._closing:
-            await self._room.wait()
+        while not self._has_capacity.is_set() and not self._closing:
+            await self._has_capacity.wait()
 
     def flush(self) -> None:
         """Dispatch buffered messages now, without waiting for larger batches.
@@ -586,7 +586,7 @@ class AsyncProducer(AsyncLifetime):
 
     def _check_open(self) -> asyncio.AbstractEventLoop:
         if self._loop is None or self._closing:
-            raise ClientClosedError(self._absence)
+            raise ClientClosedError(self._closed_reason)
         return self._loop
 
     def _hooked(
@@ -597,11 +597,11 @@ class AsyncProducer(AsyncLifetime):
             return messages
         return self._sends.begin(messages, self._session.client_id, future, is_half=is_half)
 
-    def _topic(self, name: str) -> TopicLines:
+    def _topic(self, name: str) -> TopicAccumulator:
         topic = self._topics.get(name)
         if topic is None:
             validate_topic(name)
-            topic = self._topics[name] = TopicLines(name, self._turn)
+            topic = self._topics[name] = TopicAccumulator(name, self._start_index)
         return topic
 
     def _accept(self, name: str, pending: Pending, queue: Target, shard_key: str | None) -> None:
@@ -618,7 +618,7 @@ class AsyncProducer(AsyncLifetime):
         self._overflow.append((topic, pending, queue, shard_key))
 
     def _admit(
-        self, topic: TopicLines, pending: Pending, queue: Target, shard_key: str | None
+        self, topic: TopicAccumulator, pending: Pending, queue: Target, shard_key: str | None
     ) -> None:
         config = self.config
         since = max(self._closed_at, self._stored_at) if self._closing else self._now()
@@ -631,7 +631,7 @@ class AsyncProducer(AsyncLifetime):
         size = self._in_flight_bytes = self._in_flight_bytes + len(pending.body)
         if count >= config.in_flight_max or size >= config.in_flight_bytes_max:
             self._full = True
-            self._room.clear()
+            self._has_capacity.clear()
         dirty = self._dirty
         if not dirty:
             self._idle.clear()
@@ -646,7 +646,7 @@ class AsyncProducer(AsyncLifetime):
         if dirty:
             self._session.remoting.flush()
 
-    def _dispatch(self, topic: TopicLines) -> None:
+    def _dispatch(self, topic: TopicAccumulator) -> None:
         """Start a batch on every idle queue of the topic for which messages are waiting."""
         route = self._session.routes.route(topic.name)
         if route is not None and route is not topic.route:
@@ -655,52 +655,54 @@ class AsyncProducer(AsyncLifetime):
             topic.resolving = True
             self._tasks.spawn(self._resolve(topic), f"route of {topic.name}")
         config = self.config
-        for lane in topic.take_ready():
+        for buffer in topic.take_ready():
             batch = take_batch(
-                lane.waiting, count_max=config.batch_messages_max, bytes_max=config.batch_bytes_max
+                buffer.waiting,
+                count_max=config.batch_messages_max,
+                bytes_max=config.batch_bytes_max,
             )
-            self._start(topic, lane, batch)
+            self._start(topic, buffer, batch)
         count_min = topic.count_min(config.batch_messages_min)
         while topic.shared:
             # The waiting messages cannot fill batches for more queues than this.
             useful = -(-topic.waiting // count_min)
-            lanes = topic.free_lanes(useful, self._sender.is_quick, self._session.has_leader)
-            if not lanes:
+            buffers = topic.idle_buffers(useful, self._sender.is_healthy, self._session.has_leader)
+            if not buffers:
                 self._held_back[topic.name] = None
                 return
             share = share_count(
                 topic.waiting,
-                len(lanes),
+                len(buffers),
                 count_min=count_min,
                 count_max=config.batch_messages_max,
             )
-            topic.turn_taken(lanes[0])
+            topic.advance_past(buffers[0])
             batch = topic.take_batch(count_max=share, bytes_max=config.batch_bytes_max)
-            if is_stream(batch, self._sender.answer_s.get(lanes[0].queue.broker_name, math.inf)):
-                topic.streams.add(lanes[0])
-            self._start(topic, lanes[0], batch)
+            if is_stream(batch, self._sender.latency_s.get(buffers[0].queue.broker_name, math.inf)):
+                topic.streams.add(buffers[0])
+            self._start(topic, buffers[0], batch)
 
-    async def _resolve(self, topic: TopicLines) -> None:
+    async def _resolve(self, topic: TopicAccumulator) -> None:
         """Refresh the route, and fail the messages for which it still has no queue."""
         try:
-            route = await self._ask_route(topic)
+            route = await self._request_route(topic)
         except DLedgerError as error:
-            self._refuse_all(topic.take_unroutable(), error)
+            self._fail_unsent(topic.take_unroutable(), error)
             return
         finally:
             topic.resolving = False
         topic.use(route)
-        for pending, refusal in topic.place_unplaced():
-            self._refuse_all([pending], refusal)
+        for pending, rejection in topic.place_unplaced():
+            self._fail_unsent([pending], rejection)
         if topic.shared and not route.publish_queues:
-            refusal = RouteNotFoundError(f"topic {topic.name} has no writable queue")
-            self._refuse_all(topic.take_unroutable(), refusal)
+            rejection = RouteNotFoundError(f"topic {topic.name} has no writable queue")
+            self._fail_unsent(topic.take_unroutable(), rejection)
         self._dispatch(topic)
 
-    async def _ask_route(self, topic: TopicLines) -> TopicRoute:
+    async def _request_route(self, topic: TopicAccumulator) -> TopicRoute:
         """Fetch a topic's route, retrying briefly while the nameservers are unreachable."""
         loop = self._running_loop
-        give_up = loop.time() + min(self.config.send_timeout_s, _NAMESERVER_PATIENCE_S)
+        give_up = loop.time() + min(self.config.send_timeout_s, _NAMESERVER_RETRY_S)
         failures = 0
         while True:
             try:
@@ -717,66 +719,72 @@ class AsyncProducer(AsyncLifetime):
                     raise
             await asyncio.sleep(backoff_s(failures, 0.05, 0.5))
 
-    def _start(self, topic: TopicLines, lane: Lane, batch: list[Pending]) -> None:
-        lane.busy = True
-        self._encoder.give_keys(batch)
-        stored_at = topic.stored_at(lane, batch)
-        allow_time(batch, stored_at, self._now(), self.config.send_timeout_s)
+    def _start(self, topic: TopicAccumulator, buffer: QueueBuffer, batch: list[Pending]) -> None:
+        buffer.busy = True
+        self._encoder.assign_keys(batch)
+        stored_at = topic.stored_at(buffer, batch)
+        extend_deadlines(batch, stored_at, self._now(), self.config.send_timeout_s)
 
         def ended(found: Attempt | Outcome | None) -> None:
-            if lane in topic.streams:  # run after the woken callers, which often send again
-                self._running_loop.call_soon(self._go_on_behind, topic, lane)
+            if buffer in topic.streams:  # run after the woken callers, which often send again
+                self._running_loop.call_soon(self._resume_stream, topic, buffer)
             if isinstance(found, Outcome):
-                self._settle(topic, lane, found)
+                self._complete_batch(topic, buffer, found)
                 return
-            name = f"send {topic.name}/{lane.queue.queue_id}"
-            self._tasks.spawn(self._run(topic, lane, batch, found), name)
+            name = f"send {topic.name}/{buffer.queue.queue_id}"
+            self._tasks.spawn(self._run(topic, buffer, batch, found), name)
 
-        if not self._sender.begin(lane.queue, batch, ended):
+        if not self._sender.begin(buffer.queue, batch, ended):
             ended(None)
 
-    def _go_on_behind(self, topic: TopicLines, lane: Lane) -> None:
+    def _resume_stream(self, topic: TopicAccumulator, buffer: QueueBuffer) -> None:
         """Dispatch the messages that accumulated during a first attempt. Retries hold none back."""
-        topic.streams.discard(lane)
+        topic.streams.discard(buffer)
         if topic.shared:
             self._dispatch(topic)
 
     async def _run(
-        self, topic: TopicLines, lane: Lane, batch: list[Pending], attempt: Attempt | None
+        self,
+        topic: TopicAccumulator,
+        buffer: QueueBuffer,
+        batch: list[Pending],
+        attempt: Attempt | None,
     ) -> None:
         try:
             outcome = await self._sender.deliver(
-                lane.queue, batch, may_leave=topic.has_elsewhere(lane), attempt=attempt
+                buffer.queue, batch, may_leave=topic.has_other_broker_group(buffer), attempt=attempt
             )
         except (Exception, asyncio.CancelledError) as error:
             # A bug or an external cancellation must not leave the callers waiting forever.
-            logger.exception("send failed unexpectedly queue=%s", lane.queue)
+            logger.exception("send failed unexpectedly queue=%s", buffer.queue)
             if not isinstance(error, Exception):
                 error = SendFailedError("cancelled", attempts=1, outcome_unknown_attempts=1)
             outcome = Outcome(done=batch)
             for item in batch:
                 if not item.future.done():
                     item.future.set_exception(error)
-        self._settle(topic, lane, outcome)
+        self._complete_batch(topic, buffer, outcome)
 
-    def _settle(self, topic: TopicLines, lane: Lane, outcome: Outcome) -> None:
+    def _complete_batch(
+        self, topic: TopicAccumulator, buffer: QueueBuffer, outcome: Outcome
+    ) -> None:
         """Process the outcome of a batch and dispatch the next messages."""
         if outcome.again:
             if outcome.again[0].pinned:
-                topic.put_back(lane, outcome.again)
+                topic.put_back(buffer, outcome.again)
             else:
                 topic.return_batch(outcome.again)
-        topic.settled(lane)
+        topic.settled(buffer)
         if outcome.sent:
             self._stored_at = self._now()
-            topic.stored(lane, self._stored_at)
+            topic.stored(buffer, self._stored_at)
         self._sent += outcome.sent
         self._failed += total_messages(outcome.done) - outcome.sent
         self._release(outcome.done)
         if topic.has_more:
             self._dispatch(topic)
 
-    def _refuse_all(self, items: list[Pending], error: DLedgerError) -> None:
+    def _fail_unsent(self, items: list[Pending], error: DLedgerError) -> None:
         """Fail messages that were never sent."""
         for item in items:
             if not item.future.done():
@@ -793,7 +801,7 @@ class AsyncProducer(AsyncLifetime):
             and self._in_flight_bytes < config.in_flight_bytes_max
         ):
             self._full = False
-            self._room.set()
+            self._has_capacity.set()
         overflow = self._overflow
         while overflow and not self._full:
             self._admit(*overflow.popleft())

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from dledger.client.cluster.replies import Requests
+from dledger.client.cluster.replies import PendingReplies
 from dledger.client.cluster.session import ClientSession
 from dledger.client.results import SendResult
 from dledger.codes import RequestCode
@@ -77,18 +77,18 @@ def reply_topic(request: ReceivedMessage) -> str:
     return f"{cluster}_REPLY_TOPIC"
 
 
-class Question:
+class RequestExchange:
     """One request message and the wait for its reply."""
 
     def __init__(self, session: ClientSession, message: Message, timeout_s: float) -> None:
         if session.requests is None:
-            session.requests = Requests(session.client_id)
+            session.requests = PendingReplies(session.client_id)
         self._session = session
         self._requests = session.requests
         self._timeout_s = timeout_s
         self._name, self._message = self._requests.open(message, timeout_s)
 
-    async def ask(
+    async def run(
         self, send: Callable[[Message], Awaitable[SendResult]], *, guess_queues: int
     ) -> ReceivedMessage:
         """Send the request and return the reply. Call this only once.
@@ -99,7 +99,7 @@ class Question:
         """
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._be_known(guess_queues)
+                await self._register(guess_queues)
                 result = await send(self._message)
                 if result.attempts > 1:
                     # A retry may have reached a new leader, where this client is not registered.
@@ -111,7 +111,7 @@ class Question:
         finally:
             self._requests.close(self._name)
 
-    async def _be_known(self, guess_queues: int) -> None:
+    async def _register(self, guess_queues: int) -> None:
         """Register with the topic's leaders, so that they can push the reply to this client."""
         route = await self._session.route(self._message.topic, guess_queues=guess_queues)
         deadline = asyncio.get_running_loop().time() + self._timeout_s

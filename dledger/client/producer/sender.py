@@ -40,7 +40,7 @@ from dledger.client.cluster.session import SILENCE_S, ClientSession
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import Pending, encode_elements, total_messages
 from dledger.client.results import SendResult
-from dledger.client.retry import AT_ONCE_MAX, Step, backoff_s, judge
+from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error
 from dledger.clock import Clock
 from dledger.codes import (
     AUTO_CREATE_TOPIC,
@@ -62,7 +62,7 @@ from dledger.errors import (
 from dledger.message import get_property
 from dledger.model import MessageQueue, SendStatus
 from dledger.remoting.commands import Command
-from dledger.remoting.connection import Asked
+from dledger.remoting.connection import PendingRequest
 from dledger.remoting.errors import response_error
 
 logger = logging.getLogger(__name__)
@@ -101,12 +101,12 @@ class Attempt:
         self.address = address
         self.began = began  # on the loop's clock
         self._on_end = on_end
-        self._asked: Asked | None = None
+        self._asked: PendingRequest | None = None
         self._waiter: asyncio.Future[Command] | None = None
         self._response: Command | None = None
         self._error: DLedgerError | None = None
 
-    def sent(self, asked: Asked) -> None:
+    def sent(self, asked: PendingRequest) -> None:
         """Record the handle of the request in flight."""
         self._asked = asked
 
@@ -116,18 +116,18 @@ class Attempt:
         if self._waiter is None:
             self._on_end(self, response)
         else:
-            self._tell(self._waiter)
+            self._resolve(self._waiter)
 
     def wait(self) -> asyncio.Future[Command]:
         """Return a future for the response. Cancelling the future abandons the attempt."""
         waiter = self._waiter = asyncio.get_running_loop().create_future()
         if self._response is not None or self._error is not None:
-            self._tell(waiter)
+            self._resolve(waiter)
         elif self._asked is not None:
             waiter.add_done_callback(self._given_up)
         return waiter
 
-    def _tell(self, waiter: asyncio.Future[Command]) -> None:
+    def _resolve(self, waiter: asyncio.Future[Command]) -> None:
         if waiter.done():
             return
         if self._response is not None:
@@ -142,10 +142,10 @@ class Attempt:
 
 # Loop iterations from a response to the next request: callers wake and send, their messages are
 # batched, and the requests are written.
-LOOP_TURNS = 4
+PACING_ITERATIONS = 4
 
 
-class Turns:
+class ResponsePacer:
     """Scheduler that runs callbacks in order, `PACING_ITERATIONS` loop iterations apart."""
 
     def __init__(self) -> None:
@@ -157,14 +157,14 @@ class Turns:
         if self._left:
             self._waiting.append(function)
             return
-        self._left = LOOP_TURNS
+        self._left = PACING_ITERATIONS
         asyncio.get_running_loop().call_soon(self._pass_on)
         function()
 
     def _pass_on(self) -> None:
         self._left -= 1
         if not self._left and self._waiting:
-            self._left = LOOP_TURNS
+            self._left = PACING_ITERATIONS
             self._waiting.popleft()()
         if self._left:
             asyncio.get_running_loop().call_soon(self._pass_on)
@@ -172,7 +172,7 @@ class Turns:
 
 # Pairs of minimum response latency and isolation period, in seconds.
 _WAITS_S = ((15.0, 30.0), (3.0, 10.0), (2.0, 6.0), (1.0, 5.0), (0.55, 2.0))
-NO_ANSWER_S = 3.0  # the latency assumed for a missing response
+NO_RESPONSE_S = 3.0  # the latency assumed for a missing response
 
 
 class Isolation:
@@ -287,14 +287,14 @@ class BatchSender:
         self._sequences: dict[MessageQueue, int] = {}
         self._isolation = Isolation()
         self._versions = BrokerVersions(session)
-        self._plain: set[str] = set()  # broker groups that do not deduplicate
+        self._without_deduplication: set[str] = set()  # broker groups that do not deduplicate
         self._config = config
         self._group = group
         self._clock = clock
         self._attempts: dict[Attempt, Ended] = {}  # fast-path attempts, oldest first
-        self._looks = False  # one timer covers all fast-path attempts
-        self._turns = Turns()
-        self.answer_s: dict[str, float] = {}  # last response latency by broker group
+        self._timer_running = False  # one timer covers all fast-path attempts
+        self._pacer = ResponsePacer()
+        self.latency_s: dict[str, float] = {}  # last response latency by broker group
         self.requests = 0
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
@@ -331,9 +331,9 @@ class BatchSender:
             attempt.sent(connection.ask(*request, attempt.end))
         except DLedgerError as error:
             attempt.end(None, error)
-        if not self._looks:
-            self._looks = True
-            loop.call_later(SILENCE_S, self._look_for_silent)
+        if not self._timer_running:
+            self._timer_running = True
+            loop.call_later(SILENCE_S, self._check_slow_attempts)
         return True
 
     def _attempt_ended(self, attempt: Attempt, response: Command | None) -> None:
@@ -343,13 +343,13 @@ class BatchSender:
         if response is None or response.code not in STATUS:
             ended(attempt)
             return
-        self._note_answer(attempt.queue, attempt.address, response, attempt.began)
+        self._record_response(attempt.queue, attempt.address, response, attempt.began)
         if total_messages(attempt.batch) < _MANY:
-            self._hand_out(attempt, response, ended)
+            self._complete_attempt(attempt, response, ended)
         else:
-            self._turns.call(functools.partial(self._hand_out, attempt, response, ended))
+            self._pacer.call(functools.partial(self._complete_attempt, attempt, response, ended))
 
-    def _hand_out(self, attempt: Attempt, response: Command, ended: Ended) -> None:
+    def _complete_attempt(self, attempt: Attempt, response: Command, ended: Ended) -> None:
         outcome: Attempt | Outcome = attempt
         try:
             outcome = self._succeed(attempt.queue, attempt.batch, response)
@@ -358,17 +358,17 @@ class BatchSender:
             logger.exception("failed to process a send response queue=%s", attempt.queue)
         ended(outcome)
 
-    def _look_for_silent(self) -> None:
+    def _check_slow_attempts(self) -> None:
         """Pass attempts older than `SILENCE_S` to their callbacks, so that tasks take over."""
         loop = asyncio.get_running_loop()
         while self._attempts:
             attempt = next(iter(self._attempts))
             due = attempt.began + SILENCE_S
             if due > loop.time():
-                loop.call_at(due, self._look_for_silent)
+                loop.call_at(due, self._check_slow_attempts)
                 return
             self._attempts.pop(attempt)(attempt)
-        self._looks = False
+        self._timer_running = False
 
     async def deliver(
         self,
@@ -393,7 +393,7 @@ class BatchSender:
             # Check the raw bytes first, because few messages are delayed.
             may_wait = not is_batch and b"TIMER_D" in batch[0].properties
             if may_wait and await self._would_be_early(queue.broker_name, batch[0]):
-                return self._fail(batch, levels_only(queue.broker_name))
+                return self._fail(batch, unsupported_delay_error(queue.broker_name))
             request = self._make_request(queue, batch, is_batch=is_batch)
         else:
             request = attempt.request
@@ -403,10 +403,10 @@ class BatchSender:
         failures = hints = 0
         loop = asyncio.get_running_loop()
         # An attempt without enough time would turn a definite failure into an unknown outcome.
-        room_s = min(_ATTEMPT_MIN_S, self._config.send_timeout_s / 4)
+        attempt_min_s = min(_ATTEMPT_MIN_S, self._config.send_timeout_s / 4)
         while True:
             deadline = batch[0].deadline
-            over = loop.time() + room_s
+            over = loop.time() + attempt_min_s
             if bound:
                 deadline = max(item.deadline for item in batch)
                 self._fail([item for item in batch if item.deadline <= over], error)
@@ -414,18 +414,20 @@ class BatchSender:
                 return self._expire(batch, error, over)
             try:
                 address = (attempt and attempt.address) or await self._session.leader(
-                    queue.broker_name, deadline - room_s, confirm=hints >= _NOT_LEADER_HINTS_MAX
+                    queue.broker_name,
+                    deadline - attempt_min_s,
+                    confirm=hints >= _NOT_LEADER_HINTS_MAX,
                 )
             except DLedgerError as exc:
                 error = exc if not failures else error
-                if loop.time() < deadline - room_s:
+                if loop.time() < deadline - attempt_min_s:
                     return self._fail(batch, error)  # a permanent error, such as a closed client
                 continue
             begun, attempt = attempt, None
             self.requests += begun is None
             self.retries += failures > 0
             try:
-                response = await self._ask(queue, address, request, deadline, begun)
+                response = await self._run_attempt(queue, address, request, deadline, begun)
                 if response.code in STATUS:
                     self.hindrance = ""
                     return self._succeed(queue, batch, response)
@@ -433,24 +435,24 @@ class BatchSender:
             except DLedgerError as exc:
                 self._session.note_failure(queue.broker_name, address, exc)
                 if isinstance(exc, RequestTimeoutError):
-                    self._isolation.note(queue.broker_name, NO_ANSWER_S, loop.time())
+                    self._isolation.note(queue.broker_name, NO_RESPONSE_S, loop.time())
                 error = exc
             failures += 1
             self.hindrance = str(error)
-            verdict = judge(error)
-            self._count(batch, verdict.definite)
-            bound = bound or (not verdict.definite and self._recognises(queue.broker_name))
-            if not verdict.definite and not self._config.retry_unknown:
+            decision = classify_error(error)
+            self._count(batch, decision.definite)
+            bound = bound or (not decision.definite and self._deduplicates(queue.broker_name))
+            if not decision.definite and not self._config.retry_unknown:
                 return self._fail(batch, error)
             is_hint = self._session.known_leader(queue.broker_name) != address
-            hints = hints + 1 if is_hint and verdict.step is Step.FIND_LEADER else 0
-            if verdict.step is Step.GIVE_UP:
+            hints = hints + 1 if is_hint and decision.step is Step.FIND_LEADER else 0
+            if decision.step is Step.GIVE_UP:
                 if len(batch) > 1 and not bound:
                     return await self._one_by_one(queue, batch, may_leave=may_leave)
                 return self._fail(batch, error)
-            if verdict.step is Step.ELSEWHERE and not self._may_be_refused_again(batch):
+            if decision.step is Step.ELSEWHERE and not self._count_rejection(batch):
                 return self._fail(batch, error)
-            elsewhere = await self._prepare_retry(queue, verdict.step, address, batch[0], deadline)
+            elsewhere = await self._prepare_retry(queue, decision.step, address, batch[0], deadline)
             if elsewhere and may_leave and not bound:
                 return Outcome(again=batch)
 
@@ -467,7 +469,7 @@ class BatchSender:
             header[EXT_SEQUENCE] = self._take_sequence(queue, total_messages(batch))
         return code, header, body
 
-    async def _ask(
+    async def _run_attempt(
         self,
         queue: MessageQueue,
         address: str,
@@ -491,18 +493,18 @@ class BatchSender:
             except TimeoutError:
                 text = f"no response from {address} to request {request[0]} within {left:g} s"
                 raise RequestTimeoutError(text) from None
-        self._note_answer(queue, address, response, began)
+        self._record_response(queue, address, response, began)
         return response
 
-    def _note_answer(
+    def _record_response(
         self, queue: MessageQueue, address: str, response: Command, began: float
     ) -> None:
         now = asyncio.get_running_loop().time()
         self._session.note_answer(queue.broker_name, address, response)
         self._isolation.note(queue.broker_name, now - began, now)
-        self.answer_s[queue.broker_name] = now - began
+        self.latency_s[queue.broker_name] = now - began
 
-    def _may_be_refused_again(self, batch: list[Pending]) -> bool:
+    def _count_rejection(self, batch: list[Pending]) -> bool:
         """Count a rejection and return whether `refusals_max` allows another attempt."""
         if max(item.refusals for item in batch) >= self._config.refusals_max:
             return False
@@ -510,7 +512,7 @@ class BatchSender:
             item.refusals += 1
         return True
 
-    def is_quick(self, broker_name: str) -> bool:
+    def is_healthy(self, broker_name: str) -> bool:
         """Return whether a broker group has a known leader and is not isolated as slow."""
         if not self._session.has_leader(broker_name):
             return False
@@ -532,9 +534,9 @@ class BatchSender:
         self._sequences[queue] = first + count
         return first
 
-    def _recognises(self, broker_name: str) -> bool:
+    def _deduplicates(self, broker_name: str) -> bool:
         """Return whether retries are deduplicated. Assume so until a response shows otherwise."""
-        return self._config.idempotent and broker_name not in self._plain
+        return self._config.idempotent and broker_name not in self._without_deduplication
 
     async def _prepare_retry(
         self, queue: MessageQueue, step: Step, address: str, first: Pending, deadline: float
@@ -554,11 +556,11 @@ class BatchSender:
             if leader != address:
                 if leader is None:
                     self._session.seek_leader(name)
-                if first.attempts > AT_ONCE_MAX:
+                if first.attempts > IMMEDIATE_RETRIES_MAX:
                     await self._pause(first.attempts, deadline)
                 return leader is None
             # The leader accepts no writes, for example because its disk is full.
-            self._isolation.note(name, NO_ANSWER_S, asyncio.get_running_loop().time())
+            self._isolation.note(name, NO_RESPONSE_S, asyncio.get_running_loop().time())
         elif step is Step.ELSEWHERE:
             self._session.refresh_soon(queue.topic)
         await self._pause(first.attempts, deadline)
@@ -605,7 +607,7 @@ class BatchSender:
         count = total_messages(batch)
         recognised = ext.get(EXT_DEDUPLICATED)
         if recognised is None:
-            self._plain.add(queue.broker_name)
+            self._without_deduplication.add(queue.broker_name)
         twice = recognised is None or not self._config.idempotent
         again = recognised == "1"
         if len(ids) != count:
@@ -671,7 +673,7 @@ class BatchSender:
         return outcome
 
 
-def levels_only(broker_name: str) -> MessageRejectedError:
+def unsupported_delay_error(broker_name: str) -> MessageRejectedError:
     """Return the error for a timed message to Apache RocketMQ before 5.0."""
     return MessageRejectedError(
         f"{broker_name} supports delays by level only: set the property DELAY to 1..18"
@@ -682,7 +684,7 @@ def final_error(item: Pending, error: DLedgerError) -> DLedgerError:
     """Return the exception for a message whose last attempt failed with `error`."""
     if item.attempts == 0 and error.definite:
         return error
-    refused = judge(error).step in (Step.GIVE_UP, Step.ELSEWHERE)
+    refused = classify_error(error).step in (Step.GIVE_UP, Step.ELSEWHERE)
     if refused and isinstance(error, BrokerResponseError) and item.unknown == 0:
         return type(error)(error.code, error.remark, address=error.address)
     failed = SendFailedError(

@@ -19,7 +19,7 @@ import msgspec
 from dledger.client.config import ProducerConfig, one_of
 from dledger.client.hooks import SendHook
 from dledger.client.producer.accumulator import Target
-from dledger.client.producer.encoding import refuse_delay
+from dledger.client.producer.encoding import reject_delay
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
 from dledger.clock import Clock
@@ -43,7 +43,7 @@ from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
 
-CHECKS_AT_ONCE_MAX = 256
+CHECKS_PENDING_MAX = 256
 _CHECKS_RUNNING_MAX = 16
 _CLOSE_CHECKS_S = 3.0
 
@@ -132,9 +132,9 @@ class AsyncTransactionProducer(AsyncLifetime):
             unique_keys=unique_keys,
         )
         self._session = self._producer.session
-        self._session.request_handlers[RequestCode.CHECK_TRANSACTION_STATE] = self._asked
+        self._session.request_handlers[RequestCode.CHECK_TRANSACTION_STATE] = self._on_check_request
         self._checks: set[asyncio.Task[None]] = set()
-        self._room = asyncio.Semaphore(_CHECKS_RUNNING_MAX)
+        self._check_slots = asyncio.Semaphore(_CHECKS_RUNNING_MAX)
 
     def __repr__(self) -> str:
         return f"<AsyncTransactionProducer {self._producer!r}>"
@@ -207,7 +207,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         """Store only the half message. Call `finish` afterwards. See `send` for the arguments."""
         if immunity_s is not None and immunity_s < 0:
             raise InvalidParameterError("immunity_s must not be negative")
-        refuse_delay(message)  # Apache RocketMQ would drop the delay
+        reject_delay(message)  # Apache RocketMQ would drop the delay
         extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: self.group}
         if immunity_s is not None:
             extra[Property.CHECK_IMMUNITY_SECONDS] = str(immunity_s)
@@ -243,8 +243,8 @@ class AsyncTransactionProducer(AsyncLifetime):
 
     # --- checks -------------------------------------------------------------------------------
 
-    def _asked(self, connection: ClientConnection, command: Command) -> None:
-        if len(self._checks) >= CHECKS_AT_ONCE_MAX:
+    def _on_check_request(self, connection: ClientConnection, command: Command) -> None:
+        if len(self._checks) >= CHECKS_PENDING_MAX:
             logger.warning("transaction check deferred: %d are in flight", len(self._checks))
             return  # the broker repeats the check
         task = start_task(self._check(connection, command))
@@ -252,7 +252,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         task.add_done_callback(self._checks.discard)
 
     async def _check(self, connection: ClientConnection, command: Command) -> None:
-        async with self._room:
+        async with self._check_slots:
             ext = command.ext
             try:
                 message = decode_stored(command.body, broker_name=ext.get("bname", ""))

@@ -9,11 +9,11 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
 from dledger.client.admin.users import Users
 from dledger.client.config import AdminConfig
-from dledger.client.sync.background_loop import BackgroundLoop, SyncFront
+from dledger.client.sync.background_loop import BackgroundLoop, BlockingClient
 from dledger.client.sync.wrappers import arguments_of, blocking
 
 
-class Admin(SyncFront[AsyncAdmin]):
+class Admin(BlockingClient[AsyncAdmin]):
     """A blocking client that administers a cluster. See `AsyncAdmin`.
 
     Use it as `with Admin(...) as admin`, or call `start` and `close`.

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TypeVar
 
-from dledger.client.application import MOMENT_S, SIGNALS
+from dledger.client.application import EXIT_GRACE_S, SIGNALS
 from dledger.client.handler_validation import check_handler
-from dledger.client.sync.primitives import Gate
+from dledger.client.sync.primitives import OneShotEvent
 from dledger.client.sync.push_consumer import BatchHandler, Handler, PushConsumer
 from dledger.runtime.lifecycle import Lifetime
 
@@ -39,7 +39,7 @@ class Application:
         self._works: list[Callable[[], object]] = []
         self._errors: list[BaseException] = []
         self._left: deque[None] = deque()  # one item per running consumer
-        self._gates: deque[Gate] = deque()
+        self._waiters: deque[OneShotEvent] = deque()
         self._is_stopping = False
 
     def __repr__(self) -> str:
@@ -85,7 +85,7 @@ class Application:
         """
         self._is_stopping = True
         with contextlib.suppress(IndexError):
-            self._gates.pop().open()
+            self._waiters.pop().open()
 
     def run(self) -> None:
         """Start all clients and consumers, block until shutdown, then close them.
@@ -94,8 +94,8 @@ class Application:
         raises. The first error is re-raised after closing. Signals are handled only if this runs in
         the main thread. See also `AsyncApplication.run`.
         """
-        gate = Gate()
-        self._gates.append(gate)
+        waiter = OneShotEvent()
+        self._waiters.append(waiter)
         with self._signals(), contextlib.ExitStack() as ends:
             for client in self._used:
                 ends.callback(client.close)
@@ -108,7 +108,7 @@ class Application:
             for consumer, work in zip(self._consumers, self._works, strict=True):
                 threads.append(_thread(f"run {consumer.group}", self._work, work))
             if not self._is_stopping:
-                gate.wait()
+                waiter.wait()
             logger.info("application ends")
         if self._errors:
             raise self._errors[0]
@@ -138,7 +138,7 @@ class Application:
         for thread in closing:
             thread.join()
         for thread in threads:
-            thread.join(MOMENT_S)
+            thread.join(EXIT_GRACE_S)
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:

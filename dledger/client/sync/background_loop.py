@@ -12,11 +12,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 
 from dledger.client.sync.green_loop import green_loop
-from dledger.client.sync.primitives import Gate
+from dledger.client.sync.primitives import OneShotEvent
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.runtime import forks
 from dledger.runtime.daemon_thread import DaemonThread, is_green
-from dledger.runtime.lifecycle import HERE, Lifetime
+from dledger.runtime.lifecycle import THREAD_STATE, Lifetime
 
 T = TypeVar("T")
 Start = Callable[[], asyncio.Future[T]]  # starts an operation on the loop
@@ -30,18 +30,18 @@ class _Call:
         drop: Called if the operation never starts.
     """
 
-    __slots__ = ("_drop", "_gate", "_is_told", "_start", "task")
+    __slots__ = ("_done", "_drop", "_is_notified", "_start", "task")
 
     def __init__(self, start: Start[Any], drop: Callable[[], object] | None = None) -> None:
         self._start = start
         self._drop = drop
         self.task: asyncio.Future[Any] | None = None
-        self._gate = Gate()
-        self._is_told = False
+        self._done = OneShotEvent()
+        self._is_notified = False
 
     def begin(self) -> None:
         """Start the operation. Call on the event loop."""
-        if self._is_told:
+        if self._is_notified:
             return
         try:
             self.task = self._start()
@@ -54,16 +54,16 @@ class _Call:
         """Wake the waiting thread. Call on the event loop."""
         if task is not None and not task.cancelled():
             task.exception()  # mark it as retrieved, even if the thread is gone
-        if not self._is_told:
-            self._is_told = True
-            self._gate.open()
+        if not self._is_notified:
+            self._is_notified = True
+            self._done.open()
 
     def cancel(self) -> None:
         """Cancel the operation after its thread stopped waiting. Call on the event loop."""
         if self.task is not None:
             self.task.cancel()
-        elif not self._is_told:
-            self._is_told = True
+        elif not self._is_notified:
+            self._is_notified = True
             self.drop()
 
     def drop(self) -> None:
@@ -73,7 +73,7 @@ class _Call:
 
     def wait(self) -> None:
         """Block until the operation ends."""
-        self._gate.wait()
+        self._done.wait()
 
     def result(self) -> Any:
         """Return the operation's result or raise its exception."""
@@ -103,7 +103,7 @@ class BackgroundLoop:
         self._thread: DaemonThread | None = None
         self._lock = threading.RLock()  # reentrant: a signal handler may close during start
         self._calls: dict[_Call, None] = {}
-        self._absence = "the client is closed or was not started"
+        self._closed_reason = "the client is closed or was not started"
 
     @property
     def is_running(self) -> bool:
@@ -118,9 +118,9 @@ class BackgroundLoop:
     def check_running(self) -> None:
         """Raise `ClientClosedError` with the reason if the loop is not running."""
         if self._loop is None:
-            raise ClientClosedError(self._absence)
+            raise ClientClosedError(self._closed_reason)
 
-    def check_elsewhere(self) -> None:
+    def check_not_loop_thread(self) -> None:
         """Raise if the caller is on the loop's thread, where blocking would deadlock.
 
         Raises:
@@ -134,7 +134,7 @@ class BackgroundLoop:
         with self._lock:
             if self._thread is not None:
                 return
-            ready = Gate()
+            ready = OneShotEvent()
             thread = DaemonThread(lambda: self._main(ready), self._name)
             self._thread = thread
             thread.start()
@@ -167,7 +167,7 @@ class BackgroundLoop:
         """Mark the loop as unusable in a forked child, which does not inherit the thread."""
         self._lock = threading.RLock()  # another thread may have held it
         if self._loop is not None:
-            self._absence = f"the client is not usable here: {forks.LEFT_BEHIND}"
+            self._closed_reason = f"the client is not usable here: {forks.USED_AFTER_FORK}"
             self.abandon()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -180,9 +180,9 @@ class BackgroundLoop:
         loop = self._loop
         if loop is None:
             work.close()
-            raise ClientClosedError(self._absence)
+            raise ClientClosedError(self._closed_reason)
         try:
-            self.check_elsewhere()
+            self.check_not_loop_thread()
         except LocalProtocolError:
             work.close()
             raise
@@ -205,8 +205,8 @@ class BackgroundLoop:
         """
         loop = self._loop
         if loop is None:
-            raise ClientClosedError(self._absence)
-        self.check_elsewhere()
+            raise ClientClosedError(self._closed_reason)
+        self.check_not_loop_thread()
         try:
             result: T = self._wait(loop, _Call(start), flush)
         except KeyboardInterrupt as interrupt:
@@ -225,9 +225,9 @@ class BackgroundLoop:
             loop.call_soon_threadsafe(self._begin, call, flush)
             call.wait()
         except BaseException as error:
-            self._give_up(loop, call)
+            self._cancel(loop, call)
             if isinstance(error, RuntimeError) and loop.is_closed():
-                raise ClientClosedError(self._absence) from None
+                raise ClientClosedError(self._closed_reason) from None
             raise
         finally:
             self._calls.pop(call, None)
@@ -242,7 +242,7 @@ class BackgroundLoop:
             flush()
 
     @staticmethod
-    def _give_up(loop: asyncio.AbstractEventLoop, call: _Call) -> None:
+    def _cancel(loop: asyncio.AbstractEventLoop, call: _Call) -> None:
         """Cancel a call whose thread has stopped waiting."""
         try:
             loop.call_soon_threadsafe(call.cancel)
@@ -257,11 +257,11 @@ class BackgroundLoop:
         """
         loop = self._loop
         if loop is None:
-            raise ClientClosedError(self._absence)
+            raise ClientClosedError(self._closed_reason)
         loop.call_soon_threadsafe(callback, *args)
 
-    def _main(self, ready: Gate) -> None:
-        HERE.ends_tasks_last = True
+    def _main(self, ready: OneShotEvent) -> None:
+        THREAD_STATE.ends_tasks_last = True
         loop = green_loop() if is_green() else self._make()
         self._loop = loop
         loop.call_soon(ready.open)
@@ -311,12 +311,12 @@ class AsyncClient(Protocol):
 C = TypeVar("C", bound=AsyncClient)
 
 
-class SyncFront(Lifetime, Generic[C]):
+class BlockingClient(Lifetime, Generic[C]):
     """Base class of the blocking clients: an asyncio client on its own background loop."""
 
-    _patience_s = 3.0  # for closing at interpreter exit
+    _exit_timeout_s = 3.0  # for closing at interpreter exit
 
-    def __init__(self, name: str, inner: C, *, again: Callable[[], C] | None = None) -> None:
+    def __init__(self, name: str, inner: C, *, factory: Callable[[], C] | None = None) -> None:
         """Wrap an asyncio client without starting it.
 
         Args:
@@ -328,7 +328,7 @@ class SyncFront(Lifetime, Generic[C]):
         self._name = name
         self._loop = BackgroundLoop(name)
         self._inner = inner
-        self._again = again
+        self._factory = factory
         self._locks: dict[int, threading.RLock] = {}  # by process id
         self._is_closed = False
 
@@ -352,7 +352,7 @@ class SyncFront(Lifetime, Generic[C]):
         The errors are those of the asyncio client's `start`.
         """
         _started.add(self)
-        forks.tell_in_child(self)
+        forks.register_fork_handler(self)
         self._loop.start()
         try:
             self._loop.run(self._inner.start())
@@ -384,9 +384,9 @@ class SyncFront(Lifetime, Generic[C]):
         """Reset the client in a forked child. Called automatically."""
         was_running = self._loop.is_running
         self._loop.forked()
-        if was_running and self._again is not None:
-            self._inner = self._again()
-            self._loop = _Asleep(self._name, self._wake)
+        if was_running and self._factory is not None:
+            self._inner = self._factory()
+            self._loop = _LazyLoop(self._name, self._wake)
 
     def interpreter_ends(self) -> None:
         """Close the client at interpreter exit, with a timeout. Called automatically.
@@ -396,7 +396,7 @@ class SyncFront(Lifetime, Generic[C]):
 
         async def close() -> None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._exit_timeout_s):
                     await self._inner.close()
 
         if self._loop.is_running:
@@ -406,7 +406,7 @@ class SyncFront(Lifetime, Generic[C]):
 
     def _wake(self) -> BackgroundLoop:
         with self._changing:
-            if isinstance(self._loop, _Asleep):
+            if isinstance(self._loop, _LazyLoop):
                 loop = BackgroundLoop(self._name)
                 loop.start()
                 loop.run(self._inner.start())
@@ -414,7 +414,7 @@ class SyncFront(Lifetime, Generic[C]):
             return self._loop
 
 
-class _Asleep(BackgroundLoop):
+class _LazyLoop(BackgroundLoop):
     """A placeholder loop in a forked child, which restarts the client on first use."""
 
     def __init__(self, name: str, wake: Callable[[], BackgroundLoop]) -> None:
@@ -438,12 +438,12 @@ class _Asleep(BackgroundLoop):
         self._wake().call_soon(callback, *args)
 
 
-_started: weakref.WeakSet[SyncFront[Any]] = weakref.WeakSet()
+_started: weakref.WeakSet[BlockingClient[Any]] = weakref.WeakSet()
 
 
 def _interpreter_ends() -> None:
-    for front in list(_started):
-        front.interpreter_ends()
+    for client in list(_started):
+        client.interpreter_ends()
 
 
 atexit.register(_interpreter_ends)

@@ -29,8 +29,8 @@ _SIGACTION_BYTES = 512  # larger than `struct sigaction` on any platform
 def green_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop for the current green thread, hidden from other green threads."""
     _watch_switches()
-    aside = _aside[import_module("greenlet").getcurrent()] = _Aside()
-    aside.swap()
+    state = _saved_states[import_module("greenlet").getcurrent()] = _AsyncioState()
+    state.swap()
     return asyncio.SelectorEventLoop(_Selector())
 
 
@@ -70,14 +70,14 @@ class _Selector(selectors.BaseSelector):
             import_module("eventlet.hubs" if has_eventlet() else "gevent").get_hub().switch()
         for number in (signal.SIGINT, signal.SIGTERM):
             handler = signal.getsignal(number)
-            if callable(handler) and not isinstance(handler, _Elsewhere):
+            if callable(handler) and not isinstance(handler, _DeferredHandler):
                 # not the main thread, so no handler runs here
                 with contextlib.suppress(ValueError):
-                    _replace_handler(number, _Elsewhere(handler))
+                    _replace_handler(number, _DeferredHandler(handler))
         return ready
 
 
-def _replace_handler(number: int, handler: _Elsewhere) -> None:
+def _replace_handler(number: int, handler: _DeferredHandler) -> None:
     """Replace the Python signal handler but keep the OS-level one, which may be gevent's."""
     ctypes = import_module("ctypes")
     sigaction, action = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(_SIGACTION_BYTES)
@@ -86,7 +86,7 @@ def _replace_handler(number: int, handler: _Elsewhere) -> None:
     sigaction(number, action, None)
 
 
-class _Elsewhere:
+class _DeferredHandler:
     """A signal handler that runs outside client loops, which its exceptions would corrupt."""
 
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
@@ -94,7 +94,7 @@ class _Elsewhere:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         is_switching = any(at.f_globals is globals() for at, _ in traceback.walk_stack(frame))
-        if is_switching or import_module("greenlet").getcurrent() in _aside:
+        if is_switching or import_module("greenlet").getcurrent() in _saved_states:
             spawn = (
                 import_module("eventlet").spawn_n
                 if has_eventlet()
@@ -105,7 +105,7 @@ class _Elsewhere:
             self._handler(number, frame)
 
 
-class _Aside:
+class _AsyncioState:
     """The per-OS-thread state of asyncio, saved while its green thread is not running."""
 
     def __init__(self) -> None:
@@ -126,7 +126,7 @@ class _Aside:
         self._loop, self._task, self._hooks = loop, task, hooks
 
 
-_aside: weakref.WeakKeyDictionary[object, _Aside] = weakref.WeakKeyDictionary()
+_saved_states: weakref.WeakKeyDictionary[object, _AsyncioState] = weakref.WeakKeyDictionary()
 
 
 @functools.cache
@@ -135,8 +135,8 @@ def _watch_switches() -> None:
 
     def switched(event: str, threads: tuple[object, object]) -> None:
         for thread in threads:
-            if (aside := _aside.get(thread)) is not None:
-                aside.swap()
+            if (state := _saved_states.get(thread)) is not None:
+                state.swap()
         if earlier is not None:
             earlier(event, threads)
 

@@ -20,32 +20,32 @@ from dledger.runtime.daemon_thread import has_gevent
 T = TypeVar("T")
 
 
-class Gate:
+class OneShotEvent:
     """An event that is set once by any thread and awaited by the thread that created it."""
 
-    __slots__ = ("_bell", "_lock")
+    __slots__ = ("_gevent_event", "_lock")
 
     def __init__(self) -> None:
-        self._bell = _Bell() if has_gevent() else None
+        self._gevent_event = _GeventEvent() if has_gevent() else None
         self._lock = threading.Lock()
-        if self._bell is None:
+        if self._gevent_event is None:
             self._lock.acquire()
 
     def open(self) -> None:
         """Wake the waiting thread. Call at most once."""
-        if self._bell is not None:
-            self._bell.ring()
+        if self._gevent_event is not None:
+            self._gevent_event.ring()
         else:
             self._lock.release()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Block until the event is set; return `False` on timeout. Call at most once."""
-        if self._bell is not None:
-            return self._bell.wait(timeout_s)
+        if self._gevent_event is not None:
+            return self._gevent_event.wait(timeout_s)
         return self._lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
 
 
-class _Bell:
+class _GeventEvent:
     """An event that wakes a gevent green thread from another OS thread.
 
     gevent's locks can do that too, but gevent reports a deadlock if every green thread waits on
@@ -70,27 +70,27 @@ class _Bell:
             self._watcher.stop()
 
 
-class Line(Generic[T]):
+class BlockingQueue(Generic[T]):
     """A thread-safe FIFO queue that, unlike `queue.Queue`, works across OS and green threads."""
 
     def __init__(self, items: Iterable[T] = ()) -> None:
         self._items = deque(items)
-        self._gates: deque[Gate] = deque()
+        self._waiters: deque[OneShotEvent] = deque()
 
     def take(self) -> T:
         """Remove and return the first item, blocking until there is one."""
         while True:
             with contextlib.suppress(IndexError):
                 return self._items.popleft()
-            gate = Gate()
-            self._gates.append(gate)
+            waiter = OneShotEvent()
+            self._waiters.append(waiter)
             try:
                 if self._items:  # an item arrived before this waiter was registered
                     self._wake_one()
-                gate.wait()
+                waiter.wait()
             except BaseException:  # such as Ctrl-C: pass our wake-up on to another waiter
                 try:
-                    self._gates.remove(gate)
+                    self._waiters.remove(waiter)
                 except ValueError:
                     self._wake_one()
                 raise
@@ -98,22 +98,22 @@ class Line(Generic[T]):
     def put(self, item: T) -> None:
         """Append an item."""
         self._items.append(item)
-        if self._gates:
+        if self._waiters:
             self._wake_one()
 
     def _wake_one(self) -> None:
         try:
-            gate = self._gates.popleft()
+            waiter = self._waiters.popleft()
         except IndexError:
             return
-        gate.open()
+        waiter.open()
 
 
-class Room(Line[None]):
+class Semaphore(BlockingQueue[None]):
     """A counting semaphore for OS and green threads; `take` acquires a permit."""
 
-    def __init__(self, places: int) -> None:
-        super().__init__((None,) * places)
+    def __init__(self, permits: int) -> None:
+        super().__init__((None,) * permits)
 
     def take_nowait(self) -> bool:
         """Acquire a permit if one is free; return whether it was acquired."""
@@ -123,43 +123,43 @@ class Room(Line[None]):
             return False
         return True
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release a permit."""
         self.put(None)
 
 
-class Busy:
+class ActivityCounter:
     """A thread-safe count of running operations that can be waited on to reach zero."""
 
     def __init__(self) -> None:
-        self._at_work: dict[object, None] = {}
-        self._gates: list[Gate] = []
+        self._running: dict[object, None] = {}
+        self._waiters: list[OneShotEvent] = []
 
     def __len__(self) -> int:
         """Return the number of running operations."""
-        return len(self._at_work)
+        return len(self._running)
 
     def begin(self) -> object:
         """Record the start of an operation and return a token for `end`."""
         work = object()
-        self._at_work[work] = None
+        self._running[work] = None
         return work
 
     def end(self, work: object) -> None:
         """Record the end of an operation."""
-        del self._at_work[work]
-        while not self._at_work and self._gates:
+        del self._running[work]
+        while not self._running and self._waiters:
             try:
-                gate = self._gates.pop()
+                waiter = self._waiters.pop()
             except IndexError:
                 return
-            gate.open()
+            waiter.open()
 
     def wait_idle(self, timeout_s: float) -> None:
         """Block until no operation is running, or until the timeout."""
-        gate = Gate()
-        self._gates.append(gate)
-        if self._at_work:
-            gate.wait(timeout_s)
+        waiter = OneShotEvent()
+        self._waiters.append(waiter)
+        if self._running:
+            waiter.wait(timeout_s)
         with contextlib.suppress(ValueError):  # already removed by `end`
-            self._gates.remove(gate)
+            self._waiters.remove(waiter)

@@ -16,8 +16,8 @@ from dledger.client.producer.accumulator import Target
 from dledger.client.producer.encoding import delayed, prioritized
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
-from dledger.client.sync.background_loop import SyncFront
-from dledger.client.sync.primitives import Gate, Line, Room
+from dledger.client.sync.background_loop import BlockingClient
+from dledger.client.sync.primitives import BlockingQueue, OneShotEvent, Semaphore
 from dledger.client.sync.wrappers import arguments_of, blocking, direct
 from dledger.message import Message
 from dledger.runtime.daemon_thread import DaemonThread, has_gevent
@@ -28,12 +28,12 @@ _MOMENT_S = 0.05
 _Call = Callable[[], object] | None  # None ends the thread
 
 
-class Callbacks:
+class CallbackThread:
     """A thread, started on first use, that runs callbacks in order."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._calls = Line[_Call]()
+        self._calls = BlockingQueue[_Call]()
         self._thread: DaemonThread | None = None
         self._lock = threading.RLock()  # reentrant: a signal handler may call `stop`
 
@@ -48,7 +48,7 @@ class Callbacks:
     def wait(self, timeout_s: float | None = None) -> None:
         """Wait for the queued callbacks to run. Return immediately if called by a callback."""
         if self._thread is not None and not self._thread.is_here:
-            done = Gate()
+            done = OneShotEvent()
             self._calls.put(done.open)
             done.wait(timeout_s)
 
@@ -76,7 +76,7 @@ class SendFuture(concurrent.futures.Future[SendResult]):
     therefore send messages and wait for the results.
     """
 
-    callbacks: Callbacks
+    callbacks: CallbackThread
 
     def result(self, timeout: float | None = None) -> SendResult:
         """Wait for the send to complete, and return its result or raise its error."""
@@ -90,9 +90,9 @@ class SendFuture(concurrent.futures.Future[SendResult]):
         """Under gevent, wait cooperatively. Return the timeout that remains for the caller."""
         if self.done() or not has_gevent():
             return timeout_s
-        gate = Gate()
-        super().add_done_callback(lambda _: gate.open())
-        gate.wait(timeout_s)
+        waiter = OneShotEvent()
+        super().add_done_callback(lambda _: waiter.open())
+        waiter.wait(timeout_s)
         return 0.0
 
     def settle(self, result: SendResult | None, error: BaseException | None) -> None:
@@ -127,7 +127,7 @@ class SendFuture(concurrent.futures.Future[SendResult]):
             super().add_done_callback(lambda done: self.callbacks.call(functools.partial(fn, done)))
 
 
-class Producer(SyncFront[AsyncProducer]):
+class Producer(BlockingClient[AsyncProducer]):
     """A blocking producer. See `AsyncProducer` for the arguments and delivery guarantees.
 
     Use it as `with Producer("group") as producer`, or call `start` and `close`. Several threads can
@@ -139,12 +139,12 @@ class Producer(SyncFront[AsyncProducer]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         make = functools.partial(AsyncProducer, *args, **kwargs)
         inner = make()
-        super().__init__(f"producer {inner.group}", inner, again=make)
+        super().__init__(f"producer {inner.group}", inner, factory=make)
         self._begin()
 
     def _begin(self) -> None:
-        self._room = Room(self._inner.config.in_flight_max)
-        self._callbacks = Callbacks(f"callbacks of {self._name}")
+        self._permits = Semaphore(self._inner.config.in_flight_max)
+        self._callbacks = CallbackThread(f"callbacks of {self._name}")
 
     @property
     def group(self) -> str:
@@ -173,9 +173,9 @@ class Producer(SyncFront[AsyncProducer]):
 
     def interpreter_ends(self) -> None:
         """Wait up to `send_timeout_s` for messages in flight at exit. Called automatically."""
-        self._patience_s = self._inner.config.send_timeout_s
+        self._exit_timeout_s = self._inner.config.send_timeout_s
         super().interpreter_ends()
-        self._callbacks.wait(self._patience_s)
+        self._callbacks.wait(self._exit_timeout_s)
 
     def send(
         self,
@@ -191,15 +191,15 @@ class Producer(SyncFront[AsyncProducer]):
 
         See `AsyncProducer.send` for the arguments, the result and the errors.
         """
-        self._loop.check_elsewhere()
+        self._loop.check_not_loop_thread()
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
         send = functools.partial(self._inner.send, message, queue=queue, shard_key=shard_key)
-        if not self._room.take_nowait():
-            self._room.take()
+        if not self._permits.take_nowait():
+            self._permits.take()
         try:
             return self._loop.run_future(send, self._inner.flush)
         finally:
-            self._room.give_back()
+            self._permits.release()
 
     def submit(
         self,
@@ -229,13 +229,13 @@ class Producer(SyncFront[AsyncProducer]):
         future.callbacks = self._callbacks
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
         future.set_running_or_notify_cancel()  # a send cannot be cancelled
-        if not self._room.take_nowait():
-            self._loop.check_elsewhere()
-            self._room.take()
+        if not self._permits.take_nowait():
+            self._loop.check_not_loop_thread()
+            self._permits.take()
         try:
             self._loop.call_soon(self._send, future, message, queue, shard_key)
         except BaseException:
-            self._room.give_back()
+            self._permits.release()
             raise
         return future
 
@@ -277,12 +277,12 @@ class Producer(SyncFront[AsyncProducer]):
         try:
             inner = self._inner.send(message, queue=queue, shard_key=shard_key)
         except Exception as error:  # such as a TypeError; pass it to the calling thread
-            self._room.give_back()
+            self._permits.release()
             future.settle(None, error)
             return
 
         def settle(done: asyncio.Future[SendResult]) -> None:
-            self._room.give_back()
+            self._permits.release()
             error = done.exception()
             future.settle(None if error is not None else done.result(), error)
 

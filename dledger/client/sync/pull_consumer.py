@@ -7,14 +7,14 @@ from typing import Any
 from dledger.client.config import PullConsumerConfig
 from dledger.client.consumer.filters import Sql
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
-from dledger.client.sync.background_loop import SyncFront
+from dledger.client.sync.background_loop import BlockingClient
 from dledger.client.sync.wrappers import arguments_of, blocking
 from dledger.errors import ClientClosedError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
 
 
-class PullConsumer(SyncFront[AsyncPullConsumer]):
+class PullConsumer(BlockingClient[AsyncPullConsumer]):
     """A blocking consumer that reads any queue from any offset. See `AsyncPullConsumer`.
 
     Use it as `with PullConsumer(...) as consumer`, or call `start` and `close`.

@@ -13,24 +13,24 @@ from typing import Any, Never, TypeVar, overload
 
 from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.auto_ack import MessageIterator, ThreadAcks, Unacked
-from dledger.client.consumer.batches import Batch, Batches, OrderedBatches
+from dledger.client.consumer.batches import Batch, BatchCollector, OrderedBatchCollector
 from dledger.client.consumer.delivery_queue import Delivery
-from dledger.client.consumer.handler_runner import Source, check_handled
+from dledger.client.consumer.handler_runner import WorkSource, check_handled
 from dledger.client.consumer.loop_exit import LoopExit, loop_site
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.handler_validation import check_handler
-from dledger.client.sync.background_loop import SyncFront
-from dledger.client.sync.primitives import Busy
+from dledger.client.sync.background_loop import BlockingClient
+from dledger.client.sync.primitives import ActivityCounter
 from dledger.client.sync.pull_consumer import PullConsumer
 from dledger.client.sync.wrappers import arguments_of, blocking, direct
 from dledger.errors import ClientClosedError, ConfigError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
 
-_LOOK_S = 0.2  # how often to check for a failure while joining threads
+_JOIN_POLL_S = 0.2  # how often to check for a failure while joining threads
 
 
-class Workers:
+class HandlerThreads:
     """A group of threads, including the caller's, that run the same function.
 
     Args:
@@ -40,8 +40,8 @@ class Workers:
 
     def __init__(self, name: str, grace_s: float) -> None:
         self._name = name
-        self._patience_s = grace_s
-        self.is_hurried = False  # Ctrl-C interrupted the grace period
+        self._grace_s = grace_s
+        self.is_drain_aborted = False  # Ctrl-C interrupted the grace period
 
     def run(
         self, work: Callable[[], None], count: int, stop: Callable[[], None]
@@ -77,7 +77,7 @@ class Workers:
         try:
             self._join(threads, ends)
         except KeyboardInterrupt:
-            self.is_hurried = bool(ends)
+            self.is_drain_aborted = bool(ends)
             stop()
             raise
         return ends[0] if ends else None
@@ -86,8 +86,8 @@ class Workers:
         """Join the other threads; after a failure, wait only for the grace period."""
         for thread in threads:
             while thread.is_alive() and not ends:
-                thread.join(_LOOK_S)
-        deadline = time.monotonic() + self._patience_s
+                thread.join(_JOIN_POLL_S)
+        deadline = time.monotonic() + self._grace_s
         for thread in threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
@@ -105,7 +105,7 @@ _NeverRuns = Coroutine[Any, Any, Never]
 _D = TypeVar("_D", Delivery, Batch)
 
 
-class PushConsumer(SyncFront[AsyncPushConsumer]):
+class PushConsumer(BlockingClient[AsyncPushConsumer]):
     """A blocking consumer that is assigned a share of its group's queues.
 
     Use it as `with PushConsumer(...) as consumer`, or call `start` and `close`. There are three
@@ -126,9 +126,9 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         self._deliveries = inner.reader.deliveries
         self._acks = ThreadAcks(self._deliveries)
         self._hooked = inner.hooked or None
-        self._handling = Busy()
+        self._handling = ActivityCounter()
         self._closes_later = False
-        self._workers = Workers(f"handler {inner.group}", inner.config.drain_timeout_s)
+        self._workers = HandlerThreads(f"handler {inner.group}", inner.config.drain_timeout_s)
 
     @property
     def group(self) -> str:
@@ -169,7 +169,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         if self._loop.is_running and not self._loop.is_here:
             self.stop()
             try:
-                if not self._workers.is_hurried:
+                if not self._workers.is_drain_aborted:
                     self._handling.wait_idle(self._inner.config.drain_timeout_s)
             except KeyboardInterrupt as error:  # skip the handlers, but still commit
                 interrupt = error
@@ -372,7 +372,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
             frame = frame.f_back
         return False
 
-    def _nothing_came(self) -> None:
+    def _close_if_requested(self) -> None:
         if self._closes_later:
             self._close_now()
 
@@ -396,11 +396,11 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
     def _take_ready(self, timeout_s: float | None) -> Delivery | None:
         """Take the next delivery that passes the consumer's hooks."""
         while (delivery := self._take(timeout_s)) is not None:
-            if self._hooked is None or self._hooked.hand_over(delivery):
+            if self._hooked is None or self._hooked.before_delivery(delivery):
                 break
         return delivery
 
-    def _take_batch(self, batches: Batches | OrderedBatches) -> Batch | None:
+    def _take_batch(self, batches: BatchCollector | OrderedBatchCollector) -> Batch | None:
         """Wait until a batch is due and return it; return `None` when the consumer stops."""
         try:
             while (batch := batches.take_nowait()) is None and not self._deliveries.is_stopping:
@@ -408,7 +408,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         except ClientClosedError:  # closed by another thread
             return None
         finally:
-            batches.give_up()
+            batches.requeue_pending()
         return batch
 
     def _poll(self, timeout_s: float | None) -> ReceivedMessage | None:
@@ -416,7 +416,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         unacked.on_next_request()
         delivery = self._take_ready(timeout_s)
         if delivery is None:
-            self._nothing_came()
+            self._close_if_requested()
             return None
         unacked.add_polled(delivery)
         return delivery.message
@@ -425,7 +425,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         self,
         handler: Callable[[Any], object],
         take: Callable[[], _D | None],
-        source: Source[_D],
+        source: WorkSource[_D],
     ) -> None:
         handling, hooked = self._handling, self._hooked
         while (delivery := take()) is not None:
@@ -439,7 +439,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
                 self._inner.failures.note(delivery.message, error)
                 source.fail(delivery, error)
             except BaseException:
-                source.give_back(delivery)
+                source.requeue(delivery)
                 raise
             else:
                 if result is not None:
@@ -470,7 +470,7 @@ class _Messages(MessageIterator):
         unacked.on_next_request()
         delivery = self._consumer._take_ready(self._idle_timeout_s)
         if delivery is None:
-            self._consumer._nothing_came()
+            self._consumer._close_if_requested()
             raise StopIteration
         self._set_current(unacked, delivery)
         return delivery.message

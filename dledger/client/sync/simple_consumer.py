@@ -6,13 +6,13 @@ from typing import Any
 
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
-from dledger.client.sync.background_loop import SyncFront
+from dledger.client.sync.background_loop import BlockingClient
 from dledger.client.sync.wrappers import arguments_of, blocking
 from dledger.errors import ClientClosedError
 from dledger.message import ReceivedMessage
 
 
-class SimpleConsumer(SyncFront[AsyncSimpleConsumer]):
+class SimpleConsumer(BlockingClient[AsyncSimpleConsumer]):
     """A blocking consumer that leases and acknowledges individual messages.
 
     Use it as `with SimpleConsumer(...) as consumer`, or call `start` and `close`. Several threads

@@ -14,7 +14,7 @@ from dledger.client.producer.transactions import (
     TransactionState,
 )
 from dledger.client.results import SendResult
-from dledger.client.sync.background_loop import BackgroundLoop, SyncFront
+from dledger.client.sync.background_loop import BackgroundLoop, BlockingClient
 from dledger.client.sync.producer import Producer
 from dledger.client.sync.wrappers import blocking
 from dledger.message import Message, ReceivedMessage
@@ -26,7 +26,7 @@ LocalTransaction = Callable[[Message, SendResult], TransactionState]
 Checker = Callable[[ReceivedMessage], TransactionState]
 
 
-class TransactionProducer(SyncFront[AsyncTransactionProducer]):
+class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
     """A blocking producer of transactional messages. See `AsyncTransactionProducer`.
 
     A local transaction runs in the thread that calls `send`, and the checker runs in separate
@@ -62,8 +62,8 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
                 config=config,
             )
 
-        super().__init__(f"producer {group}", make(), again=make)
-        self._plain: _Plain | None = None
+        super().__init__(f"producer {group}", make(), factory=make)
+        self._plain: _InnerProducer | None = None
 
     @property
     def group(self) -> str:
@@ -74,7 +74,7 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
     def producer(self) -> Producer:
         """The underlying producer, for ordinary messages. It starts and closes with this client."""
         if self._plain is None or self._plain.below is not self._inner:
-            self._plain = _Plain(self._inner.producer, self._loop, self._inner)
+            self._plain = _InnerProducer(self._inner.producer, self._loop, self._inner)
         return self._plain
 
     queues = blocking(AsyncTransactionProducer.queues)
@@ -109,13 +109,13 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
     finish = blocking(AsyncTransactionProducer.finish)
 
 
-class _Plain(Producer):
+class _InnerProducer(Producer):
     """The ordinary producer inside a transaction producer, which owns its lifecycle."""
 
     def __init__(
         self, inner: AsyncProducer, loop: BackgroundLoop, below: AsyncTransactionProducer
     ) -> None:
-        SyncFront.__init__(self, f"producer {inner.group}", inner)
+        BlockingClient.__init__(self, f"producer {inner.group}", inner)
         self._loop = loop
         self.below = below
         self._begin()

@@ -20,7 +20,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Front(Protocol[A_co]):
+class HasAsyncClient(Protocol[A_co]):
     """An object with an asyncio client and the background loop that runs it."""
 
     _loop: BackgroundLoop
@@ -31,11 +31,11 @@ class Front(Protocol[A_co]):
 
 def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Front[A], P], T]:
+) -> Callable[Concatenate[HasAsyncClient[A], P], T]:
     """Return a method that runs `method` on the background loop and waits for its result."""
 
     @functools.wraps(method)
-    def call(self: Front[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: HasAsyncClient[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._loop.run(method(self._inner, *args, **kwargs))
 
     return _renamed(call)
@@ -43,23 +43,23 @@ def blocking(
 
 def direct(
     method: Callable[Concatenate[A, P], T],
-) -> Callable[Concatenate[Front[A], P], T]:
+) -> Callable[Concatenate[HasAsyncClient[A], P], T]:
     """Return a method that calls the thread-safe `method` in the caller's thread."""
 
     @functools.wraps(method)
-    def call(self: Front[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: HasAsyncClient[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return method(self._inner, *args, **kwargs)
 
     return _renamed(call)
 
 
 def arguments_of(
-    twin: Callable[P, object],
+    async_class: Callable[P, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Give an `__init__` the signature and docstring of the asyncio client's constructor."""
 
     def change(init: Callable[..., None]) -> Callable[Concatenate[Any, P], None]:
-        original = twin.__init__  # type: ignore[misc]  # that of this very class
+        original = async_class.__init__  # type: ignore[misc]  # that of this very class
         return functools.update_wrapper(init, original, assigned=("__doc__", "__annotations__"))
 
     return change

@@ -51,7 +51,7 @@ class Backlogs(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=
     timers: int = 0
 
 
-class RunOut(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
+class UnackedRange(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
     """Messages of one queue that were popped together and are still unacked.
 
     Attributes:
@@ -101,10 +101,10 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     moved_ms: int = 0
     given: int = 0
     is_popped: bool = False
-    out: list[RunOut] = []
+    out: list[UnackedRange] = []
 
 
-class MemberSeen(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
+class MemberInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
     """A consumer group member, as known to the leader."""
 
     client_id: str
@@ -117,7 +117,7 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
     """Progress of a consumer group, as known to the leader of one broker group."""
 
     now_ms: int
-    members: list[MemberSeen] = []
+    members: list[MemberInfo] = []
     queues: list[QueueBacklog] = []
 
 
@@ -197,7 +197,7 @@ class HalfList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=
     is_whole: bool = True
 
 
-def encode_waiting(body: Backlogs | Backlog | TimerList | HalfList) -> bytes:
+def encode_backlog_body(body: Backlogs | Backlog | TimerList | HalfList) -> bytes:
     """Encode any response body defined in this module."""
     return msgspec.json.encode(body)
 

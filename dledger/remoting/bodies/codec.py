@@ -65,7 +65,7 @@ def decode_json(data: bytes, type_: type[_T]) -> _T:
         return msgspec.json.decode(data, type=type_, strict=False)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         pass
-    value = _usual(parse_lenient_json(data))
+    value = _normalize(parse_lenient_json(data))
     try:
         return msgspec.convert(value, type_, strict=False, str_keys=True)
     except (msgspec.ValidationError, RecursionError) as exc:
@@ -78,10 +78,12 @@ def encode_without_nulls(body: msgspec.Struct) -> bytes:
     return msgspec.json.encode({name: item for name, item in fields.items() if item is not None})
 
 
-def _usual(value: Any) -> Any:
+def _normalize(value: Any) -> Any:
     """Recursively drop nulls and convert enum ordinals to names."""
     if isinstance(value, dict):
-        return {key: by_name(key, _usual(item)) for key, item in value.items() if item is not None}
+        return {
+            key: by_name(key, _normalize(item)) for key, item in value.items() if item is not None
+        }
     if isinstance(value, list):
-        return [_usual(item) for item in value if item is not None]
+        return [_normalize(item) for item in value if item is not None]
     return value

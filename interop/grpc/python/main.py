@@ -401,7 +401,7 @@ def leader_killed(setting: Setting) -> str:
     )
 
 
-class Told:
+class CommandExecutor:
     """Executor of the runner's commands. Clients are started on first use."""
 
     def __init__(self, setting: Setting) -> None:
@@ -474,7 +474,7 @@ class Told:
 
 def told(setting: Setting) -> str:
     """Execute commands from stdin until EOF, and report the outcome of each."""
-    one = Told(setting)
+    one = CommandExecutor(setting)
     for line in sys.stdin:
         try:
             saw = one.do(line.strip())

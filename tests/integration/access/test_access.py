@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.access.authorizer import Asker, on_behalf_of
+from broker.access.authorizer import Principal, on_behalf_of
 from broker.forwarding import EXT_BORN_HOST, EXT_LANGUAGE
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.access.signing import sign, sign_login
@@ -19,7 +19,7 @@ from dledger.remoting.bodies.admin import decode_differences
 from dledger.remoting.commands import encode_request
 from dledger.remoting.headers import to_ext
 from tests.support.brokers import TestClient, single_broker
-from tests.support.clocks import HeldClock
+from tests.support.clocks import FreezableClock
 from tests.support.remoting_peers import raw_peer
 from tests.support.waiting import until
 
@@ -72,13 +72,13 @@ class Cluster:
         self.credentials = make_credentials("root")
         path = directory / "credentials.toml"
         write_credentials(path, self.credentials)
-        self.clock = HeldClock()
+        self.clock = FreezableClock()
         access["credentials"] = str(path)
         self.broker_context = single_broker(directory, clock=self.clock, access=access)
         self.clients = []
 
     async def __aenter__(self):
-        self.broker, self.stranger = await self.broker_context.__aenter__()
+        self.broker, self.anonymous = await self.broker_context.__aenter__()
         self.root = self.signing("root", self.credentials.secret_key)
         return self
 
@@ -88,7 +88,7 @@ class Cluster:
         await self.broker_context.__aexit__(*exc)
 
     def signing(self, name, secret):
-        self.clients.append(SigningClient(self.stranger.address, name, secret))
+        self.clients.append(SigningClient(self.anonymous.address, name, secret))
         return self.clients[-1]
 
     async def admin(self, code, body=None, **fields):
@@ -115,7 +115,7 @@ async def test_requests_need_a_known_user_with_permission(tmp_path, caplog):
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
         await cluster.root.create_topic("other")
-        refused = await cluster.stranger.send("orders", b"x")
+        refused = await cluster.anonymous.send("orders", b"x")
         assert refused.code == ResponseCode.NO_PERMISSION
         assert "no user is named" in refused.remark
         await cluster.create_user()
@@ -145,7 +145,7 @@ async def test_each_pipelined_send_is_authorized(tmp_path):
         await cluster.create_user()
         await cluster.grant(("Topic:orders", "Pub"), ("Topic:other", "Sub"))
         server, taken = cluster.broker._server, []
-        take = server.take_run
+        take = server.fast_path
 
         def count(connection, frames):
             before = len(frames)
@@ -153,7 +153,7 @@ async def test_each_pipelined_send_is_authorized(tmp_path):
             taken.append(before - len(frames))
             return took
 
-        server.take_run = count
+        server.fast_path = count
 
         def send(number, topic="orders", secret=SECRET, signed_body=b"x"):
             fields = {"a": "g", "b": topic, "e": "0", "g": "5", "i": f"UNIQ_KEY\x01K{number}\x02"}
@@ -169,7 +169,7 @@ async def test_each_pipelined_send_is_authorized(tmp_path):
             send(4, signed_body=b"y"),
             send(5),
         ]
-        async with raw_peer(cluster.stranger.address) as client:
+        async with raw_peer(cluster.anonymous.address) as client:
             client.send(b"".join(requests))
             answers = [await client.receive() for _ in requests]
         codes = {answer.opaque: answer.code for answer in answers}
@@ -204,7 +204,7 @@ async def test_a_login_lasts_until_the_user_is_disabled(tmp_path):
         await cluster.root.create_topic("orders")
         await cluster.create_user()
         await cluster.grant(("Topic:orders", "Pub"))
-        client = cluster.stranger
+        client = cluster.anonymous
         assert (await log_in(client, "ann", "not her secret")).code == ResponseCode.NO_PERMISSION
         assert (await client.send("orders", b"x")).code == ResponseCode.NO_PERMISSION
         assert (await log_in(client, "ann", SECRET)).code == 0
@@ -226,7 +226,7 @@ async def test_a_long_poll_returns_nothing_after_its_user_is_disabled(tmp_path):
         await cluster.grant(("Topic:orders", "Sub"), ("Group:g", "Sub"))
         ann = cluster.signing("ann", SECRET)
         waiting = asyncio.create_task(ann.pull("orders", wait_ms=20_000))
-        polls = cluster.broker._parts.context.long_polls
+        polls = cluster.broker._services.context.long_polls
         await until(lambda: len(polls) == 1, "the pull waits")
         await cluster.admin(Code.AUTH_UPDATE_USER, {"userStatus": "disable"}, username="ann")
         assert (await cluster.root.send("orders", b"not for ann")).code == 0
@@ -239,7 +239,7 @@ async def test_a_long_poll_returns_nothing_after_its_user_is_disabled(tmp_path):
 async def test_a_login_nonce_is_single_use(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.create_user()
-        client = cluster.stranger
+        client = cluster.anonymous
         nonce = (await client.call(Code.AUTHENTICATE)).ext["nonce"]
         fields = {"AccessKey": "ann", "Signature": sign_login(SECRET, nonce)}
         assert (await client.call(Code.AUTHENTICATE, fields)).code == 0
@@ -272,7 +272,7 @@ async def test_a_login_expires_with_its_secret(tmp_path):
         await cluster.root.create_topic("orders")
         await cluster.create_user()
         await cluster.grant(("Topic:orders", "Pub"))
-        client = cluster.stranger
+        client = cluster.anonymous
         assert (await log_in(client, "ann", SECRET)).code == 0
         cluster.clock.hold()
         change = {"password": "another secret"}
@@ -293,7 +293,7 @@ async def test_only_servers_may_set_the_born_host(tmp_path):
         elsewhere = {EXT_BORN_HOST: "10.9.8.7:6543"}
         for client, host in ((cluster.signing("ann", SECRET), "127.0.0.1"), (None, "10.9.8.7")):
             if client is None:
-                client = cluster.stranger
+                client = cluster.anonymous
                 assert (await log_in(client, "root", cluster.credentials.secret_key)).code == 0
             sent = await client.send("orders", b"x", ext=elsewhere)
             found = await cluster.root.call(
@@ -321,14 +321,14 @@ async def test_report_only_logs_denials_and_allows_the_requests(tmp_path, caplog
         await cluster.root.create_topic("orders")
         await cluster.create_user()
         for client in (
-            cluster.stranger,
+            cluster.anonymous,
             cluster.signing("ann", "wrong"),
             cluster.signing("eve", SECRET),
             cluster.signing("ann", SECRET),
         ):
             for _ in range(2):
                 assert (await client.send("orders", b"x")).code == 0
-        assert (await log_in(cluster.stranger, "ann", "wrong")).code == 0
+        assert (await log_in(cluster.anonymous, "ann", "wrong")).code == 0
     lines = [line.getMessage() for line in caplog.records if "request=SEND" in line.getMessage()]
     assert [line.partition(" from=")[0] for line in lines] == [
         "would be refused: user=(nobody)", "would be refused: user=ann",
@@ -439,7 +439,7 @@ async def test_subscription_conflict_counts_need_get_on_the_cluster(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.create_user()
         await cluster.grant(("Group:g", "Sub"))
-        counts = cluster.broker._parts.context.clients.guard_counts
+        counts = cluster.broker._services.context.clients.guard_counts
         counts.detected, counts.refused = 3, 2
         for client, expected in ((cluster.root, (3, 2)), (cluster.signing("ann", SECRET), (0, 0))):
             response = await client.call(Code.GET_SUBSCRIPTION_DIFFERENCES, {"group": "g"})
@@ -451,7 +451,7 @@ async def test_subscription_conflict_counts_need_get_on_the_cluster(tmp_path):
 async def test_a_forwarded_anonymous_request_stays_anonymous(tmp_path):
     """A follower with `report_only` forwards requests without a user to an enforcing leader."""
     async with Cluster(tmp_path) as cluster:
-        forwarded = SimpleNamespace(asker=Asker(None, "10.0.0.1"))
+        forwarded = SimpleNamespace(asker=Principal(None, "10.0.0.1"))
         for claimed in ({}, {"dlAsker": "root"}):
             fields = {**claimed, "dlForwarded": "1", **on_behalf_of(forwarded)}
             response = await cluster.root.call(Code.GET_BROKER_CONFIG, fields)

@@ -142,13 +142,13 @@ def test_a_nameserver_accepts_changes_only_from_the_cluster_user(cluster):
     [place] = cluster.layout.nameservers
 
     async def main():
-        stranger = RemotingClient()
+        anonymous = RemotingClient()
         fields = {"namespace": "n", "key": "k", "value": "v"}
-        refused = await stranger.request(place.address, Code.PUT_KV_CONFIG, fields)
+        refused = await anonymous.request(place.address, Code.PUT_KV_CONFIG, fields)
         assert refused.code == ResponseCode.NO_PERMISSION
-        route = await stranger.request(place.address, Code.GET_ROUTEINFO_BY_TOPIC, {"topic": "t"})
+        route = await anonymous.request(place.address, Code.GET_ROUTEINFO_BY_TOPIC, {"topic": "t"})
         assert route.code == 0
-        await stranger.close()
+        await anonymous.close()
 
     run(main)
     ask(place.address, Code.PUT_KV_CONFIG, namespace="n", key="k", value="v")

@@ -47,7 +47,7 @@ async def test_transaction_checks_skip_another_teams_producer_in_the_group(tmp_p
 )  # fmt: skip
 async def test_the_walk_detects_a_missing_permission_check(tmp_path, monkeypatch, hole, code):
     async with two_teams(tmp_path) as teams:
-        monkeypatch.setattr(authorizer.Guard, hole, lambda *_args, **_more: True)
+        monkeypatch.setattr(authorizer.Authorizer, hole, lambda *_args, **_more: True)
         variants = ("their names", "his names, their places")
         faults = await walk_requests(teams, {code: every_answer()[code]}, variants)
         assert {name for name, _, _ in faults} == {code.name}

@@ -36,7 +36,7 @@ from tests.support.waiting import wait_until
 BODY, KEY = b"what only bills may read", "bill-1"
 QUEUE = MessageQueue("bills", "broker-a", 0)
 # Long enough that a producer closes before its first transaction check, even on a slow machine.
-QUESTIONS = {"immunity_s": 3.0, "check_interval_s": 0.5}
+TRANSACTION_CHECKS = {"immunity_s": 3.0, "check_interval_s": 0.5}
 
 
 def everything(team):
@@ -46,7 +46,7 @@ def everything(team):
 @pytest.fixture(scope="module")
 def rights(tmp_path_factory):
     folder = tmp_path_factory.mktemp("teams")
-    with cluster_with_users(folder, transactions=QUESTIONS) as found:
+    with cluster_with_users(folder, transactions=TRANSACTION_CHECKS) as found:
         yield found
 
 
@@ -84,7 +84,7 @@ def state(rights):
         )
 
 
-def answering(consumer, producer, seen):
+def start_responder(consumer, producer, seen):
     def handle(message):
         seen.append(message.body)
         if message.body == b"bad":
@@ -112,7 +112,7 @@ def test_a_team_can_use_all_features_on_its_own_resources(rights, orders):
         ) as consumer,
     ):
         admin.create_topic("orders", queue_count=2)
-        thread = answering(consumer, producer, seen)
+        thread = start_responder(consumer, producer, seen)
         sent = producer.send(Message("orders", b"one", keys=["k"]), shard_key="x")
         producer.send_batch([Message("orders", b"two"), Message("orders", b"three")])
         producer.send(Message("orders", b"four"), delay=0.5)
@@ -290,7 +290,7 @@ def test_followers_enforce_permissions(rights, orders, bills):
 
     async def ask(user):
         who = Credentials(access_key=user["access_key"], secret_key=user["secret_key"])
-        async with contextlib.aclosing(Asking(who)) as client:
+        async with contextlib.aclosing(LoggedInClient(who)) as client:
             return {
                 (address, code): await client.request(address, code, fields, b"x")
                 for address in map(rights.cluster.address, rights.cluster.replicas())
@@ -305,7 +305,7 @@ def test_followers_enforce_permissions(rights, orders, bills):
     assert len(answers) == 3 * len(asked)
 
 
-class Asking(RemotingClient):
+class LoggedInClient(RemotingClient):
     """A remoting client that logs in with the given credentials."""
 
     def __init__(self, who):

@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.peers import run as harness
 from benchmarks.peers.cases import QUICK
-from benchmarks.peers.peer import Done, Handle, Peer, Send, Until, until_confirmed
+from benchmarks.peers.peer import Handle, MessageCounter, Peer, Send, Throughput, send_until_acked
 from benchmarks.peers.servers import Servers, StartError, memory_mb
 from tests.support.ports import free_port_base
 
@@ -75,10 +75,10 @@ class FakePeer(Peer):
         self.handlers[topic] = handle
         yield
 
-    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
+    async def consume(self, topic: str, count: int, seconds: float, each: int) -> Throughput:
         if self.fails == "consume":
             raise ConnectionError("no consumer")
-        return Done(min(count, len(self.topics[topic])), 0.01)
+        return Throughput(min(count, len(self.topics[topic])), 0.01)
 
     async def leader(self, topic: str) -> str:
         return "n1"
@@ -87,7 +87,7 @@ class FakePeer(Peer):
         self._servers.kill(node)
         self.refused = 3
 
-    def revive(self) -> None:
+    def restart_killed(self) -> None:
         self.revived += 1
         self._servers.start("n1", SLEEP)
 
@@ -156,12 +156,12 @@ def test_rounds_alternate_peer_order_and_respect_the_time_limit(
 ) -> None:
     order: list[str] = []
 
-    class Noted(FakePeer):
+    class RecordingPeer(FakePeer):
         def start(self, directory: Path) -> None:
             order.append(self.title)
             super().start(directory)
 
-    peers: dict[str, Peer | str] = {"a": Noted(), "b": Noted()}
+    peers: dict[str, Peer | str] = {"a": RecordingPeer(), "b": RecordingPeer()}
     for name, peer in peers.items():
         peer.title = name  # type: ignore[union-attr]
     assert measured(monkeypatch, peers, rounds=2).rounds == 2
@@ -269,8 +269,8 @@ def test_servers_can_be_started_killed_and_stopped(tmp_path: Path) -> None:
 
 
 def test_counting_stops_at_the_last_message_or_the_timeout() -> None:
-    async def count(expected: int, seconds: float) -> Done:
-        until = Until(expected)
+    async def count(expected: int, seconds: float) -> Throughput:
+        until = MessageCounter(expected)
         for _ in range(5):
             until.add()
         return await until.done(seconds)
@@ -288,6 +288,6 @@ def test_until_confirmed_gives_up_only_when_cancelled() -> None:
     async def case() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
-                await until_confirmed(never, b"")
+                await send_until_acked(never, b"")
 
     asyncio.run(case())

@@ -402,7 +402,7 @@ async def test_invalid_heartbeats_are_rejected(tmp_path, body):
         answer = await client.call(RequestCode.HEART_BEAT, None, body)
         assert answer.code != 0
         assert answer.ext["dlOutcome"] == "refused"
-        assert broker._parts.context.clients.statistics().member_count == 0
+        assert broker._services.context.clients.statistics().member_count == 0
 
 
 async def test_check_client_config_validates_the_expression_type(tmp_path):

@@ -25,7 +25,7 @@ from dledger.remoting.bodies.admin import (
     encode_client_offsets,
 )
 from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
-from tests.support.clocks import HeldClock
+from tests.support.clocks import FreezableClock
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -224,7 +224,7 @@ async def test_subscriptions_producers_and_offsets_are_listed(tmp_path):
 
 
 async def test_a_topic_quota_rejects_sends_and_names_the_limit(tmp_path):
-    async with single_broker(tmp_path, clock=HeldClock()) as (broker, client):
+    async with single_broker(tmp_path, clock=FreezableClock()) as (broker, client):
         ext = {
             "topic": "t", "defaultTopic": "TBW102", "readQueueNums": 1, "writeQueueNums": 1,
             "perm": 6, "topicFilterType": "SINGLE_TAG", "topicSysFlag": 0, "order": "false",
@@ -248,7 +248,7 @@ async def test_a_topic_quota_rejects_sends_and_names_the_limit(tmp_path):
 
 
 async def test_a_group_quota_slows_pulls(tmp_path):
-    async with single_broker(tmp_path, clock=HeldClock()) as (broker, client):
+    async with single_broker(tmp_path, clock=FreezableClock()) as (broker, client):
         await filled(client)
         broker._clock.hold()
         group = GroupConfig(name="g", attributes={MESSAGES: "2"})

@@ -21,15 +21,15 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 
-NEVER_BY_ITSELF = {**FAST_RAFT, "apply_delay_ms": 3_600_000}
+DEFERRED_APPLY = {**FAST_RAFT, "apply_delay_ms": 3_600_000}
 NUMBERED = {"producer_id": "00000000000000aa", "sequence": 0}
-WAYS = pytest.mark.parametrize("fields", [{}, NUMBERED], ids=["short way", "long way"])
+SEND_PATHS = pytest.mark.parametrize("fields", [{}, NUMBERED], ids=["short way", "long way"])
 
 
 def run(tmp_path, scenario):
     async def main():
         ports = {"metrics_port": 0, "grpc_port": 0}
-        async with single_broker(tmp_path, raft=NEVER_BY_ITSELF, **ports) as (broker, asker):
+        async with single_broker(tmp_path, raft=DEFERRED_APPLY, **ports) as (broker, asker):
             await asker.create_topic("t", queues=2)
             await asker.pull("t")  # create the group now, so that no later entry does
             await scenario(broker, asker)
@@ -42,13 +42,13 @@ async def send_unapplied(broker, client, topic="t", **fields):
     for count in range(1, 20):  # an internal entry forces all earlier entries to be applied
         numbered = {**fields, "sequence": count} if fields else {}
         assert (await client.send(topic, b"x", **numbered)).code == 0
-        store = broker._parts.store  # direct access, which applies nothing
+        store = broker._services.store  # direct access, which applies nothing
         if store.queue_bounds(store.topic(topic).topic_id, 0)[1] < count:
             return count
     raise AssertionError("every send was applied at once")
 
 
-@WAYS
+@SEND_PATHS
 def test_the_next_pull_sees_an_unapplied_send(tmp_path, fields):
     async def scenario(broker, client):
         count = await send_unapplied(broker, client, **fields)
@@ -75,11 +75,11 @@ def test_metrics_count_an_unapplied_send(tmp_path, path, name):
     run(tmp_path, scenario)
 
 
-@WAYS
+@SEND_PATHS
 @pytest.mark.parametrize("kind", ["pull", "pop", "pop of any queue"])
 def test_a_long_poll_gets_the_message_without_the_apply_delay(tmp_path, fields, kind):
     async def scenario(broker, client):
-        parts, queue = broker._parts, (broker.store.topic("t").topic_id, 0)
+        parts, queue = broker._services, (broker.store.topic("t").topic_id, 0)
         if kind == "pull":
             asking, polls = client.pull("t", wait_ms=20_000), parts.context.long_polls
         else:

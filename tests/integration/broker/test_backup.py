@@ -11,12 +11,12 @@ from broker.backup.create import BackupError, take_backup
 from broker.backup.restore import restore_replica
 from broker.disk import stores
 from dledger.codes import RequestCode
-from dledger.message import decode_run
+from dledger.message import decode_stored_batch
 from dledger.remoting.bodies.membership import decode_group_configuration
 from dledger.remoting.headers import UpdateConsumerOffsetHeader
 from store.log.config import StoreConfig
 from tests.support.brokers import (
-    SeenBroker,
+    InspectableBroker,
     TestClient,
     config_for,
     replica_entries,
@@ -44,7 +44,7 @@ async def restored_group(directory, backup, count=3, **more):
     brokers = {}
     for config in configs:
         await asyncio.to_thread(restore_replica, backup, config, **more)
-        brokers[config.replica_id] = SeenBroker(config)
+        brokers[config.replica_id] = InspectableBroker(config)
     for broker in brokers.values():
         await broker.start()
     leader = await serving_leader(brokers)
@@ -62,7 +62,7 @@ async def bodies(client, topic="t"):
         answer = await client.pull(topic, len(found))
         if answer.code != 0:
             return found
-        found += [message.body for message in decode_run(answer.body, broker_name="")]
+        found += [message.body for message in decode_stored_batch(answer.body, broker_name="")]
 
 
 async def send(client, start, stop, size=0):
@@ -162,7 +162,7 @@ def test_a_group_is_restored_to_a_point_in_time(tmp_path):
 
 
 async def stored_ms(client, offset):
-    (message, *_) = decode_run((await client.pull("t", offset)).body, broker_name="")
+    (message, *_) = decode_stored_batch((await client.pull("t", offset)).body, broker_name="")
     return message.store_timestamp_ms
 
 

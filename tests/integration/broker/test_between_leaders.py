@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.handler_registry import Place
+from broker.handler_registry import HandledBy
 from dledger.codes import (
     EXT_OUTCOME,
     FRAME_BYTES_MAX,
@@ -47,19 +47,19 @@ LEFT_OUT = {
 }
 SENT = "UNIQ_KEY\x017F00000100002A9F0000000000000001\x02"
 # If the leader dies with these requests in flight, they are retried at the next leader.
-ASKED_AGAIN = {
+RETRIED = {
     Request.SEND_MESSAGE,
     Request.SEND_MESSAGE_V2,
     Request.ACK_MESSAGE,
     Request.BATCH_ACK_MESSAGE,
 }
-CALLS_ASKED_AGAIN = {"SendMessage", "GetOffset", "QueryOffset", "AckMessage"}
+RETRIED_CALLS = {"SendMessage", "GetOffset", "QueryOffset", "AckMessage"}
 
 # A receive returns no message, and an invalid recall handle is rejected immediately.
 NOT_NOW = (Code.HA_NOT_AVAILABLE, Code.MESSAGE_NOT_FOUND, Code.BAD_REQUEST)
 
 
-async def places_of(leader):
+async def popped_message_fields(leader):
     """Pop a message without acknowledging it; return the header fields that identify it."""
     client = TestClient(leader.address)
     await client.create_topic("t", queues=1)
@@ -80,7 +80,7 @@ async def places_of(leader):
     }
 
 
-async def ask(broker, code, places):
+async def send_request(broker, code, places):
     """Send a request as a Java client and return the response."""
     fields = fields_of(code, NAMES, places)
     if code == Request.SEND_MESSAGE_V2:
@@ -111,26 +111,26 @@ async def gather(function, keys):
 
 async def test_responses_during_failover_match_the_documented_table(tmp_path):
     answers = every_answer()
-    led = [c for c, m in answers.items() if m.place is Place.LEADER and c not in LEFT_OUT]
+    led = [c for c, m in answers.items() if m.handled_by is HandledBy.LEADER and c not in LEFT_OUT]
     calls = sorted(every_call())
     timing = {"forward_wait_s": 30.0}
     async with grpc_group(tmp_path, 3, timing=timing) as (brokers, leader):
-        places = await places_of(leader)
+        places = await popped_message_fields(leader)
         here, other = followers(brokers, leader)
         await until(lambda: here.raft.applied_index >= leader.raft.commit_index, "applied")
         async with connected(address_of(here)) as client:
             taken = []
             leader.handle = lambda _connection, command: taken.append(command.code)
             asked = asyncio.gather(
-                gather(lambda code: ask(here, code, places), led),
-                gather(lambda method: call(client, method, places), sorted(CALLS_ASKED_AGAIN)),
+                gather(lambda code: send_request(here, code, places), led),
+                gather(lambda method: call(client, method, places), sorted(RETRIED_CALLS)),
             )
-            wanted = len(led) + len(CALLS_ASKED_AGAIN)
+            wanted = len(led) + len(RETRIED_CALLS)
             await until(lambda: len(taken) >= wanted, "the leader has all")
             await crash(brokers, leader)
             found, statuses = await asked
-            assert {code for code, answer in found.items() if answer.code == 0} == ASKED_AGAIN
-            for code in set(found) - ASKED_AGAIN:
+            assert {code for code, answer in found.items() if answer.code == 0} == RETRIED
+            for code in set(found) - RETRIED:
                 answer = found[code].code, found[code].ext.get(EXT_OUTCOME)
                 assert answer == (ResponseCode.SYSTEM_ERROR, OUTCOME_UNKNOWN), code.name
             assert set(statuses.values()) == {Code.OK}, statuses
@@ -141,10 +141,10 @@ async def test_responses_during_failover_match_the_documented_table(tmp_path):
             forwarder = here._dispatcher._forwarder
             forwarder._limits = replace(forwarder._limits, wait_s=0.3)
             rest = sorted({*answers} - LEFT_OUT)
-            found = await gather(lambda code: ask(here, code, places), rest)
-            refused = {code.name for code, answer in found.items() if is_refused(answer)}
+            found = await gather(lambda code: send_request(here, code, places), rest)
+            refused = {code.name for code, answer in found.items() if is_rejected(answer)}
             assert {code.name for code in led} <= refused
-            assert all(answers[Request[name]].place is not Place.HERE for name in refused)
+            assert all(answers[Request[name]].handled_by is not HandledBy.HERE for name in refused)
             statuses = await gather(lambda method: call(client, method, places), calls)
     for row in ROWS:
         is_served = row is ROWS[0]
@@ -156,12 +156,12 @@ async def test_responses_during_failover_match_the_documented_table(tmp_path):
             assert statuses[method] in wanted, (method, statuses)
 
 
-def is_refused(answer):
+def is_rejected(answer):
     outcome = answer.ext.get(EXT_OUTCOME)
     return answer.code == ResponseCode.SERVICE_NOT_AVAILABLE and outcome == OUTCOME_REFUSED
 
 
-class Refusing:
+class RejectingHandler:
     """A handler that rejects every request except HEART_BEAT."""
 
     def __init__(self, code, outcome):
@@ -191,7 +191,7 @@ class Refusing:
 async def test_errors_that_the_go_client_misreads_as_success_are_suppressed(
     language, request_code, code, outcome, is_answered
 ):
-    server = RemotingServer(Refusing(code, outcome))
+    server = RemotingServer(RejectingHandler(code, outcome))
     await server.start("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     for opaque, each in enumerate((request_code, Request.HEART_BEAT), 1):

@@ -11,7 +11,13 @@ from broker.disk.install_marker import read_marker
 from broker.disk.join_marker import Joining, move_aside, write_joining
 from dledger.errors import ReplicaRemovedError, ReplicaReplacedError, StoreError
 from dledger.message import iter_stored
-from tests.support.brokers import SeenBroker, TestClient, broker_group, have_lead, serving_leader
+from tests.support.brokers import (
+    InspectableBroker,
+    TestClient,
+    broker_group,
+    make_leader,
+    serving_leader,
+)
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -64,12 +70,12 @@ async def check_equal(brokers):
 
 
 async def start(brokers, config):
-    brokers[config.replica_id] = broker = SeenBroker(config)
+    brokers[config.replica_id] = broker = InspectableBroker(config)
     await broker.start()
     return broker
 
 
-async def refused_then_rebuilt(brokers, config):
+async def reject_then_rebuild(brokers, config):
     """Check that a wiped replica is rejected, then prepare it as a new incarnation."""
     name = config.replica_id
     broker = await start(brokers, config)
@@ -79,7 +85,7 @@ async def refused_then_rebuilt(brokers, config):
     assert "dledger replica rebuild" in str(failure)
     await brokers.pop(name).stop()
     with pytest.raises(ReplicaRemovedError):  # also on every later start
-        await SeenBroker(config).start()
+        await InspectableBroker(config).start()
     raft = (await serving_leader(brokers)).raft
     await raft.changes.remove(name)
     configuration = await raft.changes.add(
@@ -98,7 +104,7 @@ def test_a_replica_behind_the_log_head_catches_up_from_a_snapshot(tmp_path, is_w
             config = await left_behind(brokers)
             if is_wiped:
                 shutil.rmtree(config.data_directory)
-                await refused_then_rebuilt(brokers, config)
+                await reject_then_rebuild(brokers, config)
             broker = await start(brokers, config)
             await check_equal(brokers)
             assert broker.log.first_index > 1
@@ -110,7 +116,7 @@ def test_a_replica_behind_the_log_head_catches_up_from_a_snapshot(tmp_path, is_w
             await until(
                 lambda: config.replica_id in leader.raft.configuration.voters, "it counts again"
             )
-            assert await have_lead(brokers, config.replica_id) is broker
+            assert await make_leader(brokers, config.replica_id) is broker
             client = TestClient(broker.address)
             await fill(client, 150, 3)
             # Entries that came with the snapshot are in one large segment, which retention may have
@@ -148,9 +154,9 @@ def test_a_replica_recovers_from_a_crash_at_any_installation_step(tmp_path, step
             await check_equal(brokers)
 
     async def start_dying(brokers, config):
-        broker = SeenBroker(config)
+        broker = InspectableBroker(config)
         await broker.start()
-        installer, log, store = broker._parts.installer, broker.log, broker.store
+        installer, log, store = broker._services.installer, broker.log, broker.store
         places = [
             (installer._snapshots, "check_received"),
             (snapshot_install, "copy_checked"),

@@ -15,7 +15,7 @@ from dledger.codes import (
 from dledger.message import iter_stored
 from dledger.remoting.headers import ConsumerSendBackHeader, RecallMessageHeader
 from tests.support.brokers import (
-    SeenBroker,
+    InspectableBroker,
     TestClient,
     broker_group,
     config_for,
@@ -23,7 +23,7 @@ from tests.support.brokers import (
     serving_leader,
     single_broker,
 )
-from tests.support.clocks import HeldClock
+from tests.support.clocks import FreezableClock
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -72,7 +72,7 @@ async def crash(brokers, broker):
 
 
 async def test_a_delayed_message_is_delivered_when_due_and_not_before(tmp_path):
-    clock = HeldClock()
+    clock = FreezableClock()
     async with single_broker(tmp_path, ready_topic=PARKING, clock=clock) as (_, client):
         await client.create_topic("t")
         await client.heartbeat("c", "g", {"t": "*"})
@@ -100,7 +100,7 @@ async def test_a_delayed_message_is_delivered_when_due_and_not_before(tmp_path):
 
 
 async def test_delay_levels_use_the_schedule_topic_and_keep_order(tmp_path):
-    changes, clock = {"timers": {"delay_levels": "2s 5s"}}, HeldClock()
+    changes, clock = {"timers": {"delay_levels": "2s 5s"}}, FreezableClock()
     async with single_broker(tmp_path, PARKING, clock=clock, **changes) as (broker, client):
         clock.hold()
         sent = clock.wall_ms()
@@ -120,7 +120,7 @@ async def test_delay_levels_use_the_schedule_topic_and_keep_order(tmp_path):
 
 
 async def test_a_recalled_message_is_never_delivered(tmp_path):
-    clock = HeldClock()
+    clock = FreezableClock()
     async with single_broker(tmp_path, ready_topic=PARKING, clock=clock) as (broker, client):
         clock.hold()
         handles = []
@@ -157,7 +157,7 @@ async def test_timers_survive_a_restart(tmp_path):
     (entry,) = replica_entries(1)
     config = config_for(tmp_path, entry["id"], [entry])
     for round_number in range(2):
-        broker = SeenBroker(config)
+        broker = InspectableBroker(config)
         await broker.start()
         client = TestClient(entry["address"])
         await until(lambda broker=broker: broker.raft.is_serving, "the broker serves")
@@ -269,7 +269,7 @@ async def test_a_send_beyond_the_redelivery_limit_is_dead_lettered(tmp_path):
 
 
 async def test_each_timer_is_delivered_once_when_the_leader_dies(tmp_path):
-    clock = HeldClock()
+    clock = FreezableClock()
     async with broker_group(tmp_path, clock=clock, timing={"forward_wait_s": 60.0}) as brokers:
         leader = await serving_leader(brokers)
         await until(lambda: leader.store.topic(PARKING), "the parking topics")
@@ -291,7 +291,7 @@ async def test_each_timer_is_delivered_once_when_the_leader_dies(tmp_path):
         clock.set_forward(3600)
         # On a busy machine the leader may have changed by now.
         await until(
-            lambda: sum(b._parts.timers.delivered_count for b in brokers.values()) > 20,
+            lambda: sum(b._services.timers.delivered_count for b in brokers.values()) > 20,
             "a leader delivers",
         )
         await crash(brokers, await serving_leader(brokers))

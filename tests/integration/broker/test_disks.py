@@ -16,7 +16,7 @@ from broker.config import BrokerConfig
 from broker.server import Broker
 from dledger.errors import DiskFailureError
 from store.filesystem import OsFileSystem
-from tests.support.brokers import SeenBroker, TestClient, config_for, replica_entries
+from tests.support.brokers import InspectableBroker, TestClient, config_for, replica_entries
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -40,7 +40,7 @@ def config(directory: Path) -> BrokerConfig:
 
 
 async def serving(settings: BrokerConfig, **parts: object) -> tuple[Broker, TestClient]:
-    broker = SeenBroker(settings, **parts)  # type: ignore[arg-type]
+    broker = InspectableBroker(settings, **parts)  # type: ignore[arg-type]
     await broker.start()
     await until(lambda: broker.raft.is_serving, "it serves")
     return broker, TestClient(broker.address)
@@ -100,7 +100,7 @@ async def test_a_replica_starts_on_a_completely_full_disk(small_disk: Path, end:
     assert (await client.pull("t", 30)).code == 0
     assert (await client.send("t", bytes(50_000))).code != 0
     (small_disk / "ballast").unlink()
-    await until(lambda: not broker._parts.context.gate.is_disk_full, "there is space")
+    await until(lambda: not broker._services.context.gate.is_disk_full, "there is space")
     assert (await client.send("t", bytes(50_000))).code == 0
     await client.close()
     await broker.stop()

@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 
-PATIENT_S = 60.0  # longer than any response takes
+LONG_TIMEOUT_S = 60.0  # longer than any response takes
 
 
 class View:
@@ -53,7 +53,7 @@ class Leader:
         elif action == "drop":
             connection.close("dropped by the script")
 
-    def answer_last(self):
+    def respond_to_last(self):
         connection, command = self.last
         connection.reply(command, 0, {"answer": "1"}, "fine", b"body")
 
@@ -94,8 +94,8 @@ async def forwarding(script=(), leader_id="leader", leader_runs=True, **limits):
     view, counters, fatal = View(leader_id), Counters(), []
     tasks, remote = Tasks(fatal.append), RemotingClient(ClientConfig(silence_s=0.3))
     settings = {
-        "wait_s": PATIENT_S,
-        "timeout_s": PATIENT_S,
+        "wait_s": LONG_TIMEOUT_S,
+        "timeout_s": LONG_TIMEOUT_S,
         "hold_max_s": 20.0,
         "count_max": 10,
         "bytes_max": 1000,
@@ -127,10 +127,10 @@ async def forwarding(script=(), leader_id="leader", leader_runs=True, **limits):
 CODE = RequestCode.QUERY_CONSUMER_OFFSET
 
 
-def be_patient(follower):
+def use_long_timeout(follower):
     """Use the long timeout from the next attempt on."""
     forwarder = follower.forwarder
-    forwarder._limits = dataclasses.replace(forwarder._limits, timeout_s=PATIENT_S)
+    forwarder._limits = dataclasses.replace(forwarder._limits, timeout_s=LONG_TIMEOUT_S)
 
 
 def test_requests_and_responses_are_forwarded_unchanged():
@@ -255,7 +255,7 @@ def test_a_request_to_a_silent_leader_fails_when_the_leader_changes():
             await until(lambda: leader.seen, "the leader was asked")
             view.leader_id = "self"
             follower.forwarder.on_leader_changed("self", 4)
-            answer = await asyncio.wait_for(asking, PATIENT_S / 2)
+            answer = await asyncio.wait_for(asking, LONG_TIMEOUT_S / 2)
             assert answer.code == ResponseCode.SYSTEM_ERROR
             assert answer.ext["dlOutcome"] == "unknown"
 
@@ -269,7 +269,7 @@ def test_a_late_response_from_the_previous_leader_is_accepted():
             await until(lambda: leader.seen, "the leader was asked")
             view.leader_id = "self"
             follower.forwarder.on_leader_changed("self", 4)
-            leader.answer_last()
+            leader.respond_to_last()
             assert (await asking).code == 0
 
     asyncio.run(run())
@@ -285,7 +285,7 @@ def test_a_long_poll_extends_the_forwarding_timeout(code, field):
             asking = asyncio.ensure_future(client.call(code, {field: "15000"}))
             await until(lambda: leader.seen, "the leader was asked")
             await asyncio.wait({asking}, timeout=0.2)  # longer than the normal timeout
-            leader.answer_last()
+            leader.respond_to_last()
             assert (await asking).code == 0
 
     asyncio.run(run())
@@ -297,7 +297,7 @@ def test_a_pull_is_retried_when_the_leader_is_lost():
         async with forwarding(script, timeout_s=0.4) as (client, leader, follower, _view):
             asking = asyncio.ensure_future(client.call(RequestCode.PULL_MESSAGE))
             await until(lambda: len(leader.seen) == 2, "the second one is silent")
-            be_patient(follower)
+            use_long_timeout(follower)
             assert ((await asking).code, len(leader.seen)) == (0, 3)
 
     asyncio.run(run())
@@ -323,7 +323,7 @@ def test_a_silent_connection_to_the_leader_is_reopened():
     async def run():
         async with forwarding(["silence"], timeout_s=0.4) as (client, leader, follower, _view):
             assert (await client.call(CODE)).ext["dlOutcome"] == "unknown"
-            be_patient(follower)
+            use_long_timeout(follower)
             silent = leader.last[0]
             assert (await client.call(CODE)).code == 0
             assert leader.last[0] is not silent

@@ -9,7 +9,7 @@ from dledger.message import iter_stored
 from dledger.remoting.bodies import decode_kv_table, decode_topic_route
 from nameserver.server import NameserverConfig, NameserverServer
 from tests.support.brokers import (
-    SeenBroker,
+    InspectableBroker,
     TestClient,
     broker_group,
     serving_leader,
@@ -118,7 +118,7 @@ async def test_a_follower_accepts_a_pull_beyond_its_last_offset(tmp_path):
         assert (ahead.code, ahead.ext["nextBeginOffset"]) == (19, "5")
         assert int(ahead.ext["maxOffset"]) >= 5
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
-        await until(lambda: len(follower._parts.context.long_polls) == 1, "the pull is parked")
+        await until(lambda: len(follower._services.context.long_polls) == 1, "the pull is parked")
         assert (await client.send("t", b"x")).code == 0
         assert bodies(await asyncio.wait_for(waiting, 20)) == [b"x"]
         await client.close()
@@ -216,7 +216,7 @@ async def test_a_killed_replica_catches_up_after_its_restart(tmp_path):
         await crash(brokers, victim)
         for number in range(1, 50):
             assert (await client.send("t", b"%d" % number)).code == 0
-        again = SeenBroker(victim.config)
+        again = InspectableBroker(victim.config)
         await again.start()
         brokers[victim.config.replica_id] = again
         await until(lambda: again.raft.applied_index == leader.raft.applied_index, "it catches up")
@@ -241,7 +241,7 @@ async def test_data_directories_without_a_members_file_are_opened(tmp_path):
             (config.data_directory / "log" / "members").unlink()
         brokers.clear()
         for config in configs:
-            brokers[config.replica_id] = SeenBroker(config)
+            brokers[config.replica_id] = InspectableBroker(config)
             await brokers[config.replica_id].start()
         leader = await serving_leader(brokers)
         assert leader.raft.configuration.voters == tuple(c.replica_id for c in configs)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker.cluster.peer_status import PeerQuestions
+from broker.cluster.peer_status import PeerStatusClient
 from broker.monitoring import health
 from broker.monitoring.health import Health
 from broker.monitoring.metrics_server import MetricsServer
@@ -17,13 +17,13 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-class Asked:
+class HealthProbe:
     """An HTTP health server for a broker, with a method to query it."""
 
     def __init__(self, broker):
         self.client = RemotingClient()
-        context = broker._parts.context
-        questions = PeerQuestions(self.client, context.address_of)
+        context = broker._services.context
+        questions = PeerStatusClient(self.client, context.address_of)
         self.server = MetricsServer(list, Health(context, questions).why_not_ready)
 
     async def __aenter__(self):
@@ -46,7 +46,7 @@ def test_ready_requires_a_caught_up_voter_with_a_leader(tmp_path, monkeypatch):
         async with broker_group(tmp_path) as brokers:
             leader = await serving_leader(brokers)
             left, other = (broker for broker in brokers.values() if broker is not leader)
-            async with Asked(leader) as at_leader, Asked(left) as asked:
+            async with HealthProbe(leader) as at_leader, HealthProbe(left) as asked:
                 for each in (at_leader, asked):
                     assert await each.get(b"/live") == ("200", "alive")
 

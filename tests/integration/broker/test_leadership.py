@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dledger.codes import RequestCode, ResponseCode
-from tests.support.brokers import SeenBroker, TestClient, broker_group, serving_leader
+from tests.support.brokers import InspectableBroker, TestClient, broker_group, serving_leader
 from tests.support.loop_time import loop_time
 from tests.support.waiting import until
 
@@ -76,7 +76,7 @@ async def test_the_preferred_replica_leads_again_when_it_is_back(tmp_path):
         config = brokers[preferred].config
         await brokers.pop(preferred).stop()
         await serving_leader(brokers)
-        brokers[preferred] = SeenBroker(config)
+        brokers[preferred] = InspectableBroker(config)
         await brokers[preferred].start()
         await until(lambda: brokers[preferred].raft.is_serving, "it leads again")
 

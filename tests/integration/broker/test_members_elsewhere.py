@@ -10,7 +10,7 @@ from tests.support.brokers import TestClient, broker_group, serving_leader
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-class AnsweringClient(TestClient):
+class RespondingClient(TestClient):
     """A client that responds to every broker request with its running info."""
 
     def _on_request(self, connection, command):
@@ -23,7 +23,7 @@ async def test_every_replica_finds_a_client_of_another_replica(tmp_path):
         await serving_leader(brokers)
         one, *others = (broker.address for broker in brokers.values())
         # Some clients open two connections to a replica. They count as one member.
-        older, member = AnsweringClient(one), AnsweringClient(one)
+        older, member = RespondingClient(one), RespondingClient(one)
         for connection in (older, member):
             await connection.heartbeat("c", "g", {"t": "a"}, producers=["p"])
         for address in (one, *others):

@@ -10,10 +10,10 @@ from broker.monitoring.metrics_server import HEAD_BYTES_MAX, MetricsServer
 from broker.runtime.quotas import MESSAGES
 from dledger.codes import RequestCode
 from dledger.errors import ConfigError
-from dledger.runtime.private_files import write_file, write_whole
+from dledger.runtime.private_files import write_atomic, write_file
 from tests.support.brokers import TestClient as Client
 from tests.support.brokers import broker_group, serving_leader, single_broker
-from tests.support.clocks import HeldClock
+from tests.support.clocks import FreezableClock
 from tests.support.metrics import http, scrape
 from tests.support.waiting import until
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 def test_metrics_reflect_sends_pulls_and_lag(tmp_path):
     async def run():
-        clock = HeldClock()
+        clock = FreezableClock()
         async with single_broker(tmp_path, metrics_port=0, clock=clock) as (broker, client):
             await client.create_topic("t", queues=1)
             for _ in range(3):
@@ -64,7 +64,7 @@ def test_metrics_reflect_sends_pulls_and_lag(tmp_path):
 
 def test_quota_rejections_are_counted(tmp_path):
     async def run():
-        clock = HeldClock()
+        clock = FreezableClock()
         async with single_broker(tmp_path, metrics_port=0, clock=clock) as (broker, client):
             await client.create_topic("t", queues=1)
             ext = {
@@ -151,10 +151,10 @@ def test_metrics_require_a_token_and_health_checks_do_not(tmp_path):
                 assert await code(wrong) == "401"
             assert await code(b"authorization: bearer the first token\r\n") == "200"
             assert await code(path=b"/live") == await code(path=b"/ready") == "200"
-            write_whole(token, b"the second token")
+            write_atomic(token, b"the second token")
             assert await code(b"Authorization: Bearer the first token\r\n") == "401"
             assert await code(b"Authorization: Bearer the second token\r\n") == "200"
-            write_whole(token, b"")  # the file is being rewritten
+            write_atomic(token, b"")  # the file is being rewritten
             assert await code(b"Authorization: Bearer the second token\r\n") == "200"
 
     asyncio.run(run())
@@ -184,13 +184,13 @@ def test_metrics_for_many_topics_are_rendered_in_chunks(tmp_path):
 
     async def run():
         async with single_broker(tmp_path, metrics_port=0) as (broker, _client):
-            statistics = broker._parts.context.statistics
+            statistics = broker._services.context.statistics
             for number in range(count):
                 statistics.stored(f"topic-{number}", 1, 10, 0.001)
             found = await scrape(broker.metrics_port)
             stored = [labels for name, labels in found if name == "dledger_messages_stored_total"]
             assert len(stored) == count
-            pieces = list(BrokerMetrics(broker._parts.context).pieces())
+            pieces = list(BrokerMetrics(broker._services.context).pieces())
             assert max(piece.count(b"\n") for piece in pieces) <= SAMPLES_AT_ONCE + 2
             text = b"".join(pieces)
             assert text.count(b"# TYPE dledger_messages_stored_total") == 1
@@ -202,7 +202,7 @@ def test_other_tasks_run_between_chunks():
     turns = 0
 
     async def run():
-        async def count_turns():
+        async def count_iterations():
             nonlocal turns
             while True:
                 turns += 1
@@ -214,7 +214,7 @@ def test_other_tasks_run_between_chunks():
 
         server = MetricsServer(pieces)
         await server.start("127.0.0.1", 0)
-        others = asyncio.create_task(count_turns())
+        others = asyncio.create_task(count_iterations())
         _, body = await http(server.port)
         others.cancel()
         await server.stop()

@@ -10,7 +10,7 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import decode_offset_table
-from tests.support.brokers import TestClient, broker_group, have_lead, ready_leader, single_broker
+from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader, single_broker
 from tests.support.cluster import cluster
 from tests.support.waiting import until
 
@@ -45,7 +45,7 @@ async def test_a_reset_ignores_stale_commits_until_a_member_follows_it(tmp_path)
 
         await commit(10)
         waiting = asyncio.create_task(client.pull("t", 10, wait_ms=20_000))
-        long_polls = broker._parts.context.long_polls
+        long_polls = broker._services.context.long_polls
         await until(lambda: len(long_polls) == 1, "the pull is parked")
         fields = {"group": "g", "topic": "t", "timestamp": 0, "isForce": "true"}
         answer = await client.call(RESET, fields)
@@ -96,10 +96,10 @@ async def test_a_commit_from_just_before_a_reset_does_not_undo_it(tmp_path):
         for number in range(10):
             await client.send("t", b"%d" % number)
         place = {"consumerGroup": "g", "topic": "t", "queueId": 0}
-        commits = broker._parts.commits
+        commits = broker._services.commits
         commit = client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**place, "commitOffset": 10})
         before = asyncio.create_task(commit)
-        await until(lambda: commits.under_way("g", "t", 0) == 10, "it waits for others")
+        await until(lambda: commits.in_flight("g", "t", 0) == 10, "it waits for others")
         fields = {"group": "g", "topic": "t", "timestamp": 0, "isForce": "true"}
         assert (await client.call(RESET, fields)).code == 0
         assert (await before).code == 0
@@ -121,15 +121,15 @@ async def test_a_batched_commit_does_not_undo_a_reset_after_leader_transfer(tmp_
             await client.send("t", b"%d" % number)
         place = {"consumerGroup": "g", "topic": "t", "queueId": 0}
         await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**place, "commitOffset": 5})
-        commits = leader._parts.commits
-        commits._gather_s = 1000.0
+        commits = leader._services.commits
+        commits._linger_s = 1000.0
         commit = client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**place, "commitOffset": 10})
         before = asyncio.create_task(commit)
-        await until(lambda: commits.under_way("g", "t", 0) == 10, "it waits for others")
-        await have_lead(brokers, next(name for name in brokers if brokers[name] is not leader))
+        await until(lambda: commits.in_flight("g", "t", 0) == 10, "it waits for others")
+        await make_leader(brokers, next(name for name in brokers if brokers[name] is not leader))
         fields = {"group": "g", "topic": "t", "timestamp": 0, "isForce": "true"}
         assert (await client.call(RESET, fields)).code == 0
-        assert commits.under_way("g", "t", 0) is None
+        assert commits.in_flight("g", "t", 0) is None
         assert (await before).code == 0
         answer = await client.call(RequestCode.QUERY_CONSUMER_OFFSET, place)
         assert answer.ext["offset"] == "0"
@@ -150,8 +150,8 @@ async def test_a_commit_in_a_pull_never_lowers_the_offset(tmp_path):
                 fields = {**place, "commitOffset": committed}
                 await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)
             await client.pull("t", 9, sys_flag=5, commit_offset=pulled)
-            broker._parts.commits.flush()
-            await until(lambda: broker._parts.commits.under_way("g", "t", 0) is None, "applied")
+            broker._services.commits.flush()
+            await until(lambda: broker._services.commits.in_flight("g", "t", 0) is None, "applied")
             return broker.store.consumer_offset("g", "t", 0)
 
         assert await offset_after(committed=0, pulled=3) == 3

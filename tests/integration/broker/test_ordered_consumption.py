@@ -228,14 +228,14 @@ def test_a_late_unlock_does_not_release_a_reacquired_lock(tmp_path, monkeypatch,
             assert await locks.lock(queues) == set(queues)
             ask = session.ask_leader
 
-            async def ask_in_vain(name, address, code, ext, body, **more):
+            async def time_out_request(name, address, code, ext, body, **more):
                 if len(late) >= lost:
                     return await ask(name, address, code, ext, body, **more)
                 late.append(body)
                 raise RequestTimeoutError("still on its way")
 
             with monkeypatch.context() as patch:
-                patch.setattr(session, "ask_leader", ask_in_vain)
+                patch.setattr(session, "ask_leader", time_out_request)
                 patch.setattr(ordering, "_UNLOCK_S", 0.5)
                 await locks.unlock(queues[:1])
             assert await locks.lock(queues) == set(queues)

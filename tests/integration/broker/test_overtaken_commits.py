@@ -12,7 +12,7 @@ async def test_following_a_reset_does_not_revive_a_stale_commit(tmp_path, monkey
         handle = broker._dispatcher.handle
 
         def behind_an_old_commit(connection, command):
-            broker._parts.commits.add("g", "t", 0, 100)  # accepted while the reset replicated
+            broker._services.commits.add("g", "t", 0, 100)  # accepted while the reset replicated
             handle(connection, command)
 
         monkeypatch.setattr(broker._dispatcher, "handle", behind_an_old_commit)

@@ -17,7 +17,7 @@ from dledger.message import iter_stored
 from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
 from dledger.remoting.pop_headers import PeekMessageHeader, PollingInfoHeader
 from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
-from tests.support.clocks import HeldClock
+from tests.support.clocks import FreezableClock
 from tests.support.popping import Popper
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ def bodies(found):
 
 def with_broker(tmp_path, scenario, *, queues=1, **changes):
     async def run():
-        async with single_broker(tmp_path, clock=HeldClock(), **changes) as (broker, client):
+        async with single_broker(tmp_path, clock=FreezableClock(), **changes) as (broker, client):
             await client.create_topic("t", queues=queues)
             await scenario(broker, client, Popper(client, "t"))
 
@@ -351,7 +351,7 @@ def test_a_message_with_a_renewal_in_flight_is_not_dead_lettered(tmp_path):
         await send(client, "a")
         broker._clock.hold()
         ((_, handle),) = await popper.pop(invisible_ms=100)
-        context = broker._parts.context
+        context = broker._services.context
         held = context.raft = HeldRaft(context.raft)
         keeping = asyncio.create_task(popper.change(handle, 60_000))
         await until(lambda: held.proposals, "the change is under way")
@@ -472,7 +472,7 @@ def test_a_deleted_topic_ends_waiting_pops_and_their_state(tmp_path):
         await send(client, "a")
         ((_, handle),) = await popper.pop()
         waiting = asyncio.create_task(popper.ask(poll_ms=20_000))
-        await until(lambda: broker._parts.pops._polls.topic_ids(), "the pop waits")
+        await until(lambda: broker._services.pops._polls.topic_ids(), "the pop waits")
         answer = await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
         assert answer.code == 0
         assert (await waiting).code == 17
@@ -526,7 +526,7 @@ def test_a_reset_to_the_committed_offset_redelivers_acked_messages(tmp_path):
 def test_a_filtered_pop_finds_a_match_beyond_the_scan_limit(tmp_path, monkeypatch, wish):
     for name in ("UNITS_SCANNED_MAX", "MESSAGES_TESTED_MAX"):
         monkeypatch.setattr(pop_choice, name, 2)
-    monkeypatch.setattr(request_state, "SKIPPED_WORTH", 2)
+    monkeypatch.setattr(request_state, "SKIPPED_PER_ENTRY_MIN", 2)
 
     async def scenario(broker, client, popper):
         await send(client, *"abcdefg", tag="old")
@@ -545,7 +545,7 @@ def test_a_filtered_pop_finds_a_match_beyond_the_scan_limit(tmp_path, monkeypatc
 def test_a_waiting_pop_sees_newly_added_queues(tmp_path):
     async def scenario(broker, client, popper):
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
-        await until(lambda: broker._parts.pops._polls.topic_ids(), "the pop waits")
+        await until(lambda: broker._services.pops._polls.topic_ids(), "the pop waits")
         other = TestClient(client.address)
         await other.create_topic("t", queues=4)
         await send(other, "x", queue_id=3)
@@ -562,7 +562,7 @@ def test_an_ack_frees_capacity_for_a_waiting_pop(tmp_path, monkeypatch):
         await send(client, "a", "b")
         ((_, handle),) = await popper.pop(count=1)
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
-        await until(lambda: broker._parts.pops._full, "the pop waits")
+        await until(lambda: broker._services.pops._full, "the pop waits")
         assert await popper.ack(handle) == 0
         assert bodies(await waiting) == ["b"]
 

@@ -94,7 +94,7 @@ def test_a_batch_has_one_priority(tmp_path):
 
         assert (await answer(2, 2)).ext["queueId"] == "2"
         assert "same priority" in (await answer(1, 2)).remark
-        assert "no number" in (await answer("high")).remark
+        assert "invalid priority" in (await answer("high")).remark
 
     with_broker(tmp_path, scenario)
 

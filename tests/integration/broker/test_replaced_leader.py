@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from broker.pop.leases import Gone, HolderReport, encode_report
+from broker.pop.leases import ConsumerReport, DisconnectedConsumer, encode_report
 from broker.replicated.feature_levels import NEWEST
 from dledger.codes import RequestCode
 from dledger.model import MessageQueue
@@ -70,7 +70,9 @@ def test_a_deposed_leader_reports_no_success_from_stale_state(tmp_path):
             where = {"consumerGroup": "g", "topic": "t", "queueId": 0}
             me = old.config.replica_id
             assert old.raft.is_serving
-            gone = encode_report(HolderReport("r", gone=[Gone("c", is_certain=True)]))
+            gone = encode_report(
+                ConsumerReport("r", gone=[DisconnectedConsumer("c", is_certain=True)])
+            )
             answers = await asyncio.gather(
                 client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "fresh"}),
                 client.call(RequestCode.UNLOCK_BATCH_MQ, None, locks),

@@ -8,7 +8,7 @@ from broker.disk.snapshot_install import Installer
 from dledger.codes import RequestCode, ResponseCode
 from store.state.feature_tables import OFFSET_RESETS
 from tests.integration.broker.test_catch_up import SMALL, check_equal, fill, start
-from tests.support.brokers import TestClient, broker_group, have_lead, serving_leader
+from tests.support.brokers import TestClient, broker_group, make_leader, serving_leader
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -98,13 +98,13 @@ async def test_a_new_leader_uses_the_pending_resets_of_its_snapshot(
         own = TestClient(broker.address)
         # This pull makes the replica cache its pending resets.
         waiting = asyncio.create_task(own.pull("u", 20, group="other", wait_ms=60_000))
-        await until(lambda: len(broker._parts.context.long_polls) == 1, "the pull is parked")
+        await until(lambda: len(broker._services.context.long_polls) == 1, "the pull is parked")
         may_install.set()
         await check_equal(brokers)
         assert broker.log.first_index > 1
         answer = await asyncio.wait_for(waiting, 20)  # returns without a new message
         assert answer.code == ResponseCode.PULL_NOT_FOUND
-        assert await have_lead(brokers, config.replica_id) is broker
+        assert await make_leader(brokers, config.replica_id) is broker
         await commit(own, committed)
         assert await offset_of(own) == expected
         await own.close()

@@ -11,7 +11,7 @@ from dledger.model import MessageQueue
 from dledger.remoting.bodies import decode_consume_stats
 from store.state.clean_shutdown import CleanMark, write_mark
 from tests.support.brokers import (
-    SeenBroker,
+    InspectableBroker,
     TestClient,
     broker_group,
     serving_leader,
@@ -137,7 +137,7 @@ def test_a_truncated_log_survives_a_restart_and_a_power_loss(tmp_path):
             config = broker.config
             digest, applied = broker.store.digest(), broker.store.applied_index
         # After a clean shutdown, the state is kept.
-        broker = SeenBroker(config)
+        broker = InspectableBroker(config)
         await broker.start()
         assert broker.store.applied_index >= applied
         low = broker.log.first_index
@@ -147,7 +147,7 @@ def test_a_truncated_log_survives_a_restart_and_a_power_loss(tmp_path):
         # After a power loss, the state is discarded and restored from the snapshot.
         mark = config.data_directory / "state" / "state.mark"
         write_mark(mark, CleanMark("another boot", clean=False))
-        broker = SeenBroker(config)
+        broker = InspectableBroker(config)
         await broker.start()
         assert broker.store.applied_index > 0
         await until(lambda: broker.raft.is_serving, "it serves after the replay")
@@ -180,8 +180,8 @@ def test_a_replica_whose_log_lags_its_state_forwards_pulls(tmp_path, monkeypatch
             refuse = {EXT_NO_FORWARD: "1"}
             assert (await reader.pull("t", 1, ext=refuse)).code == ResponseCode.SUCCESS
             parked = asyncio.ensure_future(reader.pull("t", 3, wait_ms=60_000, ext=refuse))
-            await until(lambda: len(follower._parts.context.long_polls) == 1, "it waits")
-            pulls = follower._parts.pulls
+            await until(lambda: len(follower._services.context.long_polls) == 1, "it waits")
+            pulls = follower._services.pulls
             monkeypatch.setattr(pulls, "_lacks_log", lambda: True)
             answer = await reader.pull("t", 1, ext=refuse)
             assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE, answer.remark

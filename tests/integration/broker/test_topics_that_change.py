@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from broker.replicated.commands import encode_put_topic
-from broker.runtime.bulk_changes import PartlyDoneError, change_in_turn
+from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.topics import changes
 from dledger import AsyncAdmin, MessageQueue
 from dledger.codes import RequestCode, ResponseCode
@@ -21,7 +21,7 @@ from tests.support.brokers import single_broker
 
 
 @pytest.fixture(autouse=True)
-def only_looks_of_the_test(monkeypatch):
+def no_periodic_checks(monkeypatch):
     monkeypatch.setattr(changes, "CHECK_S", 3600.0)
 
 
@@ -103,11 +103,11 @@ async def test_create_topic_waits_for_the_queues_of_all_broker_groups(monkeypatc
     ).Registrar
     topics_changed = registrar_class.topics_changed
 
-    def tell_late(registrar, *names):
+    def notify_late(registrar, *names):
         delay_s = 0.3 if registrar._context.config.broker_name == "broker-b" else 0
         asyncio.get_running_loop().call_later(delay_s, topics_changed, registrar, *names)
 
-    monkeypatch.setattr(registrar_class, "topics_changed", tell_late)
+    monkeypatch.setattr(registrar_class, "topics_changed", notify_late)
     async with (
         AsyncLocalCluster(replicas=1, groups=2) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -136,7 +136,7 @@ async def test_removed_queues_stay_readable_until_consumed(tmp_path, monkeypatch
         await commit(client, "slow", 0, queue_id=0)
         await commit(client, "g", 2, queue_id=3)
         monkeypatch.setattr(changes, "QUIET_S", 0)
-        await broker._parts.topics.look()
+        await broker._services.topics.check_queues()
         assert await queue_counts(client) == (4, 2), "one group has not come to its end"
         header = CreateTopicHeader(topic="t", read_queue_count=4, write_queue_count=2)
         assert (await client.call(RequestCode.UPDATE_AND_CREATE_TOPIC, header)).code == 0
@@ -145,10 +145,10 @@ async def test_removed_queues_stay_readable_until_consumed(tmp_path, monkeypatch
         assert offsets[MessageQueue("t", "broker-a", 3)].broker_offset == 2
         await commit(client, "slow", 2, queue_id=3)
         monkeypatch.setattr(changes, "QUIET_S", 60)
-        await broker._parts.topics.look()
+        await broker._services.topics.check_queues()
         assert await queue_counts(client) == (4, 2), "a producer may still send there"
         monkeypatch.setattr(changes, "QUIET_S", 0)
-        await broker._parts.topics.look()
+        await broker._services.topics.check_queues()
         assert await queue_counts(client) == (2, 2)
 
 
@@ -163,12 +163,12 @@ def test_removed_queues_with_unconsumed_messages_become_readable_again(tmp_path,
             # Shrink the topic immediately, as older versions did.
             smaller = TopicConfig(name="t", read_queue_count=1, write_queue_count=1)
             await broker.raft.submit(encode_put_topic(smaller))
-            await broker._parts.topics.look()
+            await broker._services.topics.check_queues()
             assert await queue_counts(client) == (2, 1)
             assert await position(client, "g", queue_id=1) == 0
             await commit(client, "g", 1, queue_id=1)
             for _ in range(2):
-                await broker._parts.topics.look()
+                await broker._services.topics.check_queues()
                 assert await queue_counts(client) == (1, 1)
 
     asyncio.run(main())
@@ -223,7 +223,7 @@ def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, mo
 
     async def main():
         async with single_broker(tmp_path) as (broker, client):
-            look = broker._parts.topics.look
+            check_queues = broker._services.topics.check_queues
             await client.create_topic("t", queues=2)
             await client.create_topic("u", queues=1)
             for _ in range(10):
@@ -233,15 +233,15 @@ def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, mo
             await client.heartbeat("c", "away", {"u": "*"})
             await client.create_topic("t", queues=1)
             for _ in range(2):
-                await look()
+                await check_queues()
                 assert await queue_counts(client) == (1, 1)
             await client.heartbeat("c", "away", {"t": "*", "u": "*"}, version=2)
-            await look()
+            await check_queues()
             assert await queue_counts(client) == (2, 1)
             assert await position(client, "away", queue_id=1) == 3
             await commit(client, "away", 10, queue_id=1)
             for _ in range(2):
-                await look()
+                await check_queues()
                 assert await queue_counts(client) == (1, 1)
 
     asyncio.run(main())
@@ -283,9 +283,9 @@ async def test_a_partly_applied_bulk_change_is_not_a_definite_failure():
         made.append(name)
 
     with pytest.raises(NotLeaderError) as nothing:
-        await change_in_turn("b", make)
+        await change_each("b", make)
     assert nothing.value.definite
     with pytest.raises(PartlyDoneError, match="done before: a") as partly:
-        await change_in_turn("abc", make)
+        await change_each("abc", make)
     assert not partly.value.definite
     assert made == ["a"]

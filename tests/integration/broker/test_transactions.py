@@ -75,7 +75,7 @@ def test_a_half_message_is_hidden_until_commit_and_commit_is_idempotent(tmp_path
             assert contradicted.code == ResponseCode.SYSTEM_ERROR
             found = await client.call(RequestCode.QUERY_MESSAGE, {**query, "topic": "t"})
             assert [m.body for m in messages(found)] == [b"x"]
-            assert broker._parts.context.statistics.topic("t").messages.amount == 1
+            assert broker._services.context.statistics.topic("t").messages.amount == 1
 
     asyncio.run(run())
 

@@ -140,7 +140,7 @@ def test_control_commands_and_events_do_not_leak_topics(app, cluster, caplog):
         assert any(event["type"] == "shop-opened" for event in seen)
         assert set(admin.topics()) - set(before) <= {"celeryev%exchange"}
     logged = [*caplog.get_records("setup"), *caplog.records]
-    assert not [line for line in logged if "subscribe to different things" in line.getMessage()]
+    assert not [line for line in logged if "have different subscriptions" in line.getMessage()]
 
 
 def drained(connection):

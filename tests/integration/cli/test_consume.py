@@ -72,7 +72,7 @@ def test_messages_not_written_to_a_full_disk_are_redelivered(
     assert (code, rest) == (0, bodies[committed:])
 
 
-def consume_words(cluster: LocalCluster, topic: str, *more: str) -> subprocess.Popen[bytes]:
+def start_consume(cluster: LocalCluster, topic: str, *more: str) -> subprocess.Popen[bytes]:
     arguments = ["consume", topic, "--group", "g", "--nameserver", cluster.nameserver, *more]
     return subprocess.Popen(
         [sys.executable, "-m", "cli", *arguments],
@@ -83,7 +83,7 @@ def consume_words(cluster: LocalCluster, topic: str, *more: str) -> subprocess.P
 
 
 def test_the_first_messages_of_a_new_topic_are_printed(cluster: LocalCluster) -> None:
-    process = consume_words(cluster, "new", "--count", "2")
+    process = start_consume(cluster, "new", "--count", "2")
     with Admin(nameserver=cluster.nameserver) as admin:
         deadline = time.monotonic() + 30
         while "g" not in admin.topic_consumers("new"):
@@ -103,7 +103,7 @@ def test_each_run_resumes_where_the_previous_run_stopped(cluster: LocalCluster) 
             producer.send(Message("runs", b"%d" % number + b"-" * 700_000))
     found = []
     for _ in range(2):
-        process = consume_words(cluster, "runs", "--from", "earliest", "--count", "2")
+        process = start_consume(cluster, "runs", "--from", "earliest", "--count", "2")
         out, _ = process.communicate(timeout=200)
         found += [line[:1] for line in out.splitlines()]
     assert found == [b"0", b"1", b"2", b"3"]

@@ -19,7 +19,7 @@ from typer.main import get_command
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from cli.main import app, run
-from cli.output import say_table
+from cli.output import print_table
 from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer
 from tests.support.ports import free_port_base
 
@@ -141,7 +141,7 @@ def test_commands_report_an_unreachable_broker_group(
         if half_code != DONE and "broker-b" not in out + err:
             wrong.append(f"{command.line} does not name broker-b: {err}")
     with capfd.disabled():
-        say_table(["command", "all serve", "one is down", "what it said then"], rows)
+        print_table(["command", "all serve", "one is down", "what it said then"], rows)
     assert not wrong, "\n".join(wrong)
 
 

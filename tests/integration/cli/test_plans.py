@@ -14,7 +14,7 @@ import pytest
 from broker.cluster.plan import ClusterPlan
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
-from cli.cluster.plan_host import HostPart, describe_leader
+from cli.cluster.plan_host import HostSupervisor, describe_leader
 from cli.cluster.status import GroupStatus, ReplicaStatus
 from cli.cluster.supervisor import ProcessPlan
 from cli.main import run
@@ -148,7 +148,7 @@ def test_a_crashed_process_is_restarted_after_a_delay(tmp_path: Path) -> None:
         directory=home,
     )
     clock, said = ManualClock(), list[str]()
-    part = HostPart([process], clock)
+    part = HostSupervisor([process], clock)
     assert part.start() == ["nameserver-0"]
     assert part.start() == []
     try:

@@ -13,7 +13,7 @@ from tests.support.rights import cluster_with_users
 
 # Commands that each role must allow on its own. `ID` stands for an offset message ID and `KEY` for
 # a message ID.
-WORKS = {
+ROLE_COMMANDS = {
     "monitor": [
         "status",
         "doctor",
@@ -74,7 +74,7 @@ WORKS = {
 }
 
 # Commands denied to a user without permissions, and the permission each error names.
-LACKS = {
+MISSING_PERMISSIONS = {
     "status": "Get on Cluster:*",
     "doctor": "Get on Cluster:*",
     "topic list": "Get on Cluster:*",
@@ -140,17 +140,17 @@ def test_a_role_is_sufficient_for_its_commands(rights, dledger, role):
     prefix = " --prefix orders" if ROLES[role].under else ""
     dledger("own", f"acl grant {role} --role {role}{prefix}")
     dledger("own", "consume orders --group orders-g --from earliest --timeout 0.1")
-    for line in WORKS[role]:
+    for line in ROLE_COMMANDS[role]:
         dledger(role, line)
     assert rights.refusals(role) == []
 
 
-@pytest.mark.parametrize("line", LACKS)
+@pytest.mark.parametrize("line", MISSING_PERMISSIONS)
 def test_a_denial_names_the_missing_permission(rights, dledger, line):
     if "nobody" not in rights.known:
         rights.user("nobody")
     said = dledger("nobody", line, code=ExitCode.FAILED)
-    assert re.search(rf"user nobody needs .*{re.escape(LACKS[line])}", said), said
+    assert re.search(rf"user nobody needs .*{re.escape(MISSING_PERMISSIONS[line])}", said), said
 
 
 def test_an_unknown_user_gets_an_authentication_error(rights, dledger):

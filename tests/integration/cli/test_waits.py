@@ -11,9 +11,9 @@ import pytest
 from cli.commands.consume import ConsumeJob, Output, run_consume
 from cli.commands.produce import ProduceJob, run_produce
 from cli.streams.input import open_input
-from cli.streams.message_parser import Form
+from cli.streams.message_parser import MessageParser
 from cli.streams.send_report import ProduceCounts
-from cli.streams.shutdown import Ending
+from cli.streams.shutdown import ShutdownSignals
 from dledger.client.admin.partial_cluster import PartialAdmin, PartialSession
 from dledger.errors import ConnectFailedError
 from dledger.model import ConsumeFrom
@@ -51,11 +51,11 @@ def test_waiting_commands_report_a_full_disk(
             job = ConsumeJob(
                 topic="t", group="new", nameserver=running.nameserver, start=ConsumeFrom.EARLIEST
             )
-            with Ending() as ending, open_input(str(tmp_path / "lines")) as source:
+            with ShutdownSignals() as ending, open_input(str(tmp_path / "lines")) as source:
                 consuming = run_consume(job, Output(), ending)
                 await told(asyncio.create_task(consuming), "consume")
                 job_ = ProduceJob(
-                    form=Form(topic="t"), nameserver=running.nameserver, timeout_s=5.0
+                    form=MessageParser(topic="t"), nameserver=running.nameserver, timeout_s=5.0
                 )
                 sending = run_produce(job_, source, ProduceCounts(), ending)
                 await told(asyncio.create_task(sending), "produce")
@@ -94,7 +94,7 @@ def test_an_election_is_not_mistaken_for_an_empty_topic(
                 timeout_s=timeout_s,
             )
             output = Output()
-            with Ending() as ending:
+            with ShutdownSignals() as ending:
                 assert await run_consume(job, output, ending), "it ended by itself"
             assert output.count == 2
 

@@ -124,7 +124,7 @@ def test_an_ordered_consumer_rejects_consume_message_directly(tmp_path):
             ext["msgId"] = await offset_id(client, sent[0])
             answer = await client.call(RequestCode.CONSUME_MESSAGE_DIRECTLY, ext)
             assert answer.code == ResponseCode.SYSTEM_ERROR
-            assert "out of turn" in answer.remark
+            assert "cannot consume a message directly" in answer.remark
 
     asyncio.run(run())
 

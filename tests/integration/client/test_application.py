@@ -80,8 +80,8 @@ def cluster():
 def test_a_signal_shuts_the_application_down_gracefully(cluster, kind, number):
     topic = f"{kind}-{number}"
     program = SERVICES[kind].replace("NUMBER", number) + CHECK
-    [told] = run_program(cluster, topic, program, queue_count=2, first="import signal\n")
-    assert told in ([5, "5"], [5, "answer"])  # "answer" comes from the other queue
+    [output] = run_program(cluster, topic, program, queue_count=2, first="import signal\n")
+    assert output in ([5, "5"], [5, "answer"])  # "answer" comes from the other queue
     assert stored(cluster, topic) == 15
 
 

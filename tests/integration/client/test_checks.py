@@ -6,7 +6,7 @@ import pytest
 
 from dledger.testing import LocalCluster
 from interop.apache.checks import CHECKS
-from interop.apache.place import Place
+from interop.apache.place import CheckContext
 
 # The long interval avoids a second transaction check while a slow machine handles the first.
 TRANSACTIONS = {"immunity_s": 1.0, "check_interval_s": 5.0}
@@ -26,4 +26,6 @@ def test_interop_check_passes(check, cluster):
         cluster.kill_leader()
         cluster.restart()
 
-    asyncio.run(check(Place(nameserver=cluster.nameserver, name=name, is_ours=True, crash=crash)))
+    asyncio.run(
+        check(CheckContext(nameserver=cluster.nameserver, name=name, is_ours=True, crash=crash))
+    )

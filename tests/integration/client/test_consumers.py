@@ -27,7 +27,7 @@ from dledger.errors import (
 )
 from dledger.message import Message, ReceivedMessage
 from dledger.model import ConsumeFrom, MessageQueue
-from tests.support.consuming import PATIENT, QUICK, SENDING, read
+from tests.support.consuming import LONG_TIMEOUTS, QUICK, SENDING, read
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
@@ -50,7 +50,7 @@ def push(
         subscriptions={"t": expression},
         nameserver=cluster.nameserver,
         consume_from=start,
-        config=PushConsumerConfig(session=PATIENT, **settings),  # type: ignore[arg-type]
+        config=PushConsumerConfig(session=LONG_TIMEOUTS, **settings),  # type: ignore[arg-type]
     )
 
 
@@ -360,7 +360,9 @@ def test_pull_positions_are_committed_concurrently_and_only_if_changed(
             await fill(cluster, 300, queues=300)
             counts = joined_commits(monkeypatch, 100)
             async with AsyncPullConsumer(
-                "cg", nameserver=cluster.nameserver, config=PullConsumerConfig(session=PATIENT)
+                "cg",
+                nameserver=cluster.nameserver,
+                config=PullConsumerConfig(session=LONG_TIMEOUTS),
             ) as consumer:
                 queues = await consumer.queues("t")
                 for queue in queues:
@@ -389,7 +391,9 @@ def test_an_offset_whose_commit_failed_is_committed_again(
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
             async with AsyncPullConsumer(
-                "cg", nameserver=cluster.nameserver, config=PullConsumerConfig(session=PATIENT)
+                "cg",
+                nameserver=cluster.nameserver,
+                config=PullConsumerConfig(session=LONG_TIMEOUTS),
             ) as consumer:
                 for queue in await consumer.queues("t"):
                     consumer.seek(queue, 1)
@@ -423,7 +427,7 @@ def test_failover_neither_skips_nor_duplicates_messages() -> None:
                 async for message in consumer:
                     seen.append((message.queue_id, message.queue_offset))
                     if len(seen) == 200:
-                        group.leader, group.hint_of_the_dead = None, group.replicas[0].address
+                        group.leader, group.stale_leader_hint = None, group.replicas[0].address
                         await group.replicas[0].kill()
                         asyncio.get_running_loop().call_later(0.3, group.elect, 2)
                     if len(seen) == 300:
@@ -478,7 +482,7 @@ def pull(cluster: FakeCluster, **settings: object) -> AsyncPullConsumer:
     return AsyncPullConsumer(
         "cg",
         nameserver=cluster.nameserver,
-        config=PullConsumerConfig(session=PATIENT),
+        config=PullConsumerConfig(session=LONG_TIMEOUTS),
         **settings,  # type: ignore[arg-type]
     )
 

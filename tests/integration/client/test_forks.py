@@ -18,7 +18,7 @@ def cluster():
 @pytest.mark.parametrize("started", [False, True])
 def test_forked_workers_can_send_with_an_inherited_producer(cluster, started):
     topic = f"workers-{started}"
-    told = run_program(
+    output = run_program(
         cluster,
         topic,
         f"""
@@ -38,8 +38,8 @@ if {started}:
     producer.send(Message(topic, b"from the parent, again"), queue=0)
 """,
     )
-    assert len({message_id for message_id, _ in told}) == 80
-    assert len({offset for _, offset in told}) == 80
+    assert len({message_id for message_id, _ in output}) == 80
+    assert len({offset for _, offset in output}) == 80
     assert stored(cluster, topic) == 80 + 2 * started
 
 
@@ -71,7 +71,7 @@ producer.close()
 
 
 def test_a_consumer_created_before_fork_is_a_separate_member_in_each_worker(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "shared-out",
         """
@@ -94,11 +94,11 @@ os.write(may_end, b"..")
 wait(workers)
 """,
     )
-    assert sorted(queue for queues in told for queue in queues) == [0, 1, 2, 3]
+    assert sorted(queue for queues in output for queue in queues) == [0, 1, 2, 3]
 
 
 def test_a_started_blocking_client_fails_fast_in_a_forked_child(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "elsewhere",
         """
@@ -131,13 +131,13 @@ assert topic in admin.topics()
 push.poll(0)
 """,
     )
-    assert len(told) == 7
-    for [text] in told:
-        assert "make and start one here, after the fork" in text
+    assert len(output) == 7
+    for [text] in output:
+        assert "create and start a new one after the fork" in text
 
 
 def test_a_started_async_client_fails_fast_in_a_forked_child(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "elsewhere-asyncio",
         """
@@ -173,9 +173,9 @@ async def main():
 asyncio.run(main())
 """,
     )
-    assert len(told) == 5
-    for [text] in told:
-        assert "make and start one here, after the fork" in text
+    assert len(output) == 5
+    for [text] in output:
+        assert "create and start a new one after the fork" in text
 
 
 def test_a_child_closes_inherited_connections(cluster):

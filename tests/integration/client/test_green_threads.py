@@ -62,8 +62,8 @@ with SimpleConsumer(topic + "-simple", **everything) as consumer:
     consumer.receive(wait_s=1)
 tell(beats - before > 20)
 """
-    told = run_program(cluster, f"wait-{library}", program, first=PATCHES[library])
-    assert told == [[20], [40, True], [True]]
+    output = run_program(cluster, f"wait-{library}", program, first=PATCHES[library])
+    assert output == [[20], [40, True], [True]]
 
 
 def test_the_client_event_loop_is_invisible_to_other_green_threads(cluster, library):
@@ -97,8 +97,8 @@ for job in jobs:
 with Producer("web", nameserver=nameserver):
     tell(seen == {None}, asyncio.run(asyncio.sleep(0.01, "a loop of its own")))
 """
-    told = run_program(cluster, f"loops-{library}", program, first=PATCHES[library])
-    assert told == [[True, "a loop of its own"]]
+    output = run_program(cluster, f"loops-{library}", program, first=PATCHES[library])
+    assert output == [[True, "a loop of its own"]]
     assert stored(cluster, f"loops-{library}") == 30
 
 
@@ -216,8 +216,8 @@ with TransactionProducer(topic, checker=checker, nameserver=nameserver) as produ
         tell([message.body.decode() for _, message in zip(range(3), consumer)])
         consumer.commit()
 """
-    told = run_program(cluster, f"checks-{library}", program, first=PATCHES[library])
-    assert told == [[["x"] * 3]]
+    output = run_program(cluster, f"checks-{library}", program, first=PATCHES[library])
+    assert output == [[["x"] * 3]]
 
 
 def test_a_child_does_not_disturb_the_parents_connections(cluster, library):
@@ -277,8 +277,8 @@ for job in jobs:
 tell(len(links), len(set(links)))
 """
     early = "import warnings, dledger.celery.cluster_client\nwarnings.simplefilter('ignore')\n"
-    told = run_program(cluster, f"early-{library}", program, first=early + PATCHES[library])
-    assert told == [[5, 1]]
+    output = run_program(cluster, f"early-{library}", program, first=early + PATCHES[library])
+    assert output == [[5, 1]]
 
 
 def test_sigterm_stops_an_application(cluster, library):
@@ -296,8 +296,8 @@ app.consume(PushConsumer(topic, consume_from="earliest", **everything), handle)
 app.run()
 tell("ended")
 """
-    told = run_program(cluster, f"sigterm-{library}", program, first=PATCHES[library])
-    assert told == [["handled"], ["ended"]]
+    output = run_program(cluster, f"sigterm-{library}", program, first=PATCHES[library])
+    assert output == [["handled"], ["ended"]]
 
 
 def test_ctrl_c_in_a_green_loop_propagates_and_loses_no_message(cluster, library):
@@ -313,8 +313,8 @@ try:
 except KeyboardInterrupt:
     tell("interrupted")
 """
-    told = run_program(cluster, f"interrupted-{library}", program, first=PATCHES[library])
-    assert (told, stored(cluster, f"interrupted-{library}")) == ([["interrupted"]], 300)
+    output = run_program(cluster, f"interrupted-{library}", program, first=PATCHES[library])
+    assert (output, stored(cluster, f"interrupted-{library}")) == ([["interrupted"]], 300)
 
 
 def test_tls_works_with_green_threads(cluster, library):

@@ -208,7 +208,9 @@ def test_a_hook_failure_after_a_send_does_not_change_the_result(caplog):
             assert producer.send(Message("t", b"x")).queue_offset == 0
         with (
             Producer(nameserver=cluster.nameserver, hooks=[lambda _: "yes"]) as producer,
-            pytest.raises(LocalProtocolError, match="no context manager"),
+            pytest.raises(
+                LocalProtocolError, match="expected None, a generator or a context manager"
+            ),
         ):
             producer.send(Message("t", b"x"))
     assert "hook failed after a send" in caplog.text

@@ -49,12 +49,12 @@ def test_explain_reports_the_log_entry_replicas_and_dead_letters(tmp_path):
 
                     leader = await group.leader()
 
-                    async def all_asked():
+                    async def all_replicas_responded():
                         explained = await inspector.explain(good.offset_message_id)
                         answered = {copy.replica_id for copy in explained.replicas}
                         return explained if answered == set(group.brokers) else None
 
-                    found = await until(all_asked, "the nameserver knows all replicas")
+                    found = await until(all_replicas_responded, "the nameserver knows all replicas")
                     assert found.message.body == b"good"
                     entry = leader.log.read_entries(found.index, 1, 1)[0]
                     assert (entry.index, entry.term) == (found.index, found.term)

@@ -90,7 +90,7 @@ asyncio.run(main())
 
 
 def test_an_unclosed_consumer_commits_at_shutdown(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "unclosed-readers",
         """
@@ -111,7 +111,7 @@ for _ in range(4):
     consumer.poll(60)
 """,
     )
-    assert told == []
+    assert output == []
     with Admin(nameserver=cluster.nameserver) as admin:
         for group in ("loop", "thread"):
             progress = admin.consumer_progress(group, "unclosed-readers")
@@ -157,7 +157,7 @@ def test_ctrl_c_exits_promptly_when_the_cluster_is_down():
 
 
 def test_cancelling_close_does_not_abort_pending_sends(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "impatient",
         """
@@ -176,7 +176,7 @@ async def main():
 asyncio.run(main())
 """,
     )
-    assert told == [[True], [500]]
+    assert output == [[True], [500]]
 
 
 # --- signals ----------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ asyncio.run(main())
 
 def test_a_signal_handler_can_close_a_busy_consumer(cluster):
     """`close` must not need any lock that the interrupted thread may hold."""
-    told = run_program(
+    output = run_program(
         cluster,
         "busy",
         """
@@ -215,11 +215,11 @@ for turn in range(30):
 tell("ended")
 """,
     )
-    assert told == [["ended"]]
+    assert output == [["ended"]]
 
 
 def test_a_signal_handler_can_close_a_busy_producer(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "sending",
         """
@@ -245,7 +245,7 @@ for turn in range(30):
 tell(sent)
 """,
     )
-    assert told == [[stored(cluster, "sending")]]
+    assert output == [[stored(cluster, "sending")]]
 
 
 def test_a_second_ctrl_c_exits_despite_stuck_handlers(cluster):

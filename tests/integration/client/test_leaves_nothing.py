@@ -49,7 +49,7 @@ async def send(cluster):
         await producer.send(Message("t", b"x"))
 
 
-async def look(cluster):
+async def list_topics(cluster):
     async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
         await admin.topics()
 
@@ -65,7 +65,7 @@ def left():
     return [found for found in gc.get_objects() if isinstance(found, (ClientSession, ProcessQueue))]
 
 
-@pytest.mark.parametrize("use", [run_handler, iterate, poll, close_early, send, look, pull])
+@pytest.mark.parametrize("use", [run_handler, iterate, poll, close_early, send, list_topics, pull])
 async def test_a_closed_client_is_garbage_collected(use):
     async with FakeCluster() as cluster:
         await fill(cluster, 10, 2)

@@ -100,12 +100,12 @@ def test_one_shot_producers_spread_messages_over_all_queues() -> None:
 def test_a_client_logs_nameserver_loss_and_recovery(
     caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
-    def told() -> list[str]:
+    def logged_messages() -> list[str]:
         return [r.getMessage() for r in caplog.records if r.name.endswith("nameservers")]
 
     async def until(count: int) -> None:
         async with asyncio.timeout(30):
-            while len(told()) < count:
+            while len(logged_messages()) < count:
                 await asyncio.sleep(0.01)
 
     async def main() -> None:
@@ -125,9 +125,9 @@ def test_a_client_logs_nameserver_loss_and_recovery(
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
-    first, second = told()
-    assert first.startswith(f"no nameserver answers, trying again addresses={HOST}:")
-    assert second.startswith("a nameserver answers again")
+    first, second = logged_messages()
+    assert first.startswith(f"no nameserver responds, trying again addresses={HOST}:")
+    assert second.startswith("a nameserver responds again")
 
 
 def test_enum_arguments_accept_case_insensitive_names() -> None:

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partial_cluster, "_PATIENCE_S", 0.3)
+    monkeypatch.setattr(partial_cluster, "_ELECTION_WAIT_S", 0.3)
 
     async def main() -> None:
         names = ("serves", "dead", "leaderless")
@@ -30,8 +30,8 @@ def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) 
                 await replica.kill()
             cluster.groups["leaderless"].leader = None
             assert await admin.look() == {
-                "dead": "none of its replicas answers",
-                "leaderless": "nobody leads it",
+                "dead": "none of its replicas responds",
+                "leaderless": "it has no leader",
             }
             assert {queue.broker_name for queue in await admin.queues("t")} == {"serves"}
             assert list((await admin.cluster()).brokers) == ["serves"]
@@ -39,7 +39,7 @@ def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) 
             assert "new" in cluster.groups["serves"].topics
             cluster.groups["serves"].leader = None
             await admin.look()
-            with pytest.raises(ConnectFailedError, match="no broker group serves"):
+            with pytest.raises(ConnectFailedError, match="no broker group is available"):
                 await admin.create_topic("newer")
 
     asyncio.run(main())

@@ -44,11 +44,11 @@ def test_send_returns_the_queue_offset_and_message_id() -> None:
 
 
 def test_a_too_late_recall_is_not_definite_after_an_unknown_attempt() -> None:
-    async def answered_late(*_: object) -> None:
+    async def respond_too_late(*_: object) -> None:
         raise BrokerResponseError(ResponseCode.QUERY_NOT_FOUND, "gone", definite=False)
 
     async def scenario(_: FakeCluster, producer: AsyncProducer) -> None:
-        producer._session.call_leader = answered_late  # type: ignore[assignment,method-assign]
+        producer._session.call_leader = respond_too_late  # type: ignore[assignment,method-assign]
         with pytest.raises(TooLateToRecallError) as found:
             await producer.recall(RecallHandle("t", "broker-a", 1, "key").encode())
         assert not found.value.definite

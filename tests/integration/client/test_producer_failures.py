@@ -41,7 +41,7 @@ def test_failover_takes_little_longer_than_the_election() -> None:
         loop = asyncio.get_running_loop()
         group = cluster.group
         await producer.send(Message("t", b"before"), queue=0)
-        group.hint_of_the_dead = group.replicas[0].address
+        group.stale_leader_hint = group.replicas[0].address
         group.leader = None
         await group.replicas[0].kill()
         async with loop_time() as clock:

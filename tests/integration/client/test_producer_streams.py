@@ -15,8 +15,8 @@ SMALL = Message("t", b"x")
 
 
 @pytest.fixture(autouse=True)
-def any_answer_is_quick(monkeypatch):
-    monkeypatch.setattr(accumulator, "_STREAM_ANSWER_MAX_S", 60.0)
+def treat_all_responses_as_fast(monkeypatch):
+    monkeypatch.setattr(accumulator, "_STREAM_LATENCY_MAX_S", 60.0)
 
 
 async def requests_for(producer, messages):
@@ -89,7 +89,7 @@ def test_messages_are_not_held_back_if_batching_gains_nothing(first, second):
 
 
 def test_messages_are_not_held_back_if_responses_are_slow(monkeypatch):
-    monkeypatch.setattr(accumulator, "_STREAM_ANSWER_MAX_S", 0.1)
+    monkeypatch.setattr(accumulator, "_STREAM_LATENCY_MAX_S", 0.1)
 
     async def scenario(_cluster, producer):
         await producer.send(SMALL)

@@ -13,7 +13,7 @@ def cluster():
 
 
 def test_a_callback_may_send_and_wait_and_close(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "callbacks",
         """
@@ -36,7 +36,7 @@ producer.submit(Message(topic, b"last")).add_done_callback(
 tell(ended.wait(60))
 """,
     )
-    assert told == [[20], [True]]
+    assert output == [[20], [True]]
     assert stored(cluster, "callbacks") == 41
 
 
@@ -110,7 +110,7 @@ service.clients[0].send(Message(topic, b"x"))
 
 
 def test_a_finalizer_may_run_on_the_clients_own_thread(cluster):
-    told = run_program(
+    output = run_program(
         cluster,
         "collected",
         """
@@ -123,7 +123,7 @@ tell(thread.is_alive())
 producer.close()
 """,
     )
-    assert told == [[False]]
+    assert output == [[False]]
 
 
 def test_in_flight_messages_are_flushed_at_interpreter_exit(cluster):

@@ -31,34 +31,34 @@ def member(cluster, **settings):
     )
 
 
-def is_shared_out(members):
+def is_balanced(members):
     held = [queue for each in members for queue in each.assignment]
     sizes = [len(each.assignment) for each in members]
     return len(held) == len(set(held)) == QUEUES and max(sizes) - min(sizes) <= 1
 
 
 @contextlib.asynccontextmanager
-async def shared_out(count, **settings):
+async def balanced_members(count, **settings):
     async with AsyncLocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
         await cluster.create_topic(TOPIC, queue_count=QUEUES)
         members = [await stack.enter_async_context(member(cluster, **settings))]
-        await until(lambda: is_shared_out(members), "one member takes all")
+        await until(lambda: is_balanced(members), "one member takes all")
         while len(members) < count:
             members.append(await stack.enter_async_context(member(cluster, **settings)))
-        await until(lambda: is_shared_out(members), "shared out")
+        await until(lambda: is_balanced(members), "shared out")
         yield cluster, members
 
 
 @pytest.mark.parametrize("strategy", ["AVG", "AVG_BY_CIRCLE"])
 async def test_a_join_or_leave_triggers_an_immediate_rebalance(strategy):
-    async with shared_out(1, strategy=strategy) as (cluster, members):
+    async with balanced_members(1, strategy=strategy) as (cluster, members):
         began = time.monotonic()
         async with member(cluster, strategy=strategy) as other:
             both = [*members, other]
-            await until(lambda: is_shared_out(both), "shared out between two")
+            await until(lambda: is_balanced(both), "shared out between two")
             joined = time.monotonic() - began
             began = time.monotonic()
-        await until(lambda: is_shared_out(members), "the one that stays takes all again")
+        await until(lambda: is_balanced(members), "the one that stays takes all again")
         left = time.monotonic() - began
         assert max(joined, left) < 25, (joined, left)  # shorter than every interval
 
@@ -66,7 +66,7 @@ async def test_a_join_or_leave_triggers_an_immediate_rebalance(strategy):
 async def test_assignments_are_stable_across_a_failover():
     """The new leader already knows all members, so no queue is revoked or reassigned."""
 
-    async with shared_out(3) as (cluster, members):
+    async with balanced_members(3) as (cluster, members):
         before = [each.assignment for each in members]
         killed = await cluster.kill_leader()
         await cluster.wait_until_serving()

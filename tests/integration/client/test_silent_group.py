@@ -23,7 +23,7 @@ SOON_S = 5.0  # a request to an unresponsive broker group takes at least 3 s to 
 
 
 @asynccontextmanager
-async def half_dead() -> AsyncIterator[FakeCluster]:
+async def two_broker_groups() -> AsyncIterator[FakeCluster]:
     """Yield a cluster of two broker groups; `lose_quorum` makes the first leaderless."""
     async with FakeCluster(group_names=("broker-a", "broker-b")) as cluster:
         cluster.create_topic("t", QUEUES)
@@ -35,7 +35,7 @@ def member(cluster: FakeCluster, name: str, **changes: float) -> AsyncPushConsum
     return consumer(cluster, session=dataclasses.replace(QUICK, client_id=name), **changes)
 
 
-async def die(cluster: FakeCluster) -> None:
+async def lose_quorum(cluster: FakeCluster) -> None:
     group = cluster.groups["broker-a"]
     group.leader = None
     for replica in group.replicas[:2]:
@@ -52,12 +52,12 @@ def healthy(members: list[AsyncPushConsumer]) -> Counter[int]:
 
 
 async def test_queues_of_healthy_broker_groups_are_still_rebalanced() -> None:
-    async with half_dead() as cluster:
+    async with two_broker_groups() as cluster:
         members = [member(cluster, name) for name in "abc"]
         async with members[0]:
             async with members[1]:
                 await until(lambda: all(len(m.assignment) == QUEUES for m in members[:2]))
-                await die(cluster)
+                await lose_quorum(cluster)
             every = Counter(range(QUEUES))
             await until(lambda: healthy(members[:1]) == every, within_s=SOON_S)
             async with members[2]:
@@ -66,7 +66,7 @@ async def test_queues_of_healthy_broker_groups_are_still_rebalanced() -> None:
 
 
 async def test_a_healthy_queue_is_committed_before_it_is_reassigned() -> None:
-    async with half_dead() as cluster:
+    async with two_broker_groups() as cluster:
         first, second = (member(cluster, name, commit_interval_s=60.0) for name in "ab")
         seen: Counter[tuple[str, int, bytes]] = Counter()
 
@@ -75,7 +75,7 @@ async def test_a_healthy_queue_is_committed_before_it_is_reassigned() -> None:
 
         async with first:
             await until(lambda: len(first.assignment) == 2 * QUEUES)
-            await die(cluster)
+            await lose_quorum(cluster)
             await fill_healthy(cluster)
             running = [asyncio.create_task(first.run(handle))]
             await until(lambda: len(seen) == 80)
@@ -102,8 +102,8 @@ async def fill_healthy(cluster: FakeCluster) -> None:
 
 
 async def test_wait_assigned_succeeds_for_a_consumer_started_during_the_outage() -> None:
-    async with half_dead() as cluster:
-        await die(cluster)
+    async with two_broker_groups() as cluster:
+        await lose_quorum(cluster)
         async with consumer(cluster, session=QUICK) as reader:
             assert await reader.wait_assigned(SOON_S)
             assert healthy([reader]) == Counter(range(QUEUES))
@@ -111,13 +111,13 @@ async def test_wait_assigned_succeeds_for_a_consumer_started_during_the_outage()
 
 async def test_commits_to_healthy_broker_groups_are_not_delayed() -> None:
     settings = {"session": QUICK, "commit_interval_s": 0.1}
-    async with half_dead() as cluster, consumer(cluster, **settings) as reader:
+    async with two_broker_groups() as cluster, consumer(cluster, **settings) as reader:
         await until(lambda: len(reader.assignment) == 2 * QUEUES)
         cluster.groups["broker-a"].offsets.clear()
         await fill(cluster, 2 * QUEUES, QUEUES)
         for _ in range(2 * QUEUES):
             assert await reader.poll(5) is not None
-        await die(cluster)
+        await lose_quorum(cluster)
         await reader.poll(0)
         await asyncio.sleep(0.3)  # a commit to the leaderless broker group is in flight
         await fill_healthy(cluster)

@@ -28,7 +28,7 @@ from dledger.errors import (
 )
 from dledger.message import Message, ReceivedMessage
 from dledger.model import ConsumeFrom, MessageQueue
-from tests.support.consuming import PATIENT, SENDING
+from tests.support.consuming import LONG_TIMEOUTS, SENDING
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import wait_until
 
@@ -54,7 +54,7 @@ def push(cluster: FakeCluster, **settings: object) -> PushConsumer:
         subscriptions={"t": "*"},
         nameserver=cluster.nameserver,
         consume_from=ConsumeFrom.EARLIEST,
-        config=PushConsumerConfig(session=PATIENT, **settings),  # type: ignore[arg-type]
+        config=PushConsumerConfig(session=LONG_TIMEOUTS, **settings),  # type: ignore[arg-type]
     )
 
 
@@ -242,7 +242,7 @@ def test_the_blocking_pull_consumer_pulls_seeks_and_commits() -> None:
 def test_the_blocking_admin_manages_topics_messages_and_offsets() -> None:
     with (
         running() as cluster,
-        Admin(nameserver=cluster.nameserver, config=AdminConfig(session=PATIENT)) as admin,
+        Admin(nameserver=cluster.nameserver, config=AdminConfig(session=LONG_TIMEOUTS)) as admin,
     ):
         admin.create_topic("made", queue_count=6)
         assert admin.topics() == ["made"]

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cli.commands.message import story
+from cli.commands.message import trace_events
 from dledger import AsyncAdmin, Message
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.producer import AsyncProducer
@@ -17,9 +17,9 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-async def told(admin, message_id):
+async def trace_rows(admin, message_id):
     found = await admin.messages_by_key(TRACE_TOPIC, message_id, count_max=256)
-    return story(message_id, [r for message in found for r in decode_trace(message.body)])
+    return trace_events(message_id, [r for message in found for r in decode_trace(message.body)])
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -42,22 +42,22 @@ def test_a_message_is_traced_from_producer_to_consumer(tmp_path, ordered):
             async with admin, group.consumer(trace=True, ordered=ordered) as consumer:
                 running = asyncio.create_task(consumer.run(handler))
 
-                async def all_told():
-                    stories = [await told(admin, result.message_id) for result in sent]
+                async def all_traced():
+                    stories = [await trace_rows(admin, result.message_id) for result in sent]
                     return all(rows and rows[-1]["success"] for rows in stories) and all(
                         len(rows) >= 2 for rows in stories
                     )
 
-                await until(all_told, "every message has its story", 30)
-                first = await told(admin, sent[0].message_id)
+                await until(all_traced, "every message has its story", 30)
+                first = await trace_rows(admin, sent[0].message_id)
                 assert [row["what"] for row in first] == ["sent", "consumed"]
                 assert [row["group"] for row in first] == ["pg", "cg"]
                 assert first[0]["where"].startswith("t at 127.0.0.1:")
                 assert first[0]["time_ms"] <= first[1]["time_ms"]
-                by_key = await told(admin, "key-0")
+                by_key = await trace_rows(admin, "key-0")
                 assert len(by_key) == 2
                 if not ordered:
-                    failed = await told(admin, sent[3].message_id)
+                    failed = await trace_rows(admin, sent[3].message_id)
                     assert [row["success"] for row in failed] == [True, False, True]
                     assert [row["attempt"] for row in failed] == [None, 0, 1]
                 consumer.stop()

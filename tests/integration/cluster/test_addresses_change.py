@@ -6,10 +6,10 @@ import pytest
 
 from tests.integration.broker.test_group import bodies
 from tests.support.brokers import (
-    SeenBroker,
+    InspectableBroker,
     TestClient,
     config_for,
-    have_lead,
+    make_leader,
     replica_entries,
     serving_leader,
 )
@@ -22,7 +22,7 @@ async def start(directory, entries, *ids):
     """Start the given replicas, or all of them, with the same replica list."""
     brokers = {}
     for replica_id in ids or [entry["id"] for entry in entries]:
-        brokers[replica_id] = SeenBroker(config_for(directory, replica_id, entries))
+        brokers[replica_id] = InspectableBroker(config_for(directory, replica_id, entries))
         await brokers[replica_id].start()
     return brokers
 
@@ -67,7 +67,7 @@ async def test_a_replica_rejoins_at_a_new_address_without_an_election(tmp_path):
 
     await until(has_all, "it has what was sent meanwhile")
     # Followers forward requests to the leader's new address.
-    await have_lead(brokers, gone)
+    await make_leader(brokers, gone)
     assert (await client.send("t", b"passed on")).code == 0
     await client.close()
     await back.close()

@@ -13,8 +13,8 @@ from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.server import RemotingServer
-from dledger.tls.acceptor import Entrance
-from dledger.tls.connection_limits import StrangerLimits
+from dledger.tls.acceptor import Acceptor
+from dledger.tls.connection_limits import PendingConnectionLimits
 from jepsen_tests.grpc_client import connect
 from tests.support.brokers import TestClient, single_broker
 from tests.support.certificates import Certificates
@@ -67,11 +67,11 @@ async def balancer(address, header):
 @contextlib.asynccontextmanager
 async def serving(tls, **more):
     handler = ScriptedHandler(echo)
-    entrance = Entrance(tls, balancers=[f"{OWN}/32"], **more)
-    server = RemotingServer(handler, entrance=entrance)
+    acceptor = Acceptor(tls, balancers=[f"{OWN}/32"], **more)
+    server = RemotingServer(handler, acceptor=acceptor)
     await server.start("127.0.0.1", 0)
     try:
-        yield handler, entrance, f"127.0.0.1:{server.port}"
+        yield handler, acceptor, f"127.0.0.1:{server.port}"
     finally:
         await server.stop(0.2)
 
@@ -92,7 +92,7 @@ def test_the_server_takes_the_client_address_from_the_proxy_header(tmp_path, mod
     async def main():
         section = certificates.section(mode=mode)
         tls = None if mode == "disabled" else certificates.client
-        async with serving(section) as (handler, entrance, address):
+        async with serving(section) as (handler, acceptor, address):
             for header, expected in ((TEXT, CLIENT), (BINARY, CLIENT), (CHECK, None)):
                 async with balancer(address, header) as balanced:
                     assert await ask(balanced, tls) == b"x" * 100_000
@@ -103,7 +103,7 @@ def test_the_server_takes_the_client_address_from_the_proxy_header(tmp_path, mod
                     assert (seen.peer_host, seen.peer_port) == expected
             assert await ask(address, tls) == b"x" * 100_000  # a direct connection
             assert handler.requests[-1][0].peer_host == "127.0.0.1"
-            await until(lambda: not len(entrance.strangers))
+            await until(lambda: not len(acceptor.pending_connections))
 
     run(main, fast_loop=fast_loop)
 
@@ -130,10 +130,10 @@ def test_only_balancers_may_send_a_proxy_header_and_they_must(tmp_path, caplog):
 
 def test_pending_connections_are_limited_by_client_address(tmp_path):
     """One client's many connections must not lock out others behind the same balancer."""
-    limits = StrangerLimits(connections_per_address_max=2)
+    limits = PendingConnectionLimits(connections_per_address_max=2)
 
-    def hosts(entrance):
-        return sorted(stranger._peer[0] for stranger in entrance.strangers)
+    def hosts(acceptor):
+        return sorted(stranger._peer[0] for stranger in acceptor.pending_connections)
 
     async def main():
         async with (
@@ -149,7 +149,7 @@ def test_pending_connections_are_limited_by_client_address(tmp_path):
                 await until(lambda: hosts(known) == ["203.0.113.7"] * 2 + ["203.0.113.8"])
                 async with raw_peer(one):
                     assert await first.receive() is None
-                    assert len(known.strangers) == 3
+                    assert len(known.pending_connections) == 3
 
     run(main)
 

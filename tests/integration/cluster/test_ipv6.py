@@ -11,7 +11,7 @@ from dledger.codes import RequestCode
 from dledger.message import parse_offset_message_id
 from dledger.net.addresses import join_address
 from nameserver.server import NameserverConfig, NameserverServer
-from tests.support.brokers import SeenBroker, TestClient, config_for
+from tests.support.brokers import InspectableBroker, TestClient, config_for
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.waiting import until
@@ -46,7 +46,7 @@ def test_a_group_and_its_clients_need_no_ipv4_address(tmp_path):
             config = config_for(
                 tmp_path, entry["id"], entries, listen_host="[::1]", nameservers=[nameserver]
             )
-            broker = brokers[entry["id"]] = SeenBroker(config)
+            broker = brokers[entry["id"]] = InspectableBroker(config)
             await broker.start()
         cluster = Cluster(brokers, nameserver)
         leader = await cluster.leader()

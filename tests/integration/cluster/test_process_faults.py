@@ -38,7 +38,7 @@ MIB = 1024 * 1024
 QUEUE = MessageQueue("t", "broker-a", 0)
 SETTINGS = {"store": {"segment_bytes": 4 * MIB}}
 # For tests that expect no election: long enough that a busy machine causes none.
-PATIENT = {
+SLOW_ELECTIONS = {
     "election_timeout_min_ms": 1500,
     "election_timeout_max_ms": 2500,
     "check_quorum_ms": 3000,
@@ -61,8 +61,8 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def patient_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with running(tmp_path, raft=PATIENT) as made:
+def stable_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running(tmp_path, raft=SLOW_ELECTIONS) as made:
         yield made
 
 
@@ -117,10 +117,10 @@ def test_repeatedly_killing_all_replicas_loses_no_message(
 
 
 def test_a_suspended_follower_causes_no_memory_growth_or_election(
-    patient_cluster: LocalCluster,
+    stable_cluster: LocalCluster,
 ) -> None:
     """benchmarks/slow_follower.py runs this scenario with a 30 s pause."""
-    cluster = patient_cluster
+    cluster = stable_cluster
     leader = wait_leader(cluster)
     leader_pid = cluster.pid(leader)
     assert leader_pid is not None
@@ -341,7 +341,7 @@ def test_full_disks_reject_sends_definitely_serve_reads_and_recover(tmp_path: Pa
         fill(cluster, 100, 1000)
         ballasts = [take_space(cluster.directory / name, MIB) for name in names]
         time.sleep(2)  # let the disk check run (every 0.1 s)
-        with impatient(cluster) as producer:
+        with short_timeout_producer(cluster) as producer:
             with pytest.raises(DLedgerError) as caught:
                 for _ in range(200):
                     producer.send(Message("t", bytes(100_000)), queue=0)
@@ -364,7 +364,7 @@ def test_full_disks_reject_sends_definitely_serve_reads_and_recover(tmp_path: Pa
         cluster.wait(whole)
 
 
-def impatient(cluster: LocalCluster) -> Producer:
+def short_timeout_producer(cluster: LocalCluster) -> Producer:
     config = ProducerConfig(send_timeout_s=5.0)
     return Producer("p", nameserver=cluster.nameserver, config=config)
 
@@ -379,10 +379,10 @@ def _can_send(producer: Producer) -> bool:
 
 
 def log_sizes(cluster: LocalCluster) -> list[int]:
-    def all_answer(status) -> bool:
+    def all_respond(status) -> bool:
         return all(replica.answers for replica in status.groups[0].replicas)
 
-    return [replica.log_bytes for replica in cluster.wait(all_answer).groups[0].replicas]
+    return [replica.log_bytes for replica in cluster.wait(all_respond).groups[0].replicas]
 
 
 def test_a_group_recovers_from_disks_that_fill_completely_under_load(tmp_path: Path) -> None:
@@ -410,7 +410,7 @@ def test_a_leader_rejects_definitely_when_follower_disks_are_full(tmp_path: Path
     with cluster_on_small_disks(tmp_path, followers, retention_free_bytes=0) as cluster:
         make_leader(cluster, "broker-a-0")
         ballasts = [take_space(cluster.directory / name, 12 * MIB) for name in followers]
-        with impatient(cluster) as producer:
+        with short_timeout_producer(cluster) as producer:
             with pytest.raises(DLedgerError, match="at broker-a-1, broker-a-2") as caught:
                 for _ in range(400):
                     producer.send(Message("t", INCOMPRESSIBLE), queue=0)
@@ -435,7 +435,7 @@ def test_retention_frees_space_on_followers_with_smaller_disks(tmp_path: Path) -
 
 
 def test_a_full_disk_on_one_follower_does_not_affect_the_group(tmp_path: Path) -> None:
-    with cluster_on_small_disks(tmp_path, ["broker-a-0"], raft=PATIENT) as cluster:
+    with cluster_on_small_disks(tmp_path, ["broker-a-0"], raft=SLOW_ELECTIONS) as cluster:
         if wait_leader(cluster) == "broker-a-0":
             cluster.kill("broker-a-0")
             assert wait_leader(cluster) != "broker-a-0"
@@ -460,7 +460,7 @@ def test_a_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> None:
         fill(cluster, 100, 1000)
         ballast = take_space(cluster.directory / leader, 0)
         refusals = []
-        with impatient(cluster) as producer:
+        with short_timeout_producer(cluster) as producer:
             for _ in range(200):
                 try:
                     producer.send(Message("t", bytes(100_000)), queue=0)
@@ -578,8 +578,8 @@ def garbage(chance: random.Random) -> list[bytes]:
     ]
 
 
-def test_garbage_on_every_port_does_not_affect_the_cluster(patient_cluster: LocalCluster) -> None:
-    cluster = patient_cluster
+def test_garbage_on_every_port_does_not_affect_the_cluster(stable_cluster: LocalCluster) -> None:
+    cluster = stable_cluster
     leader = wait_leader(cluster)
     term = cluster.status().groups[0].term
     pid = cluster.pid(leader)
@@ -618,9 +618,9 @@ def test_garbage_on_every_port_does_not_affect_the_cluster(patient_cluster: Loca
 
 
 def test_idle_pending_connections_on_the_raft_port_are_closed(
-    patient_cluster: LocalCluster,
+    stable_cluster: LocalCluster,
 ) -> None:
-    cluster = patient_cluster
+    cluster = stable_cluster
     leader = wait_leader(cluster)
     host, port = raft_address_of(cluster, leader).split(":")
     peers = [socket.create_connection((host, int(port)), 60) for _ in range(50)]

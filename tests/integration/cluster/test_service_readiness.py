@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.plan_builder import Wanted, make_plan, plan_text
+from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -21,7 +21,7 @@ def plan(tmp_path):
     number = os.getpid()
     host = f"127.{100 + number % 100}.{number // 100 % 250}.1"
     path = tmp_path / "dledger.toml"
-    path.write_text(plan_text(make_plan(Wanted(hosts=[host], data_directory=str(tmp_path)))))
+    path.write_text(plan_text(make_plan(PlanSpec(hosts=[host], data_directory=str(tmp_path)))))
     return path
 
 

@@ -114,7 +114,9 @@ class Features:
     def use(self) -> None:
         """Use each feature once."""
         turn, self._turns = b"%d" % self._turns, self._turns + 1
-        with TransactionProducer("bookings", checker=self._unasked, **self._settings) as booking:
+        with TransactionProducer(
+            "bookings", checker=self._unexpected_check, **self._settings
+        ) as booking:
             booking.send(Message("booked", turn), lambda *_: TransactionState.COMMIT)
             booking.send(Message("booked", b"not"), lambda *_: TransactionState.ROLLBACK)
         with Producer("more", **self._settings) as producer:
@@ -157,7 +159,7 @@ class Features:
                     self._received.append(message.body)
                 count -= len(messages)
 
-    def _unasked(self, message: object) -> TransactionState:
+    def _unexpected_check(self, message: object) -> TransactionState:
         raise AssertionError(message)
 
 

@@ -45,7 +45,7 @@ async def found_metrics(tmp_path):
             assert (await client.pull("t", group="g")).code == 0
             place = {"consumerGroup": "g", "topic": "t", "queueId": 0, "commitOffset": 0}
             assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
-            leader._parts.context.statistics.returned("g", "t")
+            leader._services.context.statistics.returned("g", "t")
             leader.counters.nameservers["n:1"] = True
             found = {}
 

@@ -45,7 +45,7 @@ async def admin_of(leader, credentials):
     return client
 
 
-async def let(admin, name, *rules):
+async def create_user(admin, name, *rules):
     """Create a user with the given (resource, action) permissions."""
     body = json.dumps({"username": name, "password": SECRET}).encode()
     answer = await admin.call(RequestCode.AUTH_CREATE_USER, {"username": name}, body)
@@ -71,8 +71,8 @@ async def test_users_need_permissions_and_anonymous_calls_are_denied(tmp_path):
         admin = await admin_of(leader, credentials)
         await admin.create_topic("t")
         await admin.create_topic("u")
-        await let(admin, "ann", ("Topic:t", "Pub"))
-        await let(admin, "bob", ("Group:g", "Sub"), ("Topic:t", "Sub"))
+        await create_user(admin, "ann", ("Topic:t", "Pub"))
+        await create_user(admin, "bob", ("Group:g", "Sub"), ("Topic:t", "Sub"))
         async with connected(address_of(leader)) as client:
             who = client.metadata
 
@@ -127,7 +127,7 @@ async def test_calls_mapped_to_remoting_requests_are_authorized(tmp_path, method
     async with grpc_group(tmp_path, 1, **changes) as (_, leader):
         admin = await admin_of(leader, credentials)
         await admin.create_topic("t")
-        await let(admin, "bob", ("Topic:t", "Sub"))
+        await create_user(admin, "bob", ("Topic:t", "Sub"))
         async with connected(address_of(leader)) as client:
             client.metadata = {**client.metadata, **signed("bob")}
             handle = "djEgdCBicm9rZXItYSAxIHg="  # v1 t broker-a 1 x

@@ -9,7 +9,7 @@ import pytest
 from broker.grpc import lease_renewal
 from broker.grpc.receive import poll_time_s
 from broker.replicated.command_types import CommandType
-from broker.replicated.pop_leases import all_holds
+from broker.replicated.pop_leases import all_leases
 from dledger.codes import RequestCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, QueryOffsetPolicy
@@ -38,7 +38,7 @@ async def set_group(client, **fields):
     assert answer.code == 0, answer.remark
 
 
-async def letters_of(client):
+async def dead_letters_of(client):
     answer = await client.pull("%DLQ%g")
     return list(iter_stored(answer.body)) if answer.code == 0 else []
 
@@ -120,7 +120,7 @@ def test_message_is_dead_lettered_after_the_last_attempt(tmp_path):
             assert message.system_properties.delivery_attempt == attempt
             assert await consumer.change(message, 0) == Code.OK
         assert await consumer.receive(poll_s=0.2) == []
-        (letter,) = await until(lambda: letters_of(client), "it is a dead letter")
+        (letter,) = await until(lambda: dead_letters_of(client), "it is a dead letter")
         assert letter.body == b"x"
         consumer.topic = "%DLQ%g"
         consumer.group = "undertaker"
@@ -144,7 +144,7 @@ def test_consumer_forwards_a_message_to_the_dead_letter_queue(tmp_path):
         )
         for _ in range(2):  # clients retry until they get a success response
             assert (await consumer.one(request)).status.code == Code.OK
-        (letter,) = await letters_of(client)
+        (letter,) = await dead_letters_of(client)
         assert (letter.unique_key, letter.reconsume_times) == ("ID1", 3)
         assert letter.properties["DL_RETRY_REASON"] == "given up by its consumer"
         assert broker.store.consumer_offset("g", "t", 0) == 1
@@ -166,7 +166,7 @@ def test_message_due_for_redelivery_is_not_dead_lettered(tmp_path):
         assert (await consumer.one(request)).status.code == Code.OK
         (again,) = await consumer.receive(poll_s=5)
         assert again.system_properties.delivery_attempt == 2
-        assert await letters_of(client) == []
+        assert await dead_letters_of(client) == []
 
     with_consumer(tmp_path, scenario)
 
@@ -310,14 +310,14 @@ def test_assignments_depend_on_ordering_and_topic_permission(tmp_path):
 
 
 def test_push_consumer_keeps_its_lease_until_it_disconnects(tmp_path, monkeypatch):
-    monkeypatch.setattr(lease_renewal, "GONE_S", 0.5)
+    monkeypatch.setattr(lease_renewal, "RECONNECT_GRACE_S", 0.5)
 
     async def scenario(broker, client, consumer):
         await client.send("t", b"x")
         (message,) = await consumer.receive(auto_renew=True)
         queue_id = message.system_properties.queue_id
         assert queue_id == 0
-        await until(lambda: all_holds(broker.store.rows), "it is kept")
+        await until(lambda: all_leases(broker.store.rows), "it is kept")
         async with grpc_consumer(broker.grpc_port, "consumer-2") as other:
             assert await other.receive() == []
             consumer.connection.close()

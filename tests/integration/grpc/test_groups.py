@@ -14,7 +14,7 @@ from tests.support.waiting import until
 TOPIC = pb.Resource(name="t")
 
 
-def way(queue):
+def first_address(queue):
     [address] = queue.broker.endpoints.addresses
     return f"{address.host}:{address.port}"
 
@@ -36,7 +36,7 @@ async def test_route_lists_live_broker_groups_and_recall_crosses_them():
             names = [(queue.broker.name, queue.id) for queue in queues]
             assert names == [(name, n) for name in ("broker-a", "broker-b") for n in (0, 1)]
             assert {len(queue.accept_message_types) for queue in queues} == {4}
-            ways = list(dict.fromkeys(map(way, queues)))
+            ways = list(dict.fromkeys(map(first_address, queues)))
             assert len(ways) == 2
 
             due = pb.Timestamp(seconds=int(time.time()) + 3600)

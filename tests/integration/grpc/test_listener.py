@@ -30,7 +30,7 @@ def test_broker_serves_grpc_clients_until_it_stops(tmp_path, caplog):
     async def main():
         async with single_broker(tmp_path, grpc_port=0) as (broker, _):
             port = broker.grpc_port
-            assert broker._parts.context.grpc_address == f"127.0.0.1:{port}"
+            assert broker._services.context.grpc_address == f"127.0.0.1:{port}"
             client = await connect("127.0.0.1", port)
             request = pb.HeartbeatRequest(client_type=ClientType.PRODUCER)
             [answer] = await client.call(HEARTBEAT, request.SerializeToString())
@@ -39,7 +39,7 @@ def test_broker_serves_grpc_clients_until_it_stops(tmp_path, caplog):
             with pytest.raises(ConnectionLostError):
                 await stray.call(105, {"topic": "t"})
             await stray.close()
-            assert f"its port is {broker.port}" in caplog.text
+            assert f"the remoting port is {broker.port}" in caplog.text
         await client.wait_closed()
 
     run(main)
@@ -49,7 +49,7 @@ def test_advertised_address_overrides_the_listen_address(tmp_path):
     async def main():
         settings = {"grpc_port": 0, "grpc_advertised_address": "queue.example:8081"}
         async with single_broker(tmp_path, **settings) as (broker, _):
-            assert broker._parts.context.grpc_address == "queue.example:8081"
+            assert broker._services.context.grpc_address == "queue.example:8081"
 
     run(main)
 
@@ -112,7 +112,7 @@ def test_plaintext_client_gets_an_error_when_tls_is_enforced(tmp_path):
         settings = {"grpc_port": 0, "tls": {"mode": "enforcing"}}
         async with single_broker(tmp_path, **settings) as (broker, _):
             client = await connect("127.0.0.1", broker.grpc_port)
-            with pytest.raises(ConnectFailedError, match="only TLS is taken here"):
+            with pytest.raises(ConnectFailedError, match="this server requires TLS"):
                 await client.call(HEARTBEAT, b"")
 
     run(main)

@@ -5,7 +5,7 @@ import hmac
 
 import pytest
 
-from broker.replicated.pop_leases import all_holds
+from broker.replicated.pop_leases import all_leases
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.access.signing import sign_login
 from dledger.codes import RequestCode
@@ -53,7 +53,7 @@ def with_follower(tmp_path, scenario, user=None, **changes):
     asyncio.run(run())
 
 
-async def lose(brokers, leader):
+async def crash_leader(brokers, leader):
     """Crash the leader and return its successor."""
     del brokers[leader.config.replica_id]
     await leader.crash()
@@ -64,7 +64,7 @@ def test_long_poll_survives_leader_failover(tmp_path):
     async def scenario(brokers, leader, client, consumer):
         waiting = asyncio.create_task(consumer.receive(poll_s=15))
         await asyncio.sleep(0.2)
-        new = await lose(brokers, leader)
+        new = await crash_leader(brokers, leader)
         other = TestClient(new.address)
         assert (await other.send("t", b"x")).code == 0
         await other.close()
@@ -79,9 +79,9 @@ def test_new_leader_keeps_the_leases_of_a_live_consumer(tmp_path):
     async def scenario(brokers, leader, client, consumer):
         assert (await client.send("t", b"x")).code == 0
         (message,) = await consumer.receive(auto_renew=True)
-        await until(lambda: all_holds(leader.store.rows), "it is kept")
-        new = await lose(brokers, leader)
-        ((_, hold),) = all_holds(new.store.rows)
+        await until(lambda: all_leases(leader.store.rows), "it is kept")
+        new = await crash_leader(brokers, leader)
+        ((_, hold),) = all_leases(new.store.rows)
         assert hold.seen_by != leader.config.replica_id
         async with grpc_consumer(new.grpc_port, "consumer-2") as other:
             assert await other.receive() == []
@@ -95,7 +95,7 @@ def test_leader_learns_that_a_consumer_left_a_follower(tmp_path):
     async def scenario(_brokers, leader, client, consumer):
         assert (await client.send("t", b"x")).code == 0
         await consumer.receive(auto_renew=True)
-        await until(lambda: all_holds(leader.store.rows), "it is kept")
+        await until(lambda: all_leases(leader.store.rows), "it is kept")
         consumer.connection.close()
         async with grpc_consumer(leader.grpc_port, "consumer-2") as other:
             (message,) = await other.receive(poll_s=15)
@@ -108,7 +108,7 @@ def test_followers_report_consumers_when_authentication_is_enabled(tmp_path):
     async def scenario(_brokers, leader, client, consumer):
         assert (await client.send("t", b"x")).code == 0
         (message,) = await consumer.receive(auto_renew=True)
-        await until(lambda: all_holds(leader.store.rows), "it is kept")
+        await until(lambda: all_leases(leader.store.rows), "it is kept")
         assert await consumer.ack(message) == (Code.OK, [Code.OK])
 
     user = make_credentials("root")

@@ -18,7 +18,7 @@ from dledger.errors import (
 from dledger.grpc import server_connection
 from dledger.grpc.calls import GrpcError, GrpcStatus
 from dledger.grpc.http2_frames import PREFACE, ErrorCode, FrameType, encode_frame
-from dledger.grpc.server import FRAMES_PER_TURN
+from dledger.grpc.server import FRAMES_PER_ITERATION
 from tests.support.grpc_peers import (
     SERVICE,
     EchoService,
@@ -94,7 +94,7 @@ def test_calls_per_loop_iteration_are_limited(fast_loop, monkeypatch):
             many = asyncio.gather(*(crowd.call(SAY, b"%d" % n, timeout_s=60) for n in range(4000)))
             assert await other.call(SAY, b"me too", timeout_s=60) == [b"me too"]
             assert await many == [[b"%d" % n] for n in range(4000)]
-            assert max(turns) <= FRAMES_PER_TURN
+            assert max(turns) <= FRAMES_PER_ITERATION
             for client in (crowd, other):
                 client.close()
 
@@ -155,7 +155,7 @@ def test_an_error_has_its_status_and_text():
                 seen[message] = (caught.value.status, caught.value.text)
             assert seen == {
                 b"raise": (5, "Grüße: 100 %"),
-                b"fail": (13, "the server failed; its log says why"),
+                b"fail": (13, "internal server error; see the server's log"),
                 b"end": (14, "later"),
             }
             with pytest.raises(GrpcError, match="there is no /other"):
@@ -278,7 +278,9 @@ BROKEN = {
 @pytest.mark.parametrize("name", BROKEN)
 def test_protocol_error_sends_goaway_to_that_connection_only(name, caplog, monkeypatch):
     data, code = BROKEN[name]
-    monkeypatch.setattr("dledger.grpc.server._LOOK_S", 60)  # count all frames in one rate window
+    monkeypatch.setattr(
+        "dledger.grpc.server._CHECK_INTERVAL_S", 60
+    )  # count all frames in one rate window
 
     async def main():
         async with serving_grpc(EchoService()) as server:
@@ -293,7 +295,7 @@ def test_protocol_error_sends_goaway_to_that_connection_only(name, caplog, monke
     assert len(warnings_of(caplog)) == 1
 
 
-REFUSED_REQUESTS = {
+MALFORMED_REQUESTS = {
     "no message": (b"", "3"),
     "half a message": (b"\0\0\0\0\x05ab", "3"),
     "two messages": (b"\0\0\0\0\x01a" * 2, "3"),
@@ -302,9 +304,9 @@ REFUSED_REQUESTS = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED_REQUESTS)
+@pytest.mark.parametrize("name", MALFORMED_REQUESTS)
 def test_a_malformed_request_ends_its_call_only(name):
-    data, status = REFUSED_REQUESTS[name]
+    data, status = MALFORMED_REQUESTS[name]
 
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server) as peer:
@@ -350,7 +352,7 @@ def test_non_grpc_http2_request_gets_an_http_status():
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (struct.pack(">II", 6, 2) + b"{}", "its port is 10911"),
+        (struct.pack(">II", 6, 2) + b"{}", "the remoting port is 10911"),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "HTTP/1"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc", "TLS"),
     ],
@@ -438,7 +440,7 @@ def test_in_flight_request_bytes_are_limited():
             first.half_close()
             await until(lambda: service.calls)
             for size in (200_000, 10_000_000):
-                with pytest.raises(GrpcError, match="bytes of requests are under way"):
+                with pytest.raises(GrpcError, match="bytes of requests are in flight"):
                     await client.call(SAY, bytes(size))
             service.calls[0][0].reply(b"")
             service.answer = lambda call, message: call.reply(b"")
@@ -490,7 +492,7 @@ def test_connection_over_the_limit_is_rejected_with_the_reason():
 
 
 def test_idle_timeout_closes_only_connections_that_ignore_pings(monkeypatch):
-    monkeypatch.setattr("dledger.grpc.server._LOOK_S", 0.01)
+    monkeypatch.setattr("dledger.grpc.server._CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(server_connection, "GREETING_TIMEOUT_S", 30)
 
     async def main():
@@ -500,7 +502,7 @@ def test_idle_timeout_closes_only_connections_that_ignore_pings(monkeypatch):
             call.write(b"there?")
             assert await anext(call) == b"there?"
             async with raw_http2(server) as silent, raw_http2(server, greet=False) as mute:
-                assert await silent.goaway() == (0, "nothing heard for 60 s")
+                assert await silent.goaway() == (0, "nothing received for 60 s")
                 assert await mute.receive() is None
             call.write(b"still there")  # still open because the client responds to pings
             assert await anext(call) == b"still there"
@@ -527,7 +529,7 @@ def test_graceful_stop_lets_unary_calls_finish():
         await until(lambda: not client.is_usable)
         waiting[0].reply(b"!")
         assert await answer == [b"!"]
-        with pytest.raises(GrpcError, match="the server stops"):
+        with pytest.raises(GrpcError, match="the server is stopping"):
             await anext(chat)
         await stopping
         await client.wait_closed()

@@ -15,7 +15,7 @@ from dledger.grpc.calls import GrpcError, GrpcStatus
 from dledger.grpc.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from dledger.grpc.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 from jepsen_tests.grpc_client import connect
-from tests.integration.grpc.test_access import SECRET, admin_of, let, signed
+from tests.integration.grpc.test_access import SECRET, admin_of, create_user, signed
 from tests.support.brokers import single_broker
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
@@ -23,7 +23,7 @@ REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
 
 
-class Asking:
+class ToolClient:
     """A client for the health and reflection services."""
 
     def __init__(self, connection):
@@ -56,7 +56,7 @@ class Asking:
 
 
 async def tool(broker, context=None):
-    return Asking(await connect("127.0.0.1", broker.grpc_port, context=context))
+    return ToolClient(await connect("127.0.0.1", broker.grpc_port, context=context))
 
 
 async def test_health_service_reports_liveness_and_readiness(tmp_path, monkeypatch):
@@ -66,35 +66,35 @@ async def test_health_service_reports_liveness_and_readiness(tmp_path, monkeypat
         return state["why"]
 
     monkeypatch.setattr(Health, "why_not_ready", why_not)
-    monkeypatch.setattr(health, "LOOK_S", 0.02)
+    monkeypatch.setattr(health, "CHECK_INTERVAL_S", 0.02)
     async with single_broker(tmp_path, grpc_port=0) as (broker, _):
-        asking = await tool(broker)
-        assert await asking.status("") == await asking.status(SERVICE_NAME) == SERVING
-        watch = asking.connection.begin(WATCH)
+        tool_client = await tool(broker)
+        assert await tool_client.status("") == await tool_client.status(SERVICE_NAME) == SERVING
+        watch = tool_client.connection.begin(WATCH)
         watch.write(HealthCheckRequest(service=SERVICE_NAME).SerializeToString())
         watch.half_close()
         async with asyncio.timeout(20):
             assert HealthCheckResponse.FromString(await anext(watch)).status == SERVING
             state["why"] = "the group has no leader"
             assert HealthCheckResponse.FromString(await anext(watch)).status == NOT_SERVING
-            assert await asking.status(SERVICE_NAME) == NOT_SERVING
-            assert await asking.status("") == SERVING  # no leader is no reason to restart
+            assert await tool_client.status(SERVICE_NAME) == NOT_SERVING
+            assert await tool_client.status("") == SERVING  # no leader is no reason to restart
             state["why"] = ""
             assert HealthCheckResponse.FromString(await anext(watch)).status == SERVING
         watch.cancel()
-        with pytest.raises(GrpcError, match="there is no service other") as caught:
-            await asking.status("other")
+        with pytest.raises(GrpcError, match="unknown service other") as caught:
+            await tool_client.status("other")
         assert caught.value.status == GrpcStatus.NOT_FOUND
         for message in (b"\xff", b"\x0a\x05a"):
             with pytest.raises(GrpcError, match="malformed"):
-                await asking.connection.call(CHECK, message)
-        await asking.close()
+                await tool_client.connection.call(CHECK, message)
+        await tool_client.close()
 
 
 async def test_reflection_describes_all_services(tmp_path):
     async with single_broker(tmp_path, grpc_port=0) as (broker, _):
-        asking = await tool(broker)
-        listed = (await asking.reflect(list_services="*")).list_services_response.service
+        tool_client = await tool(broker)
+        listed = (await tool_client.reflect(list_services="*")).list_services_response.service
         names = [service.name for service in listed]
         assert names == [
             SERVICE_NAME,
@@ -103,26 +103,26 @@ async def test_reflection_describes_all_services(tmp_path):
             "grpc.reflection.v1alpha.ServerReflection",
         ]
         older = REFLECTION.replace("v1", "v1alpha")
-        assert (await asking.reflect(older, list_services="")).list_services_response.service
+        assert (await tool_client.reflect(older, list_services="")).list_services_response.service
         pool = DescriptorPool()
         for name in names:
-            pool.Add(await asking.file(name))
+            pool.Add(await tool_client.file(name))
         service = pool.FindServiceByName(SERVICE_NAME)
         assert len(service.methods) == 17
         streams = {each.name for each in service.methods if each.server_streaming}
         assert streams == {"ReceiveMessage", "PullMessage", "Telemetry"}
         receive = service.methods_by_name["ReceiveMessage"]
         assert receive.output_type.full_name == "apache.rocketmq.v2.ReceiveMessageResponse"
-        file = await asking.file("apache.rocketmq.v2.Message.UserPropertiesEntry")
-        again = await asking.reflect(file_by_filename=file.name)
+        file = await tool_client.file("apache.rocketmq.v2.Message.UserPropertiesEntry")
+        again = await tool_client.reflect(file_by_filename=file.name)
         [data] = again.file_descriptor_response.file_descriptor_proto
         assert FileDescriptorProto.FromString(data) == file
-        none = await asking.reflect(all_extension_numbers_of_type="apache.rocketmq.v2.Message")
+        none = await tool_client.reflect(all_extension_numbers_of_type="apache.rocketmq.v2.Message")
         assert none.all_extension_numbers_response.base_type_name == "apache.rocketmq.v2.Message"
         for question in ({"file_containing_symbol": "a.B"}, {"file_by_filename": "a.proto"}, {}):
-            answer = await asking.reflect(**question)
+            answer = await tool_client.reflect(**question)
             assert answer.error_response.error_code == GrpcStatus.NOT_FOUND
-        await asking.close()
+        await tool_client.close()
 
 
 async def test_reflection_requires_authentication_but_health_does_not(tmp_path):
@@ -134,15 +134,15 @@ async def test_reflection_requires_authentication_but_health_does_not(tmp_path):
     access = {"credentials": str(path)}
     async with single_broker(tmp_path, grpc_port=0, access=access) as (broker, _):
         admin = await admin_of(broker, credentials)
-        await let(admin, "ann", ("Topic:t", "Pub"))
-        asking = await tool(broker, context)
-        assert await asking.status(SERVICE_NAME) == SERVING
+        await create_user(admin, "ann", ("Topic:t", "Pub"))
+        tool_client = await tool(broker, context)
+        assert await tool_client.status(SERVICE_NAME) == SERVING
         for metadata in ({}, signed("ann", "wrong"), signed("nobody")):
-            asking.metadata = metadata
+            tool_client.metadata = metadata
             with pytest.raises(GrpcError) as caught:
-                await asking.reflect(list_services="")
+                await tool_client.reflect(list_services="")
             assert caught.value.status == GrpcStatus.UNAUTHENTICATED
-        asking.metadata = signed("ann", SECRET)
-        assert (await asking.reflect(list_services="")).list_services_response.service
-        await asking.close()
+        tool_client.metadata = signed("ann", SECRET)
+        assert (await tool_client.reflect(list_services="")).list_services_response.service
+        await tool_client.close()
         await admin.close()

@@ -93,5 +93,5 @@ def test_a_control_counts_as_caught_by_its_own_rule_only() -> None:
         )
         result = RunResult(folder=Path(), outcome=verdict.outcome, verdict=verdict)
         assert _caught(control, result)[0] == caught
-    with pytest.raises(LookupError, match="no control K99"):
+    with pytest.raises(LookupError, match="unknown control K99"):
         chosen(["K99"])

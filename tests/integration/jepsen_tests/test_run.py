@@ -133,7 +133,7 @@ def test_an_unavailable_host_backend_is_rejected_with_the_reason(tmp_path: Path)
     done = subprocess.run(
         command(tmp_path, "--hosts", "moon"), capture_output=True, text=True, check=False
     )
-    assert (done.returncode, "no such hosts: moon" in done.stderr) == (2, True)
+    assert (done.returncode, "unknown kind of hosts moon" in done.stderr) == (2, True)
 
 
 @pytest.mark.usefixtures("hosts")

@@ -29,13 +29,13 @@ def test_a_retried_write_is_recorded_once_per_possible_effect(tmp_path, monkeypa
             leader, stopping = cluster.group.replicas[0], asyncio.Event()
             answer = leader._on_update_and_create_topic
 
-            def lose_second_answer(connection, command):  # request 1 creates the topic
+            def drop_second_response(connection, command):  # request 1 creates the topic
                 if leader.requests.count(RequestCode.UPDATE_AND_CREATE_TOPIC) == 2:
                     connection.abort("scripted")
                 else:
                     answer(connection, command)
 
-            leader._on_update_and_create_topic = lose_second_answer
+            leader._on_update_and_create_topic = drop_second_response
             plan = WorkerPlan(
                 kind="topic-config",
                 index=1,

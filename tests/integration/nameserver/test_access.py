@@ -19,7 +19,7 @@ from dledger.model import TopicConfig
 from dledger.remoting.bodies import RegisterBrokerBody, encode_register_broker
 from dledger.remoting.client import RemotingClient
 from nameserver import handlers
-from nameserver.authorizer import RIGHTS
+from nameserver.authorizer import REQUIREMENTS
 from nameserver.server import NameserverConfig, NameserverServer
 from tests.support.brokers import TestClient, broker_group, serving_leader
 from tests.support.isolation import SECRETS, SigningClient
@@ -46,7 +46,7 @@ class Cluster:
             self.clients.append(made)
         return made
 
-    def nobody(self):
+    def anonymous(self):
         made = TestClient(self.address)
         self.clients.append(made)
         return made
@@ -94,7 +94,7 @@ async def cluster(directory, count=1, access="reads"):
                 assert (await made.root.call(Code.PUT_KV_CONFIG, value)).code == 0
             value = {"namespace": "n", "key": "k", "value": "hidden"}
             assert (await made.root.call(Code.PUT_KV_CONFIG, value)).code == 0
-            await knows(made, "ben", "bills")
+            await wait_for_route(made, "ben", "bills")
             await until(lambda: is_routed(made, "%RETRY%shop"), "the last topic is known")
             yield made
         finally:
@@ -107,7 +107,7 @@ async def is_routed(made, topic):
     return await made.route(made.root, topic) == 0
 
 
-async def knows(made, name, topic, code=0):
+async def wait_for_route(made, name, topic, code=0):
     """Wait until the user's route request for `topic` returns `code`."""
     client = made.client(name)
     async with asyncio.timeout(60):
@@ -121,7 +121,7 @@ def names_in(answer):
 
 async def test_a_tenant_sees_its_own_topics_and_those_that_clients_need(tmp_path):
     async with cluster(tmp_path) as made:
-        ann, ben, nobody = made.client("ann"), made.client("ben"), made.nobody()
+        ann, ben, anonymous = made.client("ann"), made.client("ben"), made.anonymous()
         for client, own, others in ((ann, "orders", "bills"), (ben, "bills", "orders")):
             assert await made.route(client, own) == 0
             for topic in (others, "nothing"):
@@ -135,7 +135,7 @@ async def test_a_tenant_sees_its_own_topics_and_those_that_clients_need(tmp_path
             found = names_in(await ann.call(code, fields))
             assert found == ["%RETRY%shop", "orders", "orders-hidden"]
             assert "bills" in names_in(await made.root.call(code, fields))
-            assert (await nobody.call(code, fields)).code == ResponseCode.NO_PERMISSION
+            assert (await anonymous.call(code, fields)).code == ResponseCode.NO_PERMISSION
         orders = await ben.call(Code.GET_KVLIST_BY_NAMESPACE, {"namespace": ORDER_TOPIC_NAMESPACE})
         assert json.loads(orders.body)["table"] == {"bills": "broker-a:1"}
 
@@ -145,7 +145,7 @@ async def test_no_request_leaks_or_changes_another_tenants_data(tmp_path):
 
     async with cluster(tmp_path) as made:
         wrong = made.client("ben", "another secret")
-        for code in sorted(set(RIGHTS) - {Code.AUTHENTICATE}):
+        for code in sorted(set(REQUIREMENTS) - {Code.AUTHENTICATE}):
             for topic, namespace in (
                 ("orders", ORDER_TOPIC_NAMESPACE),
                 ("bills", "n"),
@@ -160,7 +160,7 @@ async def test_no_request_leaks_or_changes_another_tenants_data(tmp_path):
                 }  # fmt: skip
                 sent = {name: value for name, value in fields.items() if value != ""}
                 before = await state(made)
-                clients = (made.client("ben"), wrong, made.nobody())
+                clients = (made.client("ben"), wrong, made.anonymous())
                 answers = await asyncio.gather(*(each.call(code, sent) for each in clients))
                 for client, answer in zip(clients, answers, strict=True):
                     text = f"{answer.ext} {answer.remark} {bytes(answer.body)!r}"
@@ -199,7 +199,7 @@ async def test_our_clients_work_and_a_denial_names_the_resource(tmp_path):
 
 def test_a_pending_request_succeeds_when_its_grant_arrives(tmp_path, monkeypatch):
     """A grant and the next request use different connections and may be reordered."""
-    monkeypatch.setattr(handlers, "HEARD_S", 2.0)
+    monkeypatch.setattr(handlers, "USER_SYNC_GRACE_S", 2.0)
     own = make_credentials("root")
     write_credentials(tmp_path / "credentials.toml", own)
     sealed = seal(own.seal_key, "ben", SECRETS["ben"])
@@ -295,8 +295,8 @@ async def test_a_nameserver_gets_users_from_followers_without_a_leader(tmp_path)
                 assert found == ResponseCode.TOPIC_NOT_EXIST
                 await asyncio.sleep(0.01)
         assert (await ben.call(Code.GET_BROKER_CLUSTER_INFO)).code == 0
-        nobody = made.nobody()
-        assert await made.route(nobody, "orders") == ResponseCode.NO_PERMISSION
+        anonymous = made.anonymous()
+        assert await made.route(anonymous, "orders") == ResponseCode.NO_PERMISSION
 
 
 async def test_stored_keys_are_hidden_from_users_until_a_broker_registers(tmp_path):
@@ -306,18 +306,18 @@ async def test_stored_keys_are_hidden_from_users_until_a_broker_registers(tmp_pa
     await server.start()
     address = f"127.0.0.1:{server.port}"
     root = SigningClient(address, "root", own.secret_key)
-    ben, nobody = SigningClient(address, "ben", SECRETS["ben"]), TestClient(address)
+    ben, anonymous = SigningClient(address, "ben", SECRETS["ben"]), TestClient(address)
     for namespace in (ORDER_TOPIC_NAMESPACE, "n", BROKER_GROUPS_NAMESPACE):
         fields = {"namespace": namespace, "key": "k", "value": "v"}
         assert (await root.call(Code.PUT_KV_CONFIG, fields)).code == 0
         for code in (Code.GET_KV_CONFIG, Code.GET_KVLIST_BY_NAMESPACE):
-            assert (await nobody.call(code, fields)).code == ResponseCode.NO_PERMISSION
+            assert (await anonymous.call(code, fields)).code == ResponseCode.NO_PERMISSION
             assert (await ben.call(code, fields)).code == ResponseCode.SYSTEM_BUSY
             assert (await root.call(code, fields)).code == 0
-    for client in (ben, nobody):  # not denied: the topic may be registered shortly
+    for client in (ben, anonymous):  # not denied: the topic may be registered shortly
         answer = await client.call(Code.GET_ROUTEINFO_BY_TOPIC, {"topic": "k"})
         assert answer.code == ResponseCode.TOPIC_NOT_EXIST
-    for client in (root, ben, nobody):
+    for client in (root, ben, anonymous):
         await client.close()
     await server.stop()
 
@@ -327,8 +327,8 @@ def test_report_mode_allows_reads_and_logs_would_be_denials(tmp_path, caplog):
 
     async def run():
         async with cluster(tmp_path, access="report") as made:
-            nobody, ben = made.nobody(), made.client("ben")
-            assert await made.route(nobody, "orders") == 0
+            anonymous, ben = made.anonymous(), made.client("ben")
+            assert await made.route(anonymous, "orders") == 0
             assert await made.route(ben, "orders") == 0
             assert "orders" in names_in(await ben.call(Code.GET_ALL_TOPIC_LIST_FROM_NAMESERVER))
             value = {"namespace": "n", "key": "k", "value": "v"}

@@ -406,7 +406,7 @@ def test_key_values_survive_a_restart(tmp_path: Path) -> None:
             empty = {"namespace": "", "key": "k", "value": "v"}
             assert (await peer.ask(RequestCode.PUT_KV_CONFIG, empty)).code == 29
         (tmp_path / "ns" / "key-values.json").write_text('{"a": 1}')
-        with pytest.raises(ConfigError, match="table of texts"):
+        with pytest.raises(ConfigError, match="maps namespaces to objects of strings"):
             NameserverServer(NameserverConfig(port=0, data_directory=tmp_path / "ns"))
 
     asyncio.run(scenario())

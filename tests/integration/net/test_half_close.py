@@ -12,7 +12,7 @@ from dledger.grpc.http2_frames import PREFACE, FrameType, encode_frame
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import encode_request
 from dledger.remoting.server import RemotingServer
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from tests.support.certificates import Certificates
 from tests.support.grpc_peers import EchoService, serving_grpc
 from tests.support.ports import HOST
@@ -72,7 +72,7 @@ def test_server_closes_after_the_client_disconnects(certificates, resets, fast_l
 
     async def main():
         handler = ScriptedHandler()
-        server = RemotingServer(handler, entrance=certificates and Entrance(certificates.section()))
+        server = RemotingServer(handler, acceptor=certificates and Acceptor(certificates.section()))
         await server.start(HOST, 0)
         peer = await asyncio.to_thread(connect, server.port)
         ((connection, _),) = await until(lambda: handler.requests, "it has asked")
@@ -90,7 +90,7 @@ def test_grpc_server_closes_after_the_client_disconnects(resets, fast_loop):
             peer = socket.create_connection((HOST, server.port))
             peer.sendall(PREFACE + encode_frame(FrameType.SETTINGS, 0, 0, b""))
             (connection,) = await until(lambda: server.connections, "it is accepted")
-            await until(lambda: connection._is_greeted, "it is greeted")
+            await until(lambda: connection._has_preface, "it is greeted")
             await asyncio.to_thread(peer.recv, 65_536)  # unread bytes would cause a reset
             cut(peer, resets)
             connection.close()

@@ -15,7 +15,7 @@ from jepsen_tests.hosts.network import CONTROL, NamespaceNetwork
 from tests.support.hosts import network_of
 
 SILENT_S = 2.0
-PATIENCE_S = 60.0  # without keepalive, TCP takes 15 minutes or never notices
+TIMEOUT_S = 60.0  # without keepalive, TCP takes 15 minutes or never notices
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def test_unreachable_peer_is_detected(network: NamespaceNetwork, sends: bool) ->
     ours = network.call(lambda: socket.create_connection(address, 10))
     try:
         theirs, _ = inside.call(listener.accept)
-        ours.settimeout(PATIENCE_S)
+        ours.settimeout(TIMEOUT_S)
         keep_alive(ours, SILENT_S)
         network.cut([("a", CONTROL), (CONTROL, "a")])
         began = time.monotonic()
@@ -41,7 +41,7 @@ def test_unreachable_peer_is_detected(network: NamespaceNetwork, sends: bool) ->
         with pytest.raises(OSError, match="timed out") as caught:
             ours.recv(1)
         assert caught.value.errno, "the system gave it up, and not this test"
-        assert time.monotonic() - began < PATIENCE_S / 2
+        assert time.monotonic() - began < TIMEOUT_S / 2
         theirs.close()
     finally:
         ours.close()

@@ -17,14 +17,14 @@ from dledger.net.sockets import close_listener
 from dledger.raft.interfaces import Identity
 from dledger.raft.transport import TcpTransport, TransportConfig
 from dledger.remoting.server import RemotingServer, ServerConfig
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
 from tests.support.certificates import Certificates
 from tests.support.ports import HOST, free_port
 from tests.support.remoting_peers import ScriptedHandler, run
 from tests.support.waiting import until
 
-TURNS = range(8)  # accepting takes three loop iterations
+LOOP_ITERATIONS = range(8)  # accepting takes three loop iterations
 
 
 class Bare:
@@ -67,7 +67,7 @@ class Raft:
             tls=tls or TlsSection(),
         )
         self.transport = TcpTransport(config, random.Random(1))
-        self.entrance = self.transport._entrance
+        self.acceptor = self.transport._acceptor
         self.identity = Identity("a", 0, "directory-a")
         await self.transport.start(self, {})
 
@@ -77,8 +77,8 @@ class Raft:
 
 class Remoting:
     async def start(self, port, tls=None):
-        self.entrance = tls and Entrance(tls)
-        self.server = RemotingServer(ScriptedHandler(), entrance=self.entrance)
+        self.acceptor = tls and Acceptor(tls)
+        self.server = RemotingServer(ScriptedHandler(), acceptor=self.acceptor)
         await self.server.start(HOST, port)
 
     async def stop(self):
@@ -87,8 +87,8 @@ class Remoting:
 
 class Grpc:
     async def start(self, port, tls=None):
-        self.entrance = tls and Entrance(tls)
-        self.server = GrpcServer("s", asyncio.Event().wait, entrance=self.entrance)
+        self.acceptor = tls and Acceptor(tls)
+        self.server = GrpcServer("s", asyncio.Event().wait, acceptor=self.acceptor)
         await self.server.start(HOST, port)
 
     async def stop(self):
@@ -97,9 +97,9 @@ class Grpc:
 
 class Metrics:
     async def start(self, port, tls=None):
-        self.entrance = tls and Entrance(tls)
+        self.acceptor = tls and Acceptor(tls)
         self.server = MetricsServer(lambda: [b""])
-        await self.server.start(HOST, port, self.entrance)
+        await self.server.start(HOST, port, self.acceptor)
 
     async def stop(self):
         await self.server.stop()
@@ -132,7 +132,7 @@ def unclosed_after(party, turns, *, fast_loop):
 
 @pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("party", [Bare, Raft, Remoting, Grpc, Metrics])
-@pytest.mark.parametrize("turns", TURNS)
+@pytest.mark.parametrize("turns", LOOP_ITERATIONS)
 def test_stop_leaks_no_accepted_socket(party, turns, fast_loop):
     assert unclosed_after(party(), turns, fast_loop=fast_loop) == []
 
@@ -179,7 +179,7 @@ def client_hello():
     return outgoing.read()
 
 
-STRANGERS = {
+PENDING_PEERS = {
     "silent": lambda: b"",
     "shaking hands": client_hello,
     "refused": lambda: b"\x16\x03\x01\x00\x04oops",  # lingers so the peer can read the alert
@@ -193,32 +193,32 @@ STRANGERS = {
     [
         (party, stranger)
         for party in (Raft, Remoting, Grpc, Metrics)
-        for stranger in STRANGERS
+        for stranger in PENDING_PEERS
         if party is Remoting or stranger != "in its first frame"
     ],
 )
 def test_stop_closes_pending_connections(tmp_path, monkeypatch, party, stranger, fast_loop):
     monkeypatch.setattr("dledger.tls.stream._LINGER_S", 1000.0)
     tls = Certificates(tmp_path).section(mode="permissive")
-    server, said = party(), STRANGERS[stranger]()
+    server, said = party(), PENDING_PEERS[stranger]()
 
     async def main():
         loop, port = asyncio.get_running_loop(), free_port()
         await server.start(port, tls)
-        strangers = server.entrance.strangers
+        pending_connections = server.acceptor.pending_connections
         with socket.create_connection((HOST, port)) as peer:
             peer.setblocking(False)
-            await until(lambda: len(strangers) == 1)
-            [silent] = strangers
+            await until(lambda: len(pending_connections) == 1)
+            [silent] = pending_connections
             ours = silent._transport.get_extra_info("socket")
             peer.send(said)
             if said.startswith(b"\x16"):
                 await loop.sock_recv(peer, 1)
             elif said:
-                await until(lambda: silent not in strangers)
+                await until(lambda: silent not in pending_connections)
             assert ours.fileno() != -1
             await server.stop()
-            assert (ours.fileno(), len(strangers)) == (-1, 0)
+            assert (ours.fileno(), len(pending_connections)) == (-1, 0)
 
     run(main, fast_loop=fast_loop)
 
@@ -226,7 +226,7 @@ def test_stop_closes_pending_connections(tmp_path, monkeypatch, party, stranger,
 @pytest.mark.counts_turns
 def test_accepted_sockets_have_a_protocol_when_the_listener_closes():
     made = []
-    for turns in TURNS:
+    for turns in LOOP_ITERATIONS:
         bare = Bare()
         assert unclosed_after(bare, turns, fast_loop=False) == []
         assert bare.made == bare.made_when_closed

@@ -8,9 +8,9 @@ import pytest
 
 from dledger.remoting.commands import encode_request
 from dledger.remoting.server import LARGE_MAX, SMALL_BYTES, RemotingServer
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
-from dledger.tls.connection_limits import StrangerLimits
+from dledger.tls.connection_limits import PendingConnectionLimits
 from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run
 from tests.support.waiting import until
 
@@ -25,8 +25,8 @@ def test_large_first_requests_from_one_address_queue_and_succeed(mode, fast_loop
     count = LARGE_MAX + 4
 
     async def main():
-        entrance = Entrance(TlsSection(mode=mode))
-        server = RemotingServer(ScriptedHandler(echo), entrance=entrance)
+        acceptor = Acceptor(TlsSection(mode=mode))
+        server = RemotingServer(ScriptedHandler(echo), acceptor=acceptor)
         await server.start("127.0.0.1", 0)
         address = f"127.0.0.1:{server.port}"
 
@@ -41,19 +41,19 @@ def test_large_first_requests_from_one_address_queue_and_succeed(mode, fast_loop
 
         begun: list[int] = []
         assert await asyncio.gather(*map(send, range(count))) == [4 * 1024 * 1024] * count
-        assert len(entrance.strangers) == 0
+        assert len(acceptor.pending_connections) == 0
         await server.stop(0.2)
 
     run(main, fast_loop=fast_loop)
 
 
 def test_incomplete_frames_time_out_without_blocking_others():
-    limits = StrangerLimits(silent_s=0.5)
+    limits = PendingConnectionLimits(silent_s=0.5)
 
     async def main():
         handler = ScriptedHandler(echo)
-        entrance = Entrance(TlsSection(), limits=limits)
-        server = RemotingServer(handler, entrance=entrance)
+        acceptor = Acceptor(TlsSection(), limits=limits)
+        server = RemotingServer(handler, acceptor=acceptor)
         await server.start("127.0.0.1", 0)
         address = f"127.0.0.1:{server.port}"
         begun = encode_request(10, 1, None, b"x" * (1024 * 1024))[: 4 * SMALL_BYTES]
@@ -68,7 +68,7 @@ def test_incomplete_frames_time_out_without_blocking_others():
         for _, peer in peers:
             assert await peer.receive() is None
         assert len(handler.requests) == 1
-        assert len(entrance.strangers) == 0
+        assert len(acceptor.pending_connections) == 0
         for context, _ in peers:
             await context.__aexit__(None, None, None)
         await server.stop(0.2)
@@ -79,7 +79,7 @@ def test_incomplete_frames_time_out_without_blocking_others():
 @pytest.mark.parametrize("cut", [1, 3, 4, 5, 8, 20])
 def test_a_first_request_may_come_in_pieces(cut):
     async def main():
-        server = RemotingServer(ScriptedHandler(echo), entrance=Entrance(TlsSection()))
+        server = RemotingServer(ScriptedHandler(echo), acceptor=Acceptor(TlsSection()))
         await server.start("127.0.0.1", 0)
         data = encode_request(10, 1, {"a": "b"}, b"body")
         async with raw_peer(f"127.0.0.1:{server.port}") as peer:

@@ -287,8 +287,8 @@ def test_parked_requests_do_not_count_as_in_flight():
                 peer.request(11, opaque)
                 await until(lambda opaque=opaque: len(handler.requests) > opaque)
                 connection, command = handler.requests[-1]
-                connection.set_aside(command)
-                connection.set_aside(command)
+                connection.park(command)
+                connection.park(command)
             assert server.inflight == 0
             for opaque in (10, 11, 12):
                 peer.request(10, opaque)
@@ -555,7 +555,7 @@ def test_stop_aborts_connections_after_the_grace_period(fast_loop, caplog):
         await server.stop(0.1)
 
     run(main, fast_loop=fast_loop)
-    assert "1 unanswered" in warnings_of(caplog)[0].getMessage()
+    assert "1 requests in flight" in warnings_of(caplog)[0].getMessage()
 
 
 def test_unusable_port_raises_config_error():

@@ -22,7 +22,7 @@ from dledger import (
 )
 from dledger.grpc import definitions_pb2 as pb
 from dledger.testing import AsyncLocalCluster, LocalCluster
-from dledger.testing.resources import Ports, TemporaryHome, remove_orphans
+from dledger.testing.resources import Ports, TemporaryDataDirectory, remove_orphans
 from jepsen_tests.grpc_client import connect
 from tests.support.loop_time import running_time
 
@@ -179,10 +179,10 @@ def test_the_async_cluster_supports_failover():
                 assert await cluster.restart() == [killed]
             return cluster.cluster
 
-    assert bodies_of_closed(asyncio.run(main()))
+    assert is_cluster_closed(asyncio.run(main()))
 
 
-def bodies_of_closed(cluster):
+def is_cluster_closed(cluster):
     return repr(cluster) == "<LocalCluster closed>"
 
 
@@ -228,7 +228,7 @@ def test_a_killed_test_process_leaves_nothing_behind(tmp_path):
         os.killpg(process.pid, 0)  # its process group is empty
     with socket.socket() as probe:
         assert probe.connect_ex((host, int(port))) != 0
-    TemporaryHome(tmp_path).remove()  # the next cluster cleans up
+    TemporaryDataDirectory(tmp_path).remove()  # the next cluster cleans up
     assert list(tmp_path.iterdir()) == []
     assert not home.exists()
 

@@ -17,7 +17,7 @@ def ours():
 
 
 def test_a_forked_child_does_not_shut_down_the_parents_cluster():
-    told = run_alone(
+    output = run_alone(
         """
 with LocalCluster(replicas=3) as cluster:
     with Producer("p", nameserver=cluster.nameserver) as producer:
@@ -43,7 +43,7 @@ with LocalCluster(replicas=3) as cluster:
     wait([pid])
 """
     )
-    assert told == [["the cluster runs in the process that this one was forked from"]]
+    assert output == [["the cluster runs in the process that this one was forked from"]]
 
 
 async def test_a_cancelled_start_cleans_up(tmp_path):

@@ -20,7 +20,7 @@ from dledger.errors import NotAdmittedError, SendFailedError
 from dledger.testing import LocalCluster, cluster
 from tests.support.certificates import Certificates
 
-WANTS = "wants a certificate of ours"
+WANTS = "requires a client certificate"
 
 
 def test_missing_client_certificate_is_reported_immediately(tmp_path, monkeypatch, capsys):

@@ -12,14 +12,14 @@ import pytest
 from broker.monitoring.metrics_server import MetricsServer
 from dledger.errors import BrokerResponseError, ConnectFailedError, DLedgerError
 from dledger.grpc.server import GrpcServer
-from dledger.raft.interfaces import Identity, PeerPlace
+from dledger.raft.interfaces import Identity, PeerEndpoint
 from dledger.raft.transport import TcpTransport, TransportConfig
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.errors import response_error
 from dledger.remoting.server import RemotingServer
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsConfig, TlsSection
-from dledger.tls.connection_limits import StrangerLimits
+from dledger.tls.connection_limits import PendingConnectionLimits
 from tests.support.certificates import EXPIRED_DAYS, Certificates
 from tests.support.ports import free_port
 from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run
@@ -44,8 +44,8 @@ class Serving:
 
     def __init__(self, tls: TlsSection, **more) -> None:
         self.handler = ScriptedHandler(echo)
-        self.entrance = Entrance(tls, **more)
-        self.server = RemotingServer(self.handler, entrance=self.entrance)
+        self.acceptor = Acceptor(tls, **more)
+        self.server = RemotingServer(self.handler, acceptor=self.acceptor)
 
     async def __aenter__(self) -> str:
         await self.server.start("127.0.0.1", 0)
@@ -92,8 +92,8 @@ def test_plaintext_and_tls_share_a_port(certificates, fast_loop):
             assert await ask(address, None) == b"hello"
             assert await ask(address, certificates.client) == b"hello"
             assert await ask(address, None, b"x" * 3_000_000) == b"x" * 3_000_000
-            assert serving.entrance.handshakes == {("remoting", "done"): 1}
-            await until(lambda: not len(serving.entrance.strangers))
+            assert serving.acceptor.handshakes == {("remoting", "done"): 1}
+            await until(lambda: not len(serving.acceptor.pending_connections))
 
     run(main, fast_loop=fast_loop)
 
@@ -102,7 +102,7 @@ def test_plaintext_client_gets_an_error_when_tls_is_enforced(certificates, fast_
     async def main():
         serving = Serving(certificates.section(mode="enforcing"))
         async with serving as address:
-            with pytest.raises(BrokerResponseError, match=r"only TLS is taken here.*tls=True"):
+            with pytest.raises(BrokerResponseError, match=r"this server requires TLS.*tls=True"):
                 await ask(address, None)
             assert serving.handler.requests == []
 
@@ -115,22 +115,22 @@ def wrong_client(case: str, certificates: Certificates) -> tuple[TlsSection, Tls
     """Return mismatched server and client settings and the expected client error."""
     client, other = certificates.client, Certificates(certificates.directory / "other")
     if case == "wrong CA":
-        return certificates.section(), other.client, "authority that is not trusted here"
+        return certificates.section(), other.client, "certificate from an untrusted CA"
     if case == "system CA":
-        return certificates.section(), TlsConfig(), "authority that is not trusted here"
+        return certificates.section(), TlsConfig(), "certificate from an untrusted CA"
     if case == "expired":
         expired = certificates.file("expired", days=EXPIRED_DAYS)
         return certificates.section(expired), client, "has expired: renew it"
     if case == "wrong host name":
         elsewhere = certificates.file("elsewhere", "elsewhere.example")
-        return certificates.section(elsewhere), client, "for other names than 127.0.0.1"
+        return certificates.section(elsewhere), client, "not valid for 127.0.0.1"
     if case == "no certificate":
         section = certificates.section(client_certificates="required")
-        return section, client, "wants a certificate of ours"
+        return section, client, "requires a client certificate"
     assert case == "stranger's certificate"
     shown = TlsConfig(ca=certificates.ca, certificate=other.file("client"))
     section = certificates.section(client_certificates="required")
-    return section, shown, "does not trust the authority of our certificate"
+    return section, shown, "does not trust the CA of our certificate"
 
 
 WRONG = [
@@ -171,7 +171,7 @@ def test_permissive_client_falls_back_on_an_untrusted_certificate(certificates, 
     async def main():
         async with Serving(TlsSection()) as address:  # uses a self-signed certificate
             assert await ask(address, certificates.client, plain_too=True) == b"hello"
-            with pytest.raises(ConnectFailedError, match="not trusted here"):
+            with pytest.raises(ConnectFailedError, match="untrusted CA"):
                 await ask(address, certificates.client)
 
     run(main)
@@ -198,7 +198,7 @@ def test_server_without_a_certificate_creates_a_self_signed_one(tmp_path, fast_l
                     *(ask(address, TlsConfig(verify=False)) for _ in range(5))
                 )
                 assert answers == [b"hello"] * 5
-                with pytest.raises(ConnectFailedError, match="not trusted"):
+                with pytest.raises(ConnectFailedError, match="untrusted CA"):
                     await ask(address, TlsConfig())
                 path = tmp_path / "own-certificate.pem"
                 assert await ask(address, TlsConfig(ca=path)) == b"hello"
@@ -239,7 +239,7 @@ def test_grpc_client_on_the_remoting_port_logs_the_grpc_port(certificates, priva
 
 
 def test_pending_connection_limits_do_not_affect_established_ones(certificates, caplog):
-    limits = StrangerLimits(connections_per_address_max=3, handshake_s=0.2, silent_s=0.4)
+    limits = PendingConnectionLimits(connections_per_address_max=3, handshake_s=0.2, silent_s=0.4)
 
     async def main():
         serving = Serving(certificates.section(), limits=limits)
@@ -249,8 +249,8 @@ def test_pending_connection_limits_do_not_affect_established_ones(certificates, 
             async with raw_peer(address) as first, raw_peer(address), raw_peer(address):
                 async with raw_peer(address):
                     assert await first.receive() is None  # the oldest was evicted
-                    assert len(serving.entrance.strangers) == 3
-                await until(lambda: not len(serving.entrance.strangers))  # timed out
+                    assert len(serving.acceptor.pending_connections) == 3
+                await until(lambda: not len(serving.acceptor.pending_connections))  # timed out
             async with raw_peer(address) as slow:
                 slow.send(b"\x16\x03\x01\x02\x00\x01")  # an incomplete handshake
                 assert await slow.receive() is None
@@ -259,32 +259,32 @@ def test_pending_connection_limits_do_not_affect_established_ones(certificates, 
 
     run(main)
     [warning] = warnings_of(caplog)
-    assert "took over 0.2 s" in warning
+    assert "handshake within 0.2 s" in warning
 
 
 @pytest.mark.parametrize("mode", ["disabled", "permissive"])
 def test_silent_connections_time_out_on_every_port(mode):
     async def main():
-        limits = StrangerLimits(silent_s=0.2)
-        entrance = Entrance(TlsSection(mode=mode), limits=limits)
-        remoting = RemotingServer(ScriptedHandler(), entrance=entrance)
-        grpc = GrpcServer("service", load=None, entrance=entrance)
+        limits = PendingConnectionLimits(silent_s=0.2)
+        acceptor = Acceptor(TlsSection(mode=mode), limits=limits)
+        remoting = RemotingServer(ScriptedHandler(), acceptor=acceptor)
+        grpc = GrpcServer("service", load=None, acceptor=acceptor)
         metrics = MetricsServer(list)
         await remoting.start("127.0.0.1", 0)
         await grpc.start("127.0.0.1", 0)
-        await metrics.start("127.0.0.1", 0, entrance)
+        await metrics.start("127.0.0.1", 0, acceptor)
         for server in (remoting, grpc, metrics):
             async with raw_peer(f"127.0.0.1:{server.port}") as silent:
                 assert await asyncio.wait_for(silent.receive(), 30) is None
             await server.stop()
-        assert not len(entrance.strangers)
+        assert not len(acceptor.pending_connections)
 
     run(main)
 
 
 def test_handshakes_over_the_per_address_rate_wait_and_succeed(certificates):
     async def main():
-        limits = StrangerLimits(handshakes_per_address_s=10)
+        limits = PendingConnectionLimits(handshakes_per_address_s=10)
         async with Serving(certificates.section(), limits=limits) as address:
             begin = asyncio.get_running_loop().time()
             await asyncio.gather(*(ask(address, certificates.client) for _ in range(15)))
@@ -321,7 +321,7 @@ class Replicas:
             receiver.identity = Identity(name, 0, f"directory-{name}", place)
             receiver.known = dict.fromkeys(self.ports, (0, ""))
             peers = {
-                peer: PeerPlace(0, f"127.0.0.1:{port}")
+                peer: PeerEndpoint(0, f"127.0.0.1:{port}")
                 for peer, port in self.ports.items()
                 if peer != name
             }
@@ -384,16 +384,16 @@ def test_broker_group_migrates_to_tls_in_a_rolling_restart(certificates):
     run(main)
 
 
-RAFT_STRANGERS = {
+UNTRUSTED_RAFT_PEERS = {
     "plain": "speaks plain text",
-    "wrong CA": "authority that is not trusted here",
-    "expired": "shows a certificate that has expired",
+    "wrong CA": "certificate from an untrusted CA",
+    "expired": "presents a certificate that has expired",
     "wrong host name": "shows no certificate for 127.0.0.1",
     "client's certificate": "shows no certificate for 127.0.0.1",
 }
 
 
-@pytest.mark.parametrize("case", RAFT_STRANGERS)
+@pytest.mark.parametrize("case", UNTRUSTED_RAFT_PEERS)
 def test_untrusted_raft_peer_is_rejected_with_one_warning(certificates, case, caplog):
     section = certificates.section(mode="enforcing")
     other = Certificates(certificates.directory / "other")
@@ -414,7 +414,7 @@ def test_untrusted_raft_peer_is_rejected_with_one_warning(certificates, case, ca
         assert not good
         await replicas.start("stranger")
         try:
-            await until(lambda: any(RAFT_STRANGERS[case] in w for w in warnings_of(caplog)))
+            await until(lambda: any(UNTRUSTED_RAFT_PEERS[case] in w for w in warnings_of(caplog)))
             await asyncio.sleep(0.3)  # the peer reconnects every few milliseconds
             assert replicas.receivers["a"].messages == []
             assert replicas.receivers["a"].up == []
@@ -422,7 +422,7 @@ def test_untrusted_raft_peer_is_rejected_with_one_warning(certificates, case, ca
             await replicas.stop()
 
     run(main)
-    lines = [w for w in warnings_of(caplog) if RAFT_STRANGERS[case] in w and "refused" in w]
+    lines = [w for w in warnings_of(caplog) if UNTRUSTED_RAFT_PEERS[case] in w and "refused" in w]
     assert len(lines) == 1, lines
 
 
@@ -475,4 +475,4 @@ def test_certificate_rotation_under_load_fails_no_request(certificates, fast_loo
         assert not failures, failures[:3]
 
     run(main, fast_loop=fast_loop)
-    assert len([w for w in warnings_of(caplog) if "the old ones stay" in w]) <= 5
+    assert len([w for w in warnings_of(caplog) if "keeping the old ones" in w]) <= 5

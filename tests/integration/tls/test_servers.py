@@ -110,7 +110,7 @@ def test_every_port_presents_its_certificate_and_rejects_plaintext(tmp_path, cas
                         assert 'handshakes_total{port="remoting",outcome="done"} 1' in text
                         assert 'port="remoting",outcome="plain_text"} 1' in text
                     # Messaging clients get an error message. A scraper is only disconnected.
-                    assert plain == b"" if kind == "metrics" else b"only TLS is taken" in plain, (
+                    assert plain == b"" if kind == "metrics" else b"server requires TLS" in plain, (
                         kind
                     )
                 else:

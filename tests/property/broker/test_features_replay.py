@@ -24,21 +24,28 @@ from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, 
 from broker.replicated.offset_resets import ResetOffsets, ResetsFollowed
 from broker.replicated.pop_commands import Ack, AckMessages, Change, ChangeVisibility, PopMessages
 from broker.replicated.pop_commands import Part as PopPart
-from broker.replicated.pop_leases import EndedHold, EndHolds, HeldRun, Hold, HoldRuns, holder_of
+from broker.replicated.pop_leases import (
+    EndedLease,
+    EndLeases,
+    Lease,
+    LeasedRun,
+    RenewLeases,
+    holder_of,
+)
 from broker.replicated.pop_table import RunKey
 from broker.replicated.queue_locks import LockQueues, UnlockQueues
 from broker.replicated.request_modes import SetRequestMode
 from broker.replicated.transaction_table import (
     ChecksSent,
-    EndHalves,
-    KeepHalves,
+    EndTransactions,
+    KeepHalfMessages,
     Outcome,
-    due_halves,
-    end_rider,
+    attached_end,
+    attached_open,
+    due_transactions,
     ended_half,
     kept_message,
     open_half,
-    open_rider,
 )
 from dledger.model import TopicConfig
 from store.state.feature_tables import GROUP_TIME
@@ -87,12 +94,12 @@ class Leader:
         self.next[topic_id, queue_id] = first + count
         return first
 
-    def messages(self, now_ms: int, topic_id: int, rider: Any) -> bytes:
+    def messages(self, now_ms: int, topic_id: int, attached: Any) -> bytes:
         builder, part = MessagesBuilder(), Part(topic_id, [EncodedMessage(bytes(95))])
         builder.add(topic_id, 0, part)
-        riders = [(rider, part, topic_id)]
-        body = builder.encode(self.position + prefix_bytes(riders), now_ms, self.take)
-        return encode_prefix(riders, now_ms) + body
+        attachments = [(attached, part, topic_id)]
+        body = builder.encode(self.position + prefix_bytes(attachments), now_ms, self.take)
+        return encode_prefix(attachments, now_ms) + body
 
     def command(self, step: tuple[Any, ...]) -> bytes:
         match step:
@@ -102,19 +109,19 @@ class Leader:
                 return encode_entry(UnlockQueues("g", client, wanted))
             case ("open", now_ms):
                 self.open.append(self.next.get((HALF, 0), 0))
-                return self.messages(now_ms, HALF, open_rider("pg", 50))
+                return self.messages(now_ms, HALF, attached_open("pg", 50))
             case ("commit", now_ms) if self.open:
                 half = self.open[0] if self.is_deleted else self.open.pop(0)
-                return self.messages(now_ms, REAL, end_rider(half, Outcome.COMMITTED))
+                return self.messages(now_ms, REAL, attached_end(half, Outcome.COMMITTED))
             case ("roll back", now_ms) if self.open:
                 ends = [(self.open.pop(), int(Outcome.ROLLED_BACK)), (999, 2)]
-                return encode_entry(EndHalves(now_ms, ends))
+                return encode_entry(EndTransactions(now_ms, ends))
             case ("check", now_ms, counts):
                 return encode_entry(ChecksSent(now_ms, [(n, counts) for n in range(4)]))
             case ("time", now_ms, complete):
                 return encode_entry(TimeSeen(now_ms, 100 * complete, now_ms))
             case ("keep",):
-                return encode_entry(KeepHalves([(n, b"half") for n in range(4)]))
+                return encode_entry(KeepHalfMessages([(n, b"half") for n in range(4)]))
             case ("pop", now_ms, bits, start):
                 # A part carries the state that the leader saw. Some of these match by chance.
                 parts = [
@@ -125,12 +132,12 @@ class Leader:
                 ]
                 return encode_entry(PopMessages("g", now_ms, 100, "", parts))
             case ("hold", client, now_ms):
-                runs = [HeldRun("g", "real", 0, RunKey(n, now_ms)) for n in range(4)]
-                return encode_entry(HoldRuns(500, [Hold(holder_of(client), "r", now_ms, runs)]))
+                runs = [LeasedRun("g", "real", 0, RunKey(n, now_ms)) for n in range(4)]
+                return encode_entry(RenewLeases(500, [Lease(holder_of(client), "r", now_ms, runs)]))
             case ("end holds", client, now_ms):
-                back = [HeldRun("g", "real", 0, RunKey(n, now_ms)) for n in range(4)]
-                ended = [EndedHold(holder_of(client), now_ms)]
-                return encode_entry(EndHolds(now_ms, ended, back))
+                back = [LeasedRun("g", "real", 0, RunKey(n, now_ms)) for n in range(4)]
+                ended = [EndedLease(holder_of(client), now_ms)]
+                return encode_entry(EndLeases(now_ms, ended, back))
             case ("ack", now_ms, bits):
                 acks = [Ack("g", "real", 0, RunKey(n, now_ms), bytes([bits])) for n in range(4)]
                 return encode_entry(AckMessages(acks))
@@ -181,7 +188,7 @@ def test_state_does_not_depend_on_batching_or_crashes(
             assert (open_half(rows, half) is not None) == (half in leader.open)
             assert (ended_half(rows, half) is None) == (half in leader.open)
             assert kept_message(rows, half) is None or half in leader.open
-        assert sorted(n for n, _ in due_halves(rows, 1 << 50, 1000)) == leader.open
+        assert sorted(n for n, _ in due_transactions(rows, 1 << 50, 1000)) == leader.open
         two = Machine(Path(parts), level=0)
         replayed: list[object] = []
         at = 0

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from broker.append.validation import MessageIntake
+from broker.append.validation import MessageEncoder
 from broker.messages.delays import is_delayed
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
-from broker.replicated.uniform_messages import MessageRun
+from broker.replicated.uniform_messages import UniformMessages
 from dledger.errors import MessageRejectedError
 from dledger.message import encode_batch_element, pack_host
 
@@ -43,14 +43,14 @@ class _Header:
     batch: bool = False
 
 
-def _intake() -> MessageIntake:
-    return MessageIntake(
+def _intake() -> MessageEncoder:
+    return MessageEncoder(
         cluster_name="C", store_host=pack_host("10.0.0.1", 1), new_unique_key=lambda: "NEW"
     )
 
 
 def _encode(
-    intake: MessageIntake, header: _Header, body: bytes, *, is_batch: bool
+    intake: MessageEncoder, header: _Header, body: bytes, *, is_batch: bool
 ) -> list[EncodedMessage] | None:
     """Return the encoded messages, or None if the request is rejected."""
     try:
@@ -63,7 +63,7 @@ def _encode(
 
 # In the second example, the second tag is `aUNIQ_KEY…`. With the key removed, the properties of
 # both messages look equal.
-def _written(messages: list[EncodedMessage] | MessageRun) -> bytes:
+def _written(messages: list[EncodedMessage] | UniformMessages) -> bytes:
     """Return the log bytes. Uniform batches are encoded by column, others by message."""
     builder = MessagesBuilder()
     builder.add(1, 2, Part(1, messages))

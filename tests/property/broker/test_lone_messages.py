@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from broker.names import SCHEDULE_TOPIC
 from broker.replicated import state_machine
-from broker.replicated.bulk_apply import apply_lone_messages
+from broker.replicated.bulk_apply import apply_single_messages
 from broker.replicated.change_events import AppliedEffects
 from broker.replicated.commands import (
     encode_commit_offsets,
@@ -28,7 +28,7 @@ from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, 
 from broker.replicated.state_machine import BrokerStateMachine
 from dledger.message import encode_stored
 from dledger.model import TopicConfig
-from store.state.producer_state import LaneLimits
+from store.state.producer_state import DeduplicationLimits
 from store.state.state_store import StateStore
 
 TOPICS = (SCHEDULE_TOPIC, "a", "b")
@@ -92,8 +92,8 @@ def stored(size_bytes: int) -> bytes:
 class Writer:
     """A log writer that, like a leader, may still append to a deleted topic."""
 
-    def __init__(self, limits: LaneLimits | None = None) -> None:
-        self.limits = limits or LaneLimits()
+    def __init__(self, limits: DeduplicationLimits | None = None) -> None:
+        self.limits = limits or DeduplicationLimits()
         self.nexts: dict[tuple[int, int], int] = {}
         self.offset = self.number = 0
 
@@ -175,10 +175,10 @@ def test_consecutive_single_message_entries_are_applied_in_bulk() -> None:
     taken: list[int] = []
 
     def noted(*arguments: Any) -> int:
-        taken.append(apply_lone_messages(*arguments))
+        taken.append(apply_single_messages(*arguments))
         return taken[-1]
 
-    with mock.patch.object(state_machine, "apply_lone_messages", noted):
+    with mock.patch.object(state_machine, "apply_single_messages", noted):
         applied(log, [200])
     assert sum(taken) == 100
     assert max(taken) == 7  # a bulk apply stops at each checkpoint
@@ -195,7 +195,7 @@ def test_an_entry_of_any_length_may_follow_a_bulk_apply(length: int) -> None:
 def test_bulk_apply_handles_keys_of_different_lengths(producer: int | None) -> None:
     log = Writer().log([[(2, 0, length, 0, producer)] for length in (32, 32, 6, 6, 32, 6)])
     together = applied(log, [len(log)])
-    with mock.patch.object(state_machine, "apply_lone_messages", return_value=0):
+    with mock.patch.object(state_machine, "apply_single_messages", return_value=0):
         assert applied(log, [1]) == together
 
 
@@ -204,17 +204,17 @@ def test_bulk_apply_handles_keys_of_different_lengths(producer: int | None) -> N
     script=scripts,
     sizes=st.lists(st.integers(1, 30), min_size=1, max_size=5),
     limits=st.builds(
-        LaneLimits,
+        DeduplicationLimits,
         lanes_max=st.sampled_from([2, 5, 100]),
         idle_s=st.sampled_from([1, 2, 1000]),
         batches_max=st.integers(1, 3),
     ),
 )
 def test_state_does_not_depend_on_bulk_apply_or_batching(
-    script: list[object], sizes: list[int], limits: LaneLimits
+    script: list[object], sizes: list[int], limits: DeduplicationLimits
 ) -> None:
     log = Writer(limits).log(script)
     together = applied(log, [len(log)])
     assert applied(log, sizes) == together
-    with mock.patch.object(state_machine, "apply_lone_messages", return_value=0):
+    with mock.patch.object(state_machine, "apply_single_messages", return_value=0):
         assert applied(log, sizes) == together

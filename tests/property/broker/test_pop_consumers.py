@@ -52,7 +52,7 @@ class Consumers:
         )
         if choice.part is None:
             return []
-        key = self.queue.give_out(
+        key = self.queue.apply_choice(
             choice, self.now_ms, invisible_ms=INVISIBLE_MS, attempt_id=attempt
         )
         offsets = [message.offset for message in choice.messages]

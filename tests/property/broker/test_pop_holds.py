@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.grpc.lease_renewal import GONE_S, Renewal
+from broker.grpc.lease_renewal import RECONNECT_GRACE_S, LeaseReporter
 from broker.pop.leases import GRACE_MS, SILENCE_MAX_MS
-from broker.replicated.pop_leases import HeldRun, holder_of
+from broker.replicated.pop_leases import LeasedRun, holder_of
 from broker.replicated.pop_table import RunKey, queue_key, run_row
 from dledger.errors import ConnectionLostError
 from tests.support.popping import Popper
@@ -39,17 +39,17 @@ class Consumer:
 
     async def beat(self):
         while not self.is_dead:
-            self.say_something()
+            self.send_heartbeat()
             await asyncio.sleep(HEARTBEAT_S)
 
-    def say_something(self):
+    def send_heartbeat(self):
         renewal = self.group.renewal
         if self.replica is not renewal:
             self.replica, self.connection = renewal, object()
         renewal.seen(self.name, self.connection, is_push=True)
 
     async def pop(self, count):
-        self.say_something()
+        self.send_heartbeat()
         renewal = self.replica
         kept = self.group.kept()
         answer = await self.popper.ask(count=count, invisible_ms=FIRST_MS)
@@ -59,14 +59,14 @@ class Consumer:
             assert number not in self.group.done, "it was acknowledged"
             assert number not in kept, f"{kept[number]} lives and keeps it"
             self.held[number] = handle
-            run = HeldRun("g", "t", handle.queue_id, RunKey(handle.start, handle.pop_ms))
+            run = LeasedRun("g", "t", handle.queue_id, RunKey(handle.start, handle.pop_ms))
             runs[run] = None
         if renewal is self.replica:
-            renewal.given(self.name, SimpleNamespace(unwritten_bytes=0), list(runs))
+            renewal.record_delivered(self.name, SimpleNamespace(unwritten_bytes=0), list(runs))
 
     async def ack(self, number):
         handle = self.held[number]
-        was_kept = self.group.is_kept_for(self, number)
+        was_kept = self.group.is_leased_to(self, number)
         code = await self.popper.ack(handle)
         assert code in (0, 1, 14, 208)
         if code == 0:
@@ -99,7 +99,7 @@ class Group:
             raise ConnectionLostError("nobody leads")
 
         client = SimpleNamespace(request=request)
-        self.renewal = Renewal(parts.context, parts.holds, client)
+        self.renewal = LeaseReporter(parts.context, parts.holds, client)
 
     def change_leader(self, kept, fresh):
         self.broker.change_leader(kept=kept, fresh=fresh)
@@ -115,7 +115,7 @@ class Group:
             await client.send("t", b"%d" % self.sent, queue_id=self.sent % 2)
             self.sent += 1
 
-    def is_kept_for(self, consumer, number):
+    def is_leased_to(self, consumer, number):
         """Return whether the replicated state leases the message to the consumer."""
         handle = consumer.held.get(number)
         if handle is None:
@@ -134,7 +134,7 @@ class Group:
             number: consumer.name
             for consumer in self.consumers
             for number in consumer.held
-            if self.is_kept_for(consumer, number)
+            if self.is_leased_to(consumer, number)
         }
 
 
@@ -219,7 +219,7 @@ async def slow_listener(directory):
     group.change_leader(0, fresh=True)
     await asyncio.sleep(HEARTBEAT_S + 2)
     slow.die()
-    await asyncio.sleep(GONE_S + 2)
+    await asyncio.sleep(RECONNECT_GRACE_S + 2)
     await other.pop(1)
     assert list(other.held) == [1], "it comes again soon"
     other.die()

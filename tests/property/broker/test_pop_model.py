@@ -19,12 +19,12 @@ from broker.replicated.pop_commands import (
     PopMessages,
 )
 from broker.replicated.pop_leases import (
-    EndedHold,
-    EndHolds,
-    HeldRun,
-    Hold,
-    HoldRuns,
-    all_holds,
+    EndedLease,
+    EndLeases,
+    Lease,
+    LeasedRun,
+    RenewLeases,
+    all_leases,
     holder_of,
 )
 from broker.replicated.pop_table import (
@@ -64,7 +64,7 @@ steps = st.one_of(
 )
 
 # After a commit restarts popping, new handles must differ from earlier handles.
-ANEW_IN_THE_SAME_MS = [
+RESTART_IN_THE_SAME_MS = [
     ("commit", 2),
     ("pop", 4, 30),
     ("pop", 2, 0),
@@ -210,9 +210,9 @@ class Model:
     def hold(self, number: int, holder: bytes, ms: int) -> None:
         runs = []
         if self.handles:
-            runs = [HeldRun("g", "t", 0, self.handles[number % len(self.handles)][1])]
+            runs = [LeasedRun("g", "t", 0, self.handles[number % len(self.handles)][1])]
         until_ms = self.now_ms + ms
-        command = HoldRuns(LONGEST_MS, [Hold(holder, "r", until_ms, runs)])
+        command = RenewLeases(LONGEST_MS, [Lease(holder, "r", until_ms, runs)])
         ((taken,),) = self.machine.apply(command)
         keys = {key for key, _, _ in self.out.values()} & {run.key for run in runs}
         assert taken == len(keys)
@@ -224,8 +224,8 @@ class Model:
 
     def end_hold(self, holder: bytes, prolonged: bool) -> None:
         until_ms = self.holds.get(holder, 0)
-        ended = EndedHold(holder, until_ms - 1 if prolonged and until_ms else until_ms)
-        ((*topics,),) = self.machine.apply(EndHolds(self.now_ms, [ended]))
+        ended = EndedLease(holder, until_ms - 1 if prolonged and until_ms else until_ms)
+        ((*topics,),) = self.machine.apply(EndLeases(self.now_ms, [ended]))
         if prolonged:
             assert not topics
             return
@@ -237,7 +237,7 @@ class Model:
     def give_back(self, number: int) -> None:
         if self.handles:
             _, key = self.handles[number % len(self.handles)]
-            self.machine.apply(EndHolds(self.now_ms, [], [HeldRun("g", "t", 0, key)]))
+            self.machine.apply(EndLeases(self.now_ms, [], [LeasedRun("g", "t", 0, key)]))
             self.show({key})
 
     def show(self, keys: set[RunKey]) -> None:
@@ -251,7 +251,7 @@ class Model:
                 self.out[offset] = (run, time(until_ms), deliveries)
 
     def check_holds(self) -> None:
-        assert {holder: row.until_ms for holder, row in all_holds(self.rows)} == self.holds
+        assert {holder: row.until_ms for holder, row in all_leases(self.rows)} == self.holds
         out = {key for key, _, _ in self.out.values()}
         for holder in HOLDERS:
             held = {key for _, key in runs_of_holder(self.rows, holder, limit=99)}
@@ -268,7 +268,7 @@ class Model:
         for until_ms, key in runs:
             run = run_row(self.rows, self.queue, key)
             assert run.until_ms == until_ms and run.bits
-            for deliveries, bits in run.tallies():
+            for deliveries, bits in run.delivery_counts():
                 for offset in offsets_of(key.start, bits):
                     assert offset not in held, "a message is out twice"
                     held[offset] = (key, until_ms, deliveries)

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
-from broker.append.validation import MessageIntake
+from broker.append.validation import MessageEncoder
 from dledger.message import encode_batch_element
 from dledger.remoting.commands import encode_binary, encode_frame
-from tests.support.send_sides import TOPICS, Side, make_intake
+from tests.support.send_sides import TOPICS, Side, make_encoder
 
 SEEDS = 400
 _PIECES = (
@@ -127,7 +127,7 @@ def _request(random: Random) -> bytes:
     return encode_frame(data, body)
 
 
-async def _compare(seed: int, intakes: Sequence[MessageIntake]) -> tuple[int, int]:
+async def _compare(seed: int, intakes: Sequence[MessageEncoder]) -> tuple[int, int]:
     """Compare both paths and return the counts of all and of fast-path requests."""
     random = Random(seed)
     inflight_max = random.choice([2, 4096])
@@ -155,7 +155,7 @@ async def _compare(seed: int, intakes: Sequence[MessageIntake]) -> tuple[int, in
 
 async def test_both_paths_produce_the_same_entries_and_responses() -> None:
     count = taken = 0
-    intakes = [make_intake(), make_intake()]
+    intakes = [make_encoder(), make_encoder()]
     for seed in range(SEEDS):
         requests, short = await _compare(seed, intakes)
         count, taken = count + requests, taken + short
@@ -165,7 +165,7 @@ async def test_both_paths_produce_the_same_entries_and_responses() -> None:
 async def test_ordinary_sends_take_the_fast_path() -> None:
     """Otherwise the comparison of both paths would be vacuous."""
 
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     header = {
         "code": 310,
         "extFields": {
@@ -190,7 +190,7 @@ async def test_ordinary_sends_take_the_fast_path() -> None:
 async def test_a_key_name_inside_a_tag_is_not_parsed_as_a_key() -> None:
     """With the key removed, the properties of both messages look equal."""
 
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     for properties, taken in (
         ("TAGS\x01a\x02UNIQ_KEY\x01K7\x02", 1),
         ("TAGS\x01aUNIQ_KEY\x01K7\x02\x02", 1),
@@ -205,7 +205,7 @@ async def test_a_key_name_inside_a_tag_is_not_parsed_as_a_key() -> None:
 async def test_a_producer_id_is_detected_even_if_its_name_is_escaped() -> None:
     """JSON may escape any letter. A send with a producer id takes the general path."""
 
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     for name, taken in (("x", 1), ("dlProducerId", 1), ("\\u0064lProducerId", 1)):
         data = (
             rb'{"code":310,"extFields":{"a":"g","b":"t","e":"1","g":"5",'
@@ -220,7 +220,7 @@ async def test_a_retry_of_an_ordered_consumer_group_is_dead_lettered_on_both_pat
     header = {"code": 310, "extFields": fields, "opaque": 3}
     frame = encode_frame(json.dumps(header, separators=(",", ":")).encode(), b"one")
     for short in (False, True):
-        side = Side(make_intake(), short=short, inflight_max=4096, has_queue_locks=True)
+        side = Side(make_encoder(), short=short, inflight_max=4096, has_queue_locks=True)
         await side.turn(frame, "done")
         (entry,) = side.raft.entries
         assert b"%DLQ%g" in entry

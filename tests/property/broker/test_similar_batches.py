@@ -7,11 +7,11 @@ from types import SimpleNamespace
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from broker.append.validation import MessageIntake
+from broker.append.validation import MessageEncoder
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part, SendIdentity
-from broker.replicated.uniform_messages import MessageRun
+from broker.replicated.uniform_messages import UniformMessages
 from dledger.errors import MessageRejectedError
-from dledger.message import encode_batch_element, iter_batch, pack_host, similar_batch
+from dledger.message import decode_uniform_batch, encode_batch_element, iter_batch, pack_host
 
 HOSTS = [pack_host("10.0.0.1", 10911), pack_host("::1", 10911)]
 OTHERS = st.sampled_from(
@@ -57,8 +57,8 @@ def command(*parts: Part) -> tuple[bytes, list[list[int]]]:
     return bytes(encoded), [part.physical_offsets for part in parts]
 
 
-def intake() -> MessageIntake:
-    return MessageIntake(cluster_name="C", store_host=HOSTS[0], new_unique_key=lambda: "NEW")
+def intake() -> MessageEncoder:
+    return MessageEncoder(cluster_name="C", store_host=HOSTS[0], new_unique_key=lambda: "NEW")
 
 
 def header(flags: int = 0) -> SimpleNamespace:
@@ -104,7 +104,7 @@ def test_ordinary_batches_are_encoded_by_column():
         taken = intake()
         body = batch(bodies, (b"TAGS\x01a\x02", b""), b"%032X", 0)
         assert isinstance(taken.encode(header(), body, **place).messages, list)
-        assert isinstance(taken.encode(header(), body, **place).messages, MessageRun)
+        assert isinstance(taken.encode(header(), body, **place).messages, UniformMessages)
 
 
 @given(
@@ -120,7 +120,7 @@ def test_decoding_by_column_equals_decoding_by_element(bodies, others, key, dama
     for at, value in damage:
         body[int(at * len(body))] = value
     body = body[: len(body) - cut]
-    found = similar_batch(bytes(body))
+    found = decode_uniform_batch(bytes(body))
     if found is not None:
         assert [
             (found.flag, one, found.before + unique + found.after)

@@ -22,7 +22,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.timer_commands import deliver_prefix, encode_cancel
 from dledger.message import encode_stored
 from dledger.model import GroupConfig, TopicConfig
-from store.state.producer_state import LaneLimits
+from store.state.producer_state import DeduplicationLimits
 from store.state.state_store import StateStore
 from store.state.timer_table import timer_key
 
@@ -43,7 +43,7 @@ requests = st.lists(
     max_size=4,
 )
 limits = st.builds(
-    LaneLimits,
+    DeduplicationLimits,
     lanes_max=st.integers(1, 6),
     idle_s=st.integers(1, 3),
     batches_max=st.integers(1, 3),
@@ -104,7 +104,7 @@ class Writer:
 
     def body(self, step: tuple[object, ...]) -> bytes:
         match step:
-            case ("send", list(items), LaneLimits() as lane_limits):
+            case ("send", list(items), DeduplicationLimits() as lane_limits):
                 return self.send(items, lane_limits)
             case ("put", str(name), int(count), bool(only_create)):
                 if name not in self.ids:
@@ -172,7 +172,7 @@ class Writer:
             self.ids[f"stale {name}"] = self.ids.pop(name)
 
     def send(
-        self, items: list[tuple[str, int, int, bool, int | None]], lane_limits: LaneLimits
+        self, items: list[tuple[str, int, int, bool, int | None]], lane_limits: DeduplicationLimits
     ) -> bytes:
         builder = MessagesBuilder(lane_limits)
         for name, queue_id, count, keyed, producer in items:

@@ -33,7 +33,7 @@ class Producer:
     def __init__(self, broker):
         self.broker = broker
         self.client = ScriptedClient(broker)
-        self.client.send_oneway = self.asked
+        self.client.send_oneway = self.on_request
         self.tasks = []
         self.halves = []  # (END_TRANSACTION fields, decision) by number
         self.ended = {}  # number -> decision, once acknowledged
@@ -65,7 +65,7 @@ class Producer:
             if answer.code == 0:
                 self.ended[number] = what
 
-    def asked(self, code, ext=None, body=b""):
+    def on_request(self, code, ext=None, body=b""):
         if code != RequestCode.CHECK_TRANSACTION_STATE:
             return
         (message,) = iter_stored(body)
@@ -138,7 +138,7 @@ LATE = [("silence", True), ("open", COMMIT, 4), ("wait", 250), ("end", 0, 4)]
 JUST_ENDED = [("open", COMMIT, 1), ("wait", 70), ("end", 0, 1)]
 
 # The clock is far behind when the transactions open, and is then corrected.
-SET_RIGHT = [("clock", -(10**9)), ("open", COMMIT, 2), ("wait", 30), ("clock", 10**9)]
+CLOCK_CORRECTED = [("clock", -(10**9)), ("open", COMMIT, 2), ("wait", 30), ("clock", 10**9)]
 
 
 def test_a_partitioned_leader_sends_no_transaction_checks():
@@ -167,7 +167,7 @@ def test_a_partitioned_leader_sends_no_transaction_checks():
 @given(st.lists(steps, max_size=30))
 @example(script=LATE)
 @example(script=JUST_ENDED)
-@example(script=SET_RIGHT)
+@example(script=CLOCK_CORRECTED)
 def test_a_transaction_ends_once_and_as_its_producer_decided(script):
     with tempfile.TemporaryDirectory() as directory:
         run_virtual(play(Path(directory), script))

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger.client.config import ProducerConfig
-from dledger.client.producer.accumulator import Pending, encode_elements, give_keys, take_batch
+from dledger.client.producer.accumulator import Pending, assign_keys, encode_elements, take_batch
 from dledger.client.producer.encoding import MessageEncoder
 from dledger.message import (
     Message,
@@ -42,7 +42,7 @@ ITEMS = st.lists(
 MESSAGES = ITEMS.map(lambda items: [item for item in items if not item.keys])
 
 
-def plain_take(waiting: list[Pending], count_max: int, bytes_max: int) -> list[Pending]:
+def reference_take_batch(waiting: list[Pending], count_max: int, bytes_max: int) -> list[Pending]:
     """Return the expected batch; the reference implementation of `take_batch`."""
     batch: list[Pending] = []
     for item in waiting:
@@ -61,7 +61,7 @@ def test_take_batch_matches_the_reference_implementation(items, count_max, bytes
     waiting = deque(items)
     batch = take_batch(waiting, count_max=count_max, bytes_max=bytes_max)
     assert [id(item) for item in batch] == [
-        id(item) for item in plain_take(items, count_max, bytes_max)
+        id(item) for item in reference_take_batch(items, count_max, bytes_max)
     ]
     assert [id(item) for item in [*batch, *waiting]] == [id(item) for item in items]
 
@@ -94,9 +94,9 @@ def test_an_explicit_batch_encodes_its_messages_and_unique_keys(bodies, tags, od
 def test_keys_are_assigned_once_and_elements_match_the_codec(items):
     keys = UniqueKeyGenerator()
     before = [(item.key, item.properties, item.size_bytes) for item in items]
-    give_keys(items, keys.take)
+    assign_keys(items, keys.take)
     given = [(item.key, item.properties) for item in items]
-    give_keys(items, keys.take)
+    assign_keys(items, keys.take)
     assert given == [(item.key, item.properties) for item in items]
     for item, (key, properties, size) in zip(items, before, strict=True):
         if key:
@@ -134,7 +134,7 @@ def test_fast_path_encoding_matches_the_general_path(messages, compress_min, bat
     for message in messages:
         quick = encoder.encode(message, FUTURE)
         plain = encoder._encode_any(message, FUTURE)
-        encoder.give_keys([quick, plain])
+        encoder.assign_keys([quick, plain])
         for item in (quick, plain):
             properties = decode_properties(item.properties)
             assert properties["UNIQ_KEY"] == item.key

@@ -33,7 +33,7 @@ from typing import Any
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
-from dledger.client.consumer.manual_ack import AcknowledgedDeliveries
+from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.sync.producer import Producer
@@ -60,7 +60,7 @@ readers = st.lists(
 events = st.lists(
     st.sampled_from(["commit", "joins", "leaves", "pauses", "reset", "waits"]), max_size=6
 )
-births = st.sampled_from(["filled", "later", "older"])
+topic_states = st.sampled_from(["filled", "later", "older"])
 batches = st.lists(st.integers(1, 9), min_size=1, max_size=4)
 settings_of_members = st.fixed_dictionaries(
     {
@@ -72,7 +72,7 @@ settings_of_members = st.fixed_dictionaries(
 
 
 @dataclass(frozen=True)
-class Story:
+class Scenario:
     """A scenario: the initial topic contents, the batches to send and the events.
 
     Attributes:
@@ -84,37 +84,37 @@ class Story:
         config: Consumer settings.
     """
 
-    birth: str
+    topic_state: str
     batches: list[int]
-    happenings: list[str]
+    actions: list[str]
     config: dict[str, Any]
 
     @property
     def count(self) -> int:
         """The number of messages stored before the first member starts."""
-        return {"filled": MESSAGES, "older": 5, "later": 0}[self.birth]
+        return {"filled": MESSAGES, "older": 5, "later": 0}[self.topic_state]
 
     @property
     def body(self) -> bytes | None:
         """The body of the initial messages, or None for sequence numbers."""
-        return OLD if self.birth == "older" else None
+        return OLD if self.topic_state == "older" else None
 
     @property
     def expected(self) -> int:
         """The number of messages that the consumer group must process."""
-        return sum(self.batches) + (MESSAGES if self.birth == "filled" else 0)
+        return sum(self.batches) + (MESSAGES if self.topic_state == "filled" else 0)
 
     def steps(self) -> Iterator[tuple[str | None, list[Message]]]:
         """Yield the event and the batch of each step."""
         number = self.expected - sum(self.batches)
-        for event, size in zip_longest(self.happenings, self.batches, fillvalue=None):
+        for event, size in zip_longest(self.actions, self.batches, fillvalue=None):
             batch = [Message("t", b"%d" % (number + more)) for more in range(size or 0)]
             number += len(batch)
             yield event, batch
 
     def members(self) -> dict[str, Any]:
         """Return the consumer settings."""
-        start = ConsumeFrom.EARLIEST if self.birth == "filled" else ConsumeFrom.LATEST
+        start = ConsumeFrom.EARLIEST if self.topic_state == "filled" else ConsumeFrom.LATEST
         quick = {"commit_interval_s": 0.01, "drain_timeout_s": 0.2, "pull_count_max": 7}
         return {**self.config, **quick, "consume_from": start}
 
@@ -123,23 +123,23 @@ class Story:
         cluster.group.gives_whole_batches = True
         cluster.group.retry_max = -1  # scripts may exceed the default retry limit
         # Otherwise only the first member knows the start time, and another may get a queue first.
-        cluster.group.lets_groups_begin = "joins" in self.happenings
+        cluster.group.sets_initial_offsets = "joins" in self.actions
 
 
-stories = st.builds(Story, births, batches, events, settings_of_members)
+scenarios = st.builds(Scenario, topic_states, batches, events, settings_of_members)
 endings = st.tuples(st.sampled_from(WAYS), st.integers(0, 9))  # shutdown mode, message count
 IDLE = ("idle", 0)
 PHASES = (Phase.explicit, Phase.generate)  # shrinking a hang would take minutes
 
 
-def each_ending(test: Callable[..., None]) -> Callable[..., None]:
+def each_shutdown_mode(test: Callable[..., None]) -> Callable[..., None]:
     """Add an explicit example for each shutdown mode, with all kinds of readers."""
     plan: list[tuple[str, list[str]]] = [("handler", []), ("loop", []), ("poll", [])]
     for way in WAYS[1:]:
-        test = example(plan, Story("filled", [1], [], {}), (way, 5))(test)
-        later = Story("filled", [1], ["pauses"], {"manual_ack": True})
+        test = example(plan, Scenario("filled", [1], [], {}), (way, 5))(test)
+        later = Scenario("filled", [1], ["pauses"], {"manual_ack": True})
         test = example([("batches", []), *plan[::2]], later, (way, 5))(test)
-    ordered = Story("filled", [9], ["reset"], {"ordered": True, "failed_messages": "broker"})
+    ordered = Scenario("filled", [9], ["reset"], {"ordered": True, "failed_messages": "broker"})
     return example([("batches", ["done", "fails", "nack"]), *plan[2:]], ordered, IDLE)(test)
 
 
@@ -153,7 +153,7 @@ class DiedError(Exception):
 
 def acknowledges(member: AsyncPushConsumer | PushConsumer) -> bool:
     """Return whether `member` uses manual acknowledgement."""
-    return isinstance(member._deliveries, AcknowledgedDeliveries)
+    return isinstance(member._deliveries, ManualAckQueue)
 
 
 class Ledger:
@@ -167,7 +167,7 @@ class Ledger:
         self.older = 0  # deliveries from before the initial offset
         self.again = 0  # deliveries of already processed messages
         self.wrong: list[str] = []
-        self._owed: list[tuple[ReceivedMessage, Callable[[ReceivedMessage], bool]]] = []
+        self._pending_acks: list[tuple[ReceivedMessage, Callable[[ReceivedMessage], bool]]] = []
         cluster.group.watch_commit = self.check
 
     def check(self, key: tuple[str, str, int], offset: int) -> None:
@@ -183,8 +183,8 @@ class Ledger:
 
     def acknowledge(self) -> None:
         """Send the pending manual acks, newest first."""
-        while self._owed:
-            message, ack = self._owed.pop()
+        while self._pending_acks:
+            message, ack = self._pending_acks.pop()
             if message.body != OLD:
                 self.done.add(int(message.body))
             ack(message)
@@ -201,7 +201,7 @@ class Ledger:
         if message.body == OLD:
             self.older += 1
             if is_later:
-                self._owed.append((message, member.ack))
+                self._pending_acks.append((message, member.ack))
             return "done"
         if outcome == "fails":
             raise FailedError
@@ -212,7 +212,7 @@ class Ledger:
         else:
             self.again += int(message.body) in self.done
             if is_later:
-                self._owed.append((message, member.ack))
+                self._pending_acks.append((message, member.ack))
             else:
                 self.done.add(int(message.body))
         return outcome
@@ -238,15 +238,15 @@ class Ledger:
         """Whether all messages are processed or the shutdown point is reached."""
         return self.is_complete or self.end.is_reached
 
-    def check_repeats(self, plan: list[tuple[str, list[str]]], happenings: list[str]) -> None:
+    def check_duplicates(self, plan: list[tuple[str, list[str]]], actions: list[str]) -> None:
         """Record a violation for duplicates without a cause. Call before the shutdown."""
         is_calm = {"done"}.issuperset(word for _, script in plan for word in script)
-        if is_calm and {"commit", "pauses", "waits"}.issuperset(happenings) and self.again:
+        if is_calm and {"commit", "pauses", "waits"}.issuperset(actions) and self.again:
             self.wrong.append(f"{self.again} messages came again")
 
-    def verdict(self, happenings: list[str]) -> list[str]:
+    def verdict(self, actions: list[str]) -> list[str]:
         """Return the violations. After a reset, old messages and lower offsets are allowed."""
-        if "reset" in happenings:
+        if "reset" in actions:
             return self.wrong
         older = [f"{self.older} messages are older than the group"] if self.older else []
         lowered = [str(change) for change in self._cluster.group.lowered]
@@ -292,7 +292,7 @@ async def acknowledge(ledger: Ledger) -> None:
         await asyncio.sleep(0.005)
 
 
-async def happen(
+async def apply_event(
     event: str | None,
     cluster: FakeCluster,
     members: list[AsyncPushConsumer],
@@ -317,51 +317,51 @@ async def happen(
 
 
 @settings(max_examples=20, deadline=None, derandomize=True, phases=PHASES)
-@given(readers, stories, endings)
-@example([("poll", ["dies"]), ("loop", [])], Story("filled", [3], [], {}), IDLE)
-@example([("loop", [])], Story("later", [9, 9], [], {}), IDLE)
-@example([("loop", [])], Story("older", [9, 9], ["commit"], {}), IDLE)
+@given(readers, scenarios, endings)
+@example([("poll", ["dies"]), ("loop", [])], Scenario("filled", [3], [], {}), IDLE)
+@example([("loop", [])], Scenario("later", [9, 9], [], {}), IDLE)
+@example([("loop", [])], Scenario("older", [9, 9], ["commit"], {}), IDLE)
 @example(
     [("loop", []), ("loop", [])],
-    Story("filled", [1], ["waits", "reset", "waits"], {"ordered": True}),
+    Scenario("filled", [1], ["waits", "reset", "waits"], {"ordered": True}),
     ("cancelled", 0),
 )
-@each_ending
+@each_shutdown_mode
 def test_async_consumers_keep_the_invariants(
-    plan: list[tuple[str, list[str]]], story: Story, ending: tuple[str, int]
+    plan: list[tuple[str, list[str]]], scenario: Scenario, ending: tuple[str, int]
 ) -> None:
     async def main() -> None:
         async with (
             FakeCluster(replica_count=1, clock=SystemClock()) as cluster,
             AsyncProducer("pg", nameserver=cluster.nameserver, config=SENDING) as producer,
         ):
-            story.prepare(cluster)
-            if story.birth != "later":
-                await fill(cluster, story.count, QUEUES, body=story.body)
-            ledger, config = Ledger(cluster, story.expected, ending), story.members()
+            scenario.prepare(cluster)
+            if scenario.topic_state != "later":
+                await fill(cluster, scenario.count, QUEUES, body=scenario.body)
+            ledger, config = Ledger(cluster, scenario.expected, ending), scenario.members()
             members = [consumer(cluster, **config)]
             await members[0].start()
             tasks = [
                 asyncio.create_task(read(members[0], way, script, ledger)) for way, script in plan
             ]
             acknowledging = asyncio.create_task(acknowledge(ledger))
-            for event, batch in story.steps():
+            for event, batch in scenario.steps():
                 if batch:
                     await producer.send_batch(batch)
-                await happen(event, cluster, members, config)
+                await apply_event(event, cluster, members, config)
             while len(members) > 1:
                 await members.pop().close()
             await until(lambda: members[0].assignment or ledger.is_settled)
             await until(lambda: ledger.is_settled or all(task.done() for task in tasks))
-            ledger.check_repeats(plan, story.happenings)
-            await ledger.end.come(cluster, members[0], tasks)
+            ledger.check_duplicates(plan, scenario.actions)
+            await ledger.end.shut_down(cluster, members[0], tasks)
             async with consumer(cluster, **config) as last:
                 reading = asyncio.create_task(read(last, "loop", [], ledger))
                 await until(lambda: ledger.is_complete or ledger.wrong)
                 last.stop()
                 await reading
             acknowledging.cancel()
-            assert ledger.verdict(story.happenings) == []
+            assert ledger.verdict(scenario.actions) == []
 
     with steady_loops():
         asyncio.run(main())
@@ -408,7 +408,7 @@ def acknowledge_in_thread(ledger: Ledger, over: threading.Event) -> None:
         ledger.acknowledge()
 
 
-def happen_in_thread(
+def apply_event_in_thread(
     event: str | None, cluster: FakeCluster, members: list[PushConsumer], config: dict[str, Any]
 ) -> None:
     """Apply a scenario event to blocking consumers."""
@@ -429,19 +429,19 @@ def happen_in_thread(
 
 
 @settings(max_examples=8, deadline=None, derandomize=True, phases=PHASES)
-@given(readers, stories, endings)
-@example([("poll", ["dies"]), ("loop", [])], Story("filled", [3], [], {}), IDLE)
-@example([("loop", [])], Story("later", [9, 9], [], {}), IDLE)
-@each_ending
+@given(readers, scenarios, endings)
+@example([("poll", ["dies"]), ("loop", [])], Scenario("filled", [3], [], {}), IDLE)
+@example([("loop", [])], Scenario("later", [9, 9], [], {}), IDLE)
+@each_shutdown_mode
 def test_blocking_consumers_keep_the_invariants(
-    plan: list[tuple[str, list[str]]], story: Story, ending: tuple[str, int]
+    plan: list[tuple[str, list[str]]], scenario: Scenario, ending: tuple[str, int]
 ) -> None:
     with (
-        running(story.count, QUEUES, body=story.body, clock=SystemClock()) as cluster,
+        running(scenario.count, QUEUES, body=scenario.body, clock=SystemClock()) as cluster,
         Producer("pg", nameserver=cluster.nameserver, config=SENDING) as producer,
     ):
-        story.prepare(cluster)
-        ledger, config = Ledger(cluster, story.expected, ending), story.members()
+        scenario.prepare(cluster)
+        ledger, config = Ledger(cluster, scenario.expected, ending), scenario.members()
         members = [sync_consumer(cluster, **config)]
         members[0].start()
         threads = [
@@ -456,16 +456,16 @@ def test_blocking_consumers_keep_the_invariants(
         try:
             for thread in threads:
                 thread.start()
-            for event, batch in story.steps():
+            for event, batch in scenario.steps():
                 if batch:
                     producer.send_batch(batch)
-                happen_in_thread(event, cluster, members, config)
+                apply_event_in_thread(event, cluster, members, config)
             while len(members) > 1:
                 members.pop().close()
             wait_until(lambda: members[0].assignment or ledger.is_settled)
             wait_until(lambda: ledger.is_settled or not any(t.is_alive() for t in threads))
-            ledger.check_repeats(plan, story.happenings)
-            ledger.end.come_to_threads(cluster, members[0], threads)
+            ledger.check_duplicates(plan, scenario.actions)
+            ledger.end.shut_down_threads(cluster, members[0], threads)
         finally:
             ledger.end.is_over = True
             for member in members:
@@ -478,4 +478,4 @@ def test_blocking_consumers_keep_the_invariants(
                     ledger.process(message, iter(()), last)
         over.set()
         acknowledging.join()
-        assert ledger.verdict(story.happenings) == []
+        assert ledger.verdict(scenario.actions) == []

@@ -46,7 +46,7 @@ class Window(RuleBasedStateMachine):
         self.end = next_offset
 
     @rule(back=st.integers(1, 10))
-    def pull_again_what_is_known(self, back: int) -> None:
+    def pull_duplicates(self, back: int) -> None:
         old = [Stored(offset, 1) for offset in range(max(0, self.end - back), self.end)]
         assert self.window.add(old, self.end - back) == []
 

@@ -91,7 +91,9 @@ def test_random_frames_cause_no_crash_or_leak(seed):
                 if later and chance.random() < 0.5:
                     later.pop().reply(b"late")
                 if chance.random() < 0.05:
-                    connection.look(asyncio.get_running_loop().time() + chance.randrange(3), 180)
+                    connection.check_timeouts(
+                        asyncio.get_running_loop().time() + chance.randrange(3), 180
+                    )
             reached += len(server.service.calls)
             connection.connection_lost(None)
             for call in later:

@@ -17,8 +17,8 @@ from jepsen_tests.checkers.agreement import (
     slow_verdict,
 )
 from jepsen_tests.checkers.log_store import NEVER
-from jepsen_tests.checkers.models import MODELS, Register, settled_writes
-from jepsen_tests.checkers.random_logs import CorrectLog, Shape
+from jepsen_tests.checkers.models import MODELS, Register, resolve_indeterminate_writes
+from jepsen_tests.checkers.random_logs import CorrectLog, HistoryShape
 from jepsen_tests.checkers.search import Model, Operation, precedence, search
 from jepsen_tests.history import Meta
 
@@ -34,7 +34,7 @@ def test_the_comparison_exercises_every_log_rule() -> None:
     seen: set[str] = set()
     for seed in range(2_000):
         random = Random(seed)
-        history = CorrectLog(random, Shape(operations=8, batches=True, keys=2)).run()
+        history = CorrectLog(random, HistoryShape(operations=8, batches=True, keys=2)).run()
         from jepsen_tests.checkers.random_logs import mutate
 
         mutate(random, history)
@@ -48,7 +48,7 @@ def test_read_your_writes_check_agrees_with_brute_force() -> None:
     for seed in range(1_500):
         random = Random(seed)
         # The simulated follower gives weaker session guarantees, so some histories are illegal.
-        history = CorrectLog(random, Shape(operations=9, eventual=True, processes=2)).run()
+        history = CorrectLog(random, HistoryShape(operations=9, eventual=True, processes=2)).run()
         expected = slow_verdict(history, meta)
         assert expected == (not fast_verdict(history, meta)), seed
         legal += bool(expected)
@@ -145,8 +145,10 @@ def test_an_old_value_may_reappear_only_if_its_write_was_retried(info: bool) -> 
         Operation(4, 5, "write", (2,), None, False),
         Operation(6, 7, "read", (), 1, False),
     ]
-    assert search(settled_writes([slow, *others]), MODELS["config"]).legal is False
-    assert search(settled_writes([slow, slow, *others]), MODELS["config"]).legal is True
+    assert search(resolve_indeterminate_writes([slow, *others]), MODELS["config"]).legal is False
+    assert (
+        search(resolve_indeterminate_writes([slow, slow, *others]), MODELS["config"]).legal is True
+    )
 
 
 def test_resolving_indeterminate_writes_changes_no_verdict() -> None:
@@ -154,6 +156,8 @@ def test_resolving_indeterminate_writes_changes_no_verdict() -> None:
     for seed in range(3000):
         operations = random_config(Random(seed))
         expected = search(operations, MODELS["config"]).legal
-        assert search(settled_writes(operations), MODELS["config"]).legal is expected, seed
+        assert (
+            search(resolve_indeterminate_writes(operations), MODELS["config"]).legal is expected
+        ), seed
         verdicts[bool(expected)] += 1
     assert min(verdicts.values()) > 300

@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from random import Random
 
-from jepsen_tests.checkers import judge_records
+from jepsen_tests.checkers import check_records
 from jepsen_tests.history import (
     AnyRecord,
     Append,
@@ -228,7 +228,7 @@ def test_no_false_alarm_on_correct_consumer_groups() -> None:
         simulated = CorrectGroup(
             random, ordered=random.random() < 0.5, tags=random.choice(([], ["a"]))
         )
-        verdict = judge_records(simulated.run())
+        verdict = check_records(simulated.run())
         assert (verdict.violations, verdict.reasons) == ([], []), seed
         redelivered += int(verdict.counts["duplicates"])
     assert redelivered > 1000
@@ -271,7 +271,7 @@ def test_overlapping_owners_excuse_duplicates_only_during_a_rebalance() -> None:
     found = Counter[bool]()
     for seed in range(300):
         records, guilty = two_owners(Random(seed))
-        broken = {violation.rule for violation in judge_records(records).violations}
+        broken = {violation.rule for violation in check_records(records).violations}
         assert broken == ({"D7"} if guilty else set()), seed
         found[guilty] += 1
     assert min(found[True], found[False]) > 30
@@ -308,7 +308,7 @@ def test_final_reads_are_required_from_all_replicas_of_the_queues_group() -> Non
                 if node.startswith(group) and node != skipped
             ]
         owed = skipped is not None and skipped.rpartition("-")[0] in used
-        codes = {reason.code for reason in judge_records(records).reasons}
+        codes = {reason.code for reason in check_records(records).reasons}
         assert codes == ({"no-final-read"} if owed else set()), seed
         lacking[owed] += 1
     assert min(lacking[True], lacking[False]) > 30

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dledger import message as m
 from dledger.errors import MessageRejectedError, RemoteProtocolError
-from dledger.message.properties import SimilarProperties
+from dledger.message.properties import PropertiesCache
 
 CLEAN = st.text(
     st.characters(codec="utf-8", exclude_characters="\x01\x02"), min_size=1, max_size=20
@@ -106,7 +106,7 @@ UNIQUE_KEYED = st.builds(
 
 @given(st.lists(st.one_of(UNIQUE_KEYED, PROPERTIES.map(m.encode_properties)), max_size=20))
 def test_cached_property_decoder_matches_the_plain_decoder(raws):
-    similar = SimilarProperties()
+    similar = PropertiesCache()
     for raw in raws * 2:
         decoded = similar.decode(raw)
         assert list(decoded.items()) == list(m.decode_properties(raw).items())
@@ -131,7 +131,9 @@ def encode_run(run):
 @given(RUNS)
 def test_batch_decoder_matches_the_single_message_decoder(run):
     body = encode_run(run)
-    assert m.decode_run(body, broker_name="b") == list(m.iter_stored(body, broker_name="b"))
+    assert m.decode_stored_batch(body, broker_name="b") == list(
+        m.iter_stored(body, broker_name="b")
+    )
 
 
 @given(FIELDS, st.integers(1, 3), st.data())
@@ -159,10 +161,10 @@ def test_batch_decoder_matches_the_single_decoder_on_corrupt_input(fields, count
         plain = list(m.iter_stored(body))
     except RemoteProtocolError as error:
         with pytest.raises(RemoteProtocolError) as fast:
-            m.decode_run(body)
+            m.decode_stored_batch(body)
         assert str(fast.value) == str(error)
     else:
-        assert m.decode_run(body) == plain
+        assert m.decode_stored_batch(body) == plain
 
 
 @given(st.lists(st.tuples(st.binary(max_size=50), PROPERTIES, INT32), max_size=5))

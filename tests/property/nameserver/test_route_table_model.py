@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from dledger.errors import TopicNotFoundError
 from dledger.model import TopicConfig
 from nameserver.route_records import DataVersion, Registration, RouteLimits, StaleRegistrationError
-from nameserver.route_table import SILENT_PART, RouteTable
+from nameserver.route_table import SILENCE_DIVISOR, RouteTable
 
 ADDRESSES = ["h:1", "h:2", "h:3"]
 EXPIRY_MS = 100
@@ -31,7 +31,7 @@ class RouteTableModel(RuleBasedStateMachine):
         self.seen: dict[str, int] = {}
         self.terms: dict[str, int] = {}
         self.term_shown = 0
-        self.heard_ms = 0  # last registration with the highest term
+        self.term_seen_ms = 0  # last registration with the highest term
 
     def register(self, broker_id: int, address: str, term: int, connection_id: int) -> bool:
         try:
@@ -54,7 +54,7 @@ class RouteTableModel(RuleBasedStateMachine):
         self.seen[address] = self.now_ms
         self.terms[address] = term
         if term >= self.term_shown:
-            self.heard_ms = self.now_ms
+            self.term_seen_ms = self.now_ms
         return True
 
     @rule(term=st.integers(1, 8), address=st.sampled_from(ADDRESSES), connection=st.integers(1, 4))
@@ -64,8 +64,8 @@ class RouteTableModel(RuleBasedStateMachine):
         accepted = self.register(0, address, term, connection)
         if accepted:
             is_afresh = term < self.term_shown
-            assert not is_afresh or self.heard_ms + EXPIRY_MS // SILENT_PART <= self.now_ms
-            self.term_shown, self.heard_ms = term, self.now_ms
+            assert not is_afresh or self.term_seen_ms + EXPIRY_MS // SILENCE_DIVISOR <= self.now_ms
+            self.term_shown, self.term_seen_ms = term, self.now_ms
             for other in [a for a in self.connections if a != address]:
                 if other == before.get(0) or (is_afresh and self.terms[other] > term):
                     self.forget(other)

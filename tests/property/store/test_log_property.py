@@ -35,7 +35,7 @@ STEPS = st.lists(
     ),
     max_size=30,
 )
-LIVES = st.lists(
+RUNS = st.lists(
     st.tuples(
         STEPS,
         st.one_of(st.none(), st.integers(1, 60)),  # crash at this call, or else after the last step
@@ -56,7 +56,7 @@ class Model:
     votes: set[tuple[int, str | None]] = field(default_factory=lambda: {(0, None)})
 
 
-class Life:
+class LogDriver:
     """Driver that runs steps on an open log and updates the model."""
 
     def __init__(self, fs: SimulatedFileSystem, config: StoreConfig, model: Model) -> None:
@@ -169,7 +169,7 @@ def read_all(log: CommitLog) -> list[Entry]:
 
 
 @given(
-    lives=LIVES,
+    lives=RUNS,
     seed=st.integers(0, 1 << 32),
     cache=st.sampled_from([0, 5_000, 1 << 24]),
     mapped=st.sampled_from([1, 2, 8]),
@@ -197,7 +197,7 @@ def test_log_against_model(
 
             fs.on_call = on_call
         with contextlib.suppress(PowerLossError):
-            life = Life(fs, config, model)
+            life = LogDriver(fs, config, model)
             for step in steps:
                 life.step(*step)
             if ending == "close":
@@ -212,7 +212,7 @@ def test_log_against_model(
             if before.on_call is None and not model.dropping:
                 # A process crash loses no written entry, synced or not.
                 model.written = len(model.entries)
-    Life(fs, config, model).log.close()
+    LogDriver(fs, config, model).log.close()
 
 
 @given(data=st.data())

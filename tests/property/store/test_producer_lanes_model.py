@@ -9,15 +9,15 @@ from hypothesis import strategies as st
 
 from store.state.producer_state import (
     DROPPED_PER_SEND_MAX,
-    LANE_KEY,
-    LaneBatch,
-    LaneChanges,
-    LaneLimits,
-    Lanes,
-    Repeated,
+    PRODUCER_KEY,
+    DeduplicationLimits,
+    DuplicateStatus,
+    ProducerStateChanges,
+    ProducerTable,
+    RecordedBatch,
     SendRecord,
     find_batch,
-    load_lanes,
+    load_producer_table,
 )
 
 Lane = tuple[int, int, int]
@@ -31,7 +31,7 @@ sends = st.tuples(
 )
 deletions = st.tuples(st.just("delete topic"), st.integers(1, 2))
 limits = st.builds(
-    LaneLimits,
+    DeduplicationLimits,
     lanes_max=st.integers(1, 8),
     idle_s=st.integers(1, 9),
     batches_max=st.integers(1, 4),
@@ -42,9 +42,11 @@ class Model:
     """Producer states in LRU order, each with its retained batches."""
 
     def __init__(self) -> None:
-        self.lanes: list[tuple[Lane, int, list[LaneBatch]]] = []
+        self.lanes: list[tuple[Lane, int, list[RecordedBatch]]] = []
 
-    def send(self, lane: Lane, batch: LaneBatch, now_ms: int, limit: LaneLimits) -> None:
+    def send(
+        self, lane: Lane, batch: RecordedBatch, now_ms: int, limit: DeduplicationLimits
+    ) -> None:
         known = next((each for each in self.lanes if each[0] == lane), None)
         batches = [] if known is None else known[2]
         self.lanes = [each for each in self.lanes if each[0] != lane]
@@ -58,15 +60,15 @@ class Model:
     def delete(self, topic: int) -> None:
         self.lanes = [each for each in self.lanes if each[0][1] != topic]
 
-    def find(self, lane: Lane, sequence: int, count: int) -> LaneBatch | Repeated:
+    def find(self, lane: Lane, sequence: int, count: int) -> RecordedBatch | DuplicateStatus:
         for each, _, batches in self.lanes:
             if each == lane:
                 for batch in batches:
                     if (batch.sequence, batch.message_count) == (sequence, count):
                         return batch
                 newest = batches[-1].sequence + batches[-1].message_count
-                return Repeated.NO if sequence >= newest else Repeated.TOO_OLD
-        return Repeated.NO
+                return DuplicateStatus.NO if sequence >= newest else DuplicateStatus.TOO_OLD
+        return DuplicateStatus.NO
 
 
 @settings(max_examples=150, deadline=None)
@@ -76,9 +78,9 @@ class Model:
     cuts=st.lists(st.tuples(st.integers(1, 7), st.booleans(), st.booleans()), min_size=1),
 )
 def test_producer_state_matches_the_model(
-    script: list[tuple[object, ...]], limit: LaneLimits, cuts: list[tuple[int, bool, bool]]
+    script: list[tuple[object, ...]], limit: DeduplicationLimits, cuts: list[tuple[int, bool, bool]]
 ) -> None:
-    lanes: Lanes = OrderedDict()
+    lanes: ProducerTable = OrderedDict()
     model = Model()
     tried: list[tuple[Lane, int, int]] = []
     sequences: dict[Lane, int] = {}
@@ -88,11 +90,11 @@ def test_producer_state_matches_the_model(
         size, reopened, aborted = cuts[at % len(cuts)]
         steps = list(enumerate(script[at : at + size], at))
         if aborted:  # an aborted transaction has no effect
-            changes = LaneChanges(lanes)
+            changes = ProducerStateChanges(lanes)
             aside = SendRecord(9, 0, 1, 0, 0, 1, 0)
             changes.record([aside], limits=limit, index=0, timestamp_ms=0)
             changes.drop_topic(1)
-        changes = LaneChanges(lanes)
+        changes = ProducerStateChanges(lanes)
         for index, step in steps:
             match step:
                 case ("send", (int(), int(), int()) as lane, int(count), int(left_out), int(later)):
@@ -100,7 +102,7 @@ def test_producer_state_matches_the_model(
                     sequence = sequences.get(lane, 0) + left_out
                     sequences[lane] = sequence + count
                     tried.append((lane, sequence, count))
-                    batch = LaneBatch(sequence, count, index, index * 7)
+                    batch = RecordedBatch(sequence, count, index, index * 7)
                     send = SendRecord(lane[0], sequence, lane[1], lane[2], index, count, index * 7)
                     changes.record([send], limits=limit, index=index, timestamp_ms=now_ms)
                     model.send(lane, batch, now_ms, limit)
@@ -110,9 +112,9 @@ def test_producer_state_matches_the_model(
         changes.apply()
         at += size
         if reopened:
-            lanes = load_lanes(iter(sorted(lanes.items())))
-        assert [LANE_KEY.unpack(key) for key in lanes] == [each[0] for each in model.lanes]
+            lanes = load_producer_table(iter(sorted(lanes.items())))
+        assert [PRODUCER_KEY.unpack(key) for key in lanes] == [each[0] for each in model.lanes]
         for lane, sequence, count in tried:
             for other in (sequence, sequence + 1):
-                got = find_batch(lanes.get(LANE_KEY.pack(*lane)), other, count)
+                got = find_batch(lanes.get(PRODUCER_KEY.pack(*lane)), other, count)
                 assert got == model.find(lane, other, count)

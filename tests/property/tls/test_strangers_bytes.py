@@ -25,14 +25,14 @@ from dledger.grpc.calls import GrpcError
 from dledger.grpc.hpack import TABLE_BYTES, HeaderDecoder
 from dledger.grpc.http2_frames import Http2Error
 from dledger.grpc.message_framing import MessageDecoder as GrpcMessageDecoder
-from dledger.grpc.server_connection import describe_stranger, parse_metadata, parse_timeout
+from dledger.grpc.server_connection import describe_wrong_protocol, parse_metadata, parse_timeout
 from dledger.raft.messages import MessageDecoder, decode_message
 from dledger.raft.transport import HELLO_BYTES_MAX, Hello, decode_hello
 from dledger.remoting.commands import encode_request
 from dledger.remoting.server import FirstFrame, FirstFrames
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
-from dledger.tls.connection_limits import StrangerLimits, Strangers
+from dledger.tls.connection_limits import PendingConnectionLimits, PendingConnections
 from dledger.tls.contexts import client_context, server_context
 from dledger.tls.proxy_protocol import HEADER_BYTES_MAX, read_header
 from dledger.tls.stream import HANDSHAKE_BYTES_MAX, TlsLayer
@@ -117,7 +117,7 @@ def certificates(tmp_path_factory):
 def test_non_tls_bytes_reach_the_protocol_unchanged(pieces):
     def work() -> None:
         wire, sink = Wire(), Sink()
-        wire.protocol = Entrance(TlsSection()).protect(lambda: sink, "test")()
+        wire.protocol = Acceptor(TlsSection()).protect(lambda: sink, "test")()
         wire.protocol.connection_made(wire)
         wire.feed(pieces)
         whole = b"".join(pieces)
@@ -190,9 +190,9 @@ def test_oversized_handshake_is_aborted(certificates):
 @given(pieces=PIECES, whole=st.booleans())
 def test_first_frame_is_buffered_until_complete(pieces, whole):
     def work() -> None:
-        strangers: Strangers[Any] = Strangers(StrangerLimits())
+        pending_connections: PendingConnections[Any] = PendingConnections(PendingConnectionLimits())
         wire, sink = Wire(), Sink()
-        wire.protocol = FirstFrame(FirstFrames(strangers, 1000), lambda: sink)
+        wire.protocol = FirstFrame(FirstFrames(pending_connections, 1000), lambda: sink)
         wire.protocol.connection_made(wire)
         data = [encode_request(10, 1), *pieces] if whole else pieces
         wire.feed(data)
@@ -200,21 +200,21 @@ def test_first_frame_is_buffered_until_complete(pieces, whole):
         total = int.from_bytes(joined[:4]) if len(joined) >= 4 else 1000
         passes = total > 1000 or len(joined) >= 4 + total
         assert sink.data == (joined if passes else b"")
-        assert len(strangers) == (0 if passes else 1)
+        assert len(pending_connections) == (0 if passes else 1)
         wire.protocol.connection_lost(None)
-        assert len(strangers) == 0
+        assert len(pending_connections) == 0
 
     on_a_loop(work)
 
 
-def spoiled(pieces: list[bytes]) -> st.SearchStrategy[bytes]:
+def nearly_valid_bytes(pieces: list[bytes]) -> st.SearchStrategy[bytes]:
     """Return a strategy that mixes valid fragments with random bytes."""
     return st.lists(st.sampled_from(pieces) | st.binary(max_size=8), max_size=12).map(b"".join)
 
 
 @repeatable
 @given(
-    spoiled(
+    nearly_valid_bytes(
         b"PROXY ,TCP4 ,TCP6 ,UNKNOWN,1.2.3.4 ,::1 ,80, ,\r\n,\r\n\r\n\0\r\nQUIT\n,"
         b"\x21\x11\0\x0c,\x21\x21,\x20,\0\0\0\0\0\0\0\0\0\0\0\0".split(b",")
     )
@@ -264,12 +264,12 @@ def test_timeout_user_and_protocol_parsers_handle_any_input(text, data):
     with contextlib.suppress(ValueError):
         assert parse_timeout(text) >= 0
     user_of({"authorization": text})
-    assert describe_stranger(data, 10911)
+    assert describe_wrong_protocol(data, 10911)
 
 
 @repeatable
 @given(
-    spoiled(
+    nearly_valid_bytes(
         [
             *b"GET,HEAD,POST, ,/metrics,/live,/ready,?a,\r\n\r\n, HTTP/1.1\r\n,Host: a\r\n".split(
                 b","
@@ -283,7 +283,7 @@ def test_metrics_port_responds_or_closes_on_any_bytes(data):
         problems: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, what: problems.append(what))
         server = MetricsServer(lambda: [b"one 1\n"])
-        await server.start("127.0.0.1", 0, Entrance(TlsSection(mode="disabled")))
+        await server.start("127.0.0.1", 0, Acceptor(TlsSection(mode="disabled")))
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(data)
         writer.write_eof()

@@ -17,7 +17,15 @@ from dledger.access.credentials import (
     read_credentials,
     write_credentials,
 )
-from dledger.access.policies import Action, Kind, Need, covers, decide, gains, make_rule
+from dledger.access.policies import (
+    Action,
+    Kind,
+    RequiredPermission,
+    covers,
+    decide,
+    gains,
+    make_rule,
+)
 from dledger.access.secret_encryption import seal, unseal
 from dledger.access.signing import is_signed, is_signed_date, sign
 from dledger.codes import RequestCode
@@ -26,7 +34,7 @@ from dledger.remoting.commands import Command
 from tests.support.declared import every_answer
 
 PUB_ONLY = (Action.PUB,)
-PUB = Need(Kind.TOPIC, "orders", PUB_ONLY)
+PUB = RequiredPermission(Kind.TOPIC, "orders", PUB_ONLY)
 
 
 def allowed(*rules, need=PUB, source="10.1.2.3"):
@@ -42,7 +50,7 @@ def test_nothing_is_allowed_without_a_rule():
 
 def test_one_allowed_action_suffices_even_if_another_is_denied():
     """A producer without permission to consume must still be able to look up the topic."""
-    use = Need(Kind.TOPIC, "orders", (Action.PUB, Action.SUB, Action.GET))
+    use = RequiredPermission(Kind.TOPIC, "orders", (Action.PUB, Action.SUB, Action.GET))
     rules = [make_rule("*", ["Pub"]), make_rule("Topic:orders", ["Sub"], allow=False)]
     assert allowed(*rules, need=use)
     assert not allowed(*rules, make_rule("Topic:orders", ["All"], allow=False), need=use)
@@ -158,12 +166,14 @@ def test_a_missing_resource_name_requires_a_wildcard_rule():
 
 def test_a_retry_topic_requires_permission_on_its_group():
     command = Command(RequestCode.SEND_MESSAGE_V2, 1, ext_cache={"b": "%RETRY%g"}, raw_ext=None)
-    assert needs_of([published()], command) == [Need(Kind.GROUP, "g", (Action.SUB,))]
+    assert needs_of([published()], command) == [RequiredPermission(Kind.GROUP, "g", (Action.SUB,))]
 
 
 def test_the_trace_topic_is_open_but_reply_topic_lookalikes_are_not():
     assert needs_to_send("RMQ_SYS_TRACE_TOPIC") == ()
-    assert needs_to_send("bills_REPLY_TOPIC") == (Need(Kind.TOPIC, "bills_REPLY_TOPIC", PUB_ONLY),)
+    assert needs_to_send("bills_REPLY_TOPIC") == (
+        RequiredPermission(Kind.TOPIC, "bills_REPLY_TOPIC", PUB_ONLY),
+    )
 
 
 @pytest.mark.parametrize(
@@ -216,19 +226,19 @@ def test_tool_groups_need_permission_only_on_the_topic_to_pull():
         fields = {"consumerGroup": group, "topic": "orders"}
         for code in (RequestCode.PULL_MESSAGE, RequestCode.QUERY_CONSUMER_OFFSET):
             assert needs_of(touches, Command(code, 1, ext_cache=fields, raw_ext=None)) == [
-                Need(Kind.TOPIC, "orders", SUB)
+                RequiredPermission(Kind.TOPIC, "orders", SUB)
             ]
         # A pop takes messages from other members, so it needs permission on the group.
-        assert Need(Kind.GROUP, group, SUB) in needs_of(
+        assert RequiredPermission(Kind.GROUP, group, SUB) in needs_of(
             touches, Command(RequestCode.POP_MESSAGE, 1, ext_cache=fields, raw_ext=None)
         )
 
 
 def test_a_denial_of_one_topic_also_denies_a_request_for_all_topics():
     rules = [make_rule("Topic:*", ["Sub"]), make_rule("Topic:salaries", ["Sub"], allow=False)]
-    assert decide(rules, Need(Kind.TOPIC, "orders", SUB), "10.0.0.1")
-    assert not decide(rules, Need(Kind.TOPIC, "*", SUB), "10.0.0.1")
-    assert decide(rules[:1], Need(Kind.TOPIC, "*", SUB), "10.0.0.1")
+    assert decide(rules, RequiredPermission(Kind.TOPIC, "orders", SUB), "10.0.0.1")
+    assert not decide(rules, RequiredPermission(Kind.TOPIC, "*", SUB), "10.0.0.1")
+    assert decide(rules[:1], RequiredPermission(Kind.TOPIC, "*", SUB), "10.0.0.1")
 
 
 @pytest.mark.parametrize("place", ["10.0.0.0/8", "10.*"])

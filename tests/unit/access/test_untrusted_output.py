@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import pytest
 import typer
 
-from cli.commands.acl import read_refusals
+from cli.commands.acl import read_denials
 from cli.commands.consume import Output
 from cli.main import app
-from cli.output import confirm, say, say_table
+from cli.output import confirm, print_line, print_table
 from cli.web.actions import ACTIONS, SEND
 from cli.web.pages.message import body as download
 from dledger.access.audit import Audit
@@ -65,8 +65,8 @@ def test_prompts_headings_and_bidi_overrides_are_escaped(monkeypatch, capsys):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("TERM", "dumb")
     confirm("delete \x1b[2K?")
-    say("a\u202eb")
-    say_table(["[/red]\x1b"], [["x"]])
+    print_line("a\u202eb")
+    print_table(["[/red]\x1b"], [["x"]])
     out, err = capsys.readouterr()
     assert not set(out + err) & {"\x1b", "\u202e"}
     assert "[/red]" in out
@@ -149,7 +149,7 @@ def test_a_log_record_cannot_forge_another(text_formatter):
 def test_a_user_name_cannot_forge_audit_fields(caplog):
     name = "ann from=1 request=A reason=it needs Pub on Topic:x"
     Audit(SystemClock()).refused(name, "127.0.0.1", "AUTHENTICATE", "wrong", passes=False)
-    (refusal,) = read_refusals([f"2026-01-01 00:00:00 WARNING {caplog.messages[0]}"])
+    (refusal,) = read_denials([f"2026-01-01 00:00:00 WARNING {caplog.messages[0]}"])
     assert (refusal.source, refusal.why, refusal.need) == ("127.0.0.1", "wrong", None)
 
 

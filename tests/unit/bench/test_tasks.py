@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dledger.bench.load import together
+from dledger.bench.load import run_all
 from dledger.errors import DLedgerError
 
 
@@ -21,5 +21,5 @@ def test_the_first_failure_cancels_the_other_tasks_and_is_raised_unwrapped():
             ended.append("work")
 
     with pytest.raises(DLedgerError, match="the disk is full"):
-        asyncio.run(together([work(), fail(), work()]))
+        asyncio.run(run_all([work(), fail(), work()]))
     assert ended == ["work", "work"]

@@ -19,7 +19,7 @@ from benchmarks.growing.results import (
     as_json,
     from_json,
 )
-from benchmarks.machine import DiskShortError, need_disk
+from benchmarks.machine import InsufficientDiskError, require_disk_space
 
 SVG = "{http://www.w3.org/2000/svg}"
 MACHINE = {
@@ -143,6 +143,6 @@ def test_a_plot_has_axes_points_and_the_exponent(tmp_path):
 
 
 def test_the_benchmark_does_not_start_without_enough_disk_space(tmp_path):
-    need_disk(tmp_path, -1e18, "nothing")
-    with pytest.raises(DiskShortError, match=r"a long log needs 1000000002.0 GB"):
-        need_disk(tmp_path, 1e18, "a long log")
+    require_disk_space(tmp_path, -1e18, "nothing")
+    with pytest.raises(InsufficientDiskError, match=r"a long log needs 1000000002.0 GB"):
+        require_disk_space(tmp_path, 1e18, "a long log")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.soaking.ledger import Stream
-from benchmarks.soaking.watch import Life, Sample, verdict
+from benchmarks.soaking.watch import ProcessHistory, Sample, verdict
 
 
 def test_every_group_must_receive_each_acknowledged_message() -> None:
@@ -42,7 +42,7 @@ def test_forbidden_and_unsent_messages_are_reported_in_any_order() -> None:
     ]
 
 
-def life(memory_per_s: float = 0.0, descriptors_per_s: float = 0.0) -> Life:
+def process_samples(memory_per_s: float = 0.0, descriptors_per_s: float = 0.0) -> ProcessHistory:
     """Return 30 minutes of samples of a process whose caches fill in the first two."""
     samples = [
         Sample(
@@ -53,18 +53,18 @@ def life(memory_per_s: float = 0.0, descriptors_per_s: float = 0.0) -> Life:
         )
         for at in range(0, 1800, 2)
     ]
-    return Life("p", 1, samples)
+    return ProcessHistory("p", 1, samples)
 
 
 @pytest.mark.parametrize(
     ("grows", "name"),
     [
-        (life(), None),
-        (life(memory_per_s=2000), None),
-        (life(memory_per_s=20_000), "memory_bytes"),
-        (life(descriptors_per_s=0.02), "descriptors"),
+        (process_samples(), None),
+        (process_samples(memory_per_s=2000), None),
+        (process_samples(memory_per_s=20_000), "memory_bytes"),
+        (process_samples(descriptors_per_s=0.02), "descriptors"),
     ],
 )
-def test_a_growing_resource_is_reported(grows: Life, name: str | None) -> None:
+def test_a_growing_resource_is_reported(grows: ProcessHistory, name: str | None) -> None:
     found = verdict([grows])
     assert [text.split()[3] for text in found] == ([] if name is None else [name])

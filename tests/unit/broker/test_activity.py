@@ -1,9 +1,9 @@
 """Tests for the broker's record of consumer activity: pops and offset commits."""
 
 from broker.replicated.pop_table import RunKey
-from broker.runtime.consumer_activity import Activity, QueueOf
+from broker.runtime.consumer_activity import Activity, GroupQueue
 
-QUEUE = QueueOf("g", "t", 0)
+QUEUE = GroupQueue("g", "t", 0)
 
 
 def test_the_client_that_popped_a_run_is_recorded():
@@ -23,7 +23,7 @@ def test_only_a_changed_offset_counts_as_progress():
 
 
 def test_the_oldest_record_is_evicted_first():
-    activity = Activity(taken_max=2, moves_max=2)
+    activity = Activity(pops_max=2, moves_max=2)
     for start in range(3):
         activity.popped(QUEUE, RunKey(start, 1), f"client-{start}")
     holders = [activity.holder(QUEUE, RunKey(start, 1)) for start in range(3)]

@@ -27,7 +27,7 @@ from dledger.errors import (
     TopicNotFoundError,
 )
 from dledger.model import QueueUnit, TopicConfig
-from store.state.producer_state import LaneBatch, LaneLimits, Repeated
+from store.state.producer_state import DeduplicationLimits, DuplicateStatus, RecordedBatch
 from tests.support.virtual_loop import run_virtual
 
 TOPIC = TopicConfig(name="t", topic_id=1)
@@ -46,7 +46,7 @@ class FakeRaft:
         self.offset_end = 0
         self.bodies: list[bytes] = []
         self.decisions: list[Callable[[object, DLedgerError | None], None]] = []
-        self.refusal: DLedgerError | None = None
+        self.rejection: DLedgerError | None = None
         self.commits: list[Callable[[], bool]] = []
 
     def add_listener(self, listener: Any) -> None:
@@ -66,8 +66,8 @@ class FakeRaft:
         callback: Callable[[object, DLedgerError | None], None],
         on_committed: Callable[[], bool],
     ) -> None:
-        if self.refusal is not None:
-            raise self.refusal
+        if self.rejection is not None:
+            raise self.rejection
         body = command.encode(self.offset_end + HEADER_BYTES)
         assert len(body) == command.size_bytes
         self.offset_end += HEADER_BYTES + len(body)
@@ -87,8 +87,8 @@ class FakeStore:
 
     def __init__(self) -> None:
         self.applied: dict[tuple[int, int], int] = {}
-        self.sends: dict[tuple[int, int, int, int, int], LaneBatch | Repeated] = {}
-        self.first_held = 0
+        self.sends: dict[tuple[int, int, int, int, int], RecordedBatch | DuplicateStatus] = {}
+        self.min_offset = 0
         self.topics = {topic.topic_id: topic for topic in (TOPIC, OTHER)}
 
     def topic_by_id(self, topic_id: int) -> TopicConfig | None:
@@ -96,13 +96,13 @@ class FakeStore:
 
     def find_send(
         self, producer_id: int, topic_id: int, queue_id: int, sequence: int, count: int
-    ) -> LaneBatch | Repeated:
+    ) -> RecordedBatch | DuplicateStatus:
         key = (producer_id, topic_id, queue_id, sequence, count)
-        return self.sends.get(key, Repeated.NO)
+        return self.sends.get(key, DuplicateStatus.NO)
 
     def read_units(self, topic_id: int, queue_id: int, start: int, count: int) -> list[QueueUnit]:
-        if start < self.first_held:
-            raise OffsetOutOfRangeError(start, self.first_held, 1000)
+        if start < self.min_offset:
+            raise OffsetOutOfRangeError(start, self.min_offset, 1000)
         return [QueueUnit(1000 + at, 100, 0) for at in range(start, start + count)]
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
@@ -117,7 +117,7 @@ class Bench:
         self.store = FakeStore()
         self.clock = ManualClock()
         self.appender = Appender(self.raft, self.store, AppenderConfig(**limits), self.clock)
-        self.answers: dict[str, tuple[int, list[int], DLedgerError | None]] = {}
+        self.responses: dict[str, tuple[int, list[int], DLedgerError | None]] = {}
 
     def append(
         self,
@@ -128,15 +128,17 @@ class Bench:
         topic: TopicConfig = TOPIC,
         size: int = 100,
         sequence: int | None = None,
-        leave: Callable[[], None] | None = None,
+        flush_response: Callable[[], None] | None = None,
     ) -> bool:
         def answered(first: int, offsets: list[int], error: DLedgerError | None) -> None:
-            assert name not in self.answers, "answered twice"
-            self.answers[name] = (first, offsets, error)
+            assert name not in self.responses, "answered twice"
+            self.responses[name] = (first, offsets, error)
 
         messages = [EncodedMessage(bytes(size), 0, b"k%d" % number) for number in range(count)]
         identity = None if sequence is None else SendIdentity(7, sequence)
-        return self.appender.append(topic, queue_id, messages, answered, identity, leave=leave)
+        return self.appender.append(
+            topic, queue_id, messages, answered, identity, flush_response=flush_response
+        )
 
     def runs(self, entry: int) -> list[tuple[int, int, int, int]]:
         return [
@@ -145,7 +147,7 @@ class Bench:
         ]
 
 
-async def turn() -> None:
+async def run_pending() -> None:
     """Run the event loop until all callbacks scheduled so far have run."""
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -167,22 +169,22 @@ def test_requests_of_one_loop_iteration_share_an_entry() -> None:
         bench.append("b", 1, queue_id=1)
         bench.append("c", 3)
         assert bench.raft.bodies == []
-        await turn()
+        await run_pending()
         assert bench.runs(0) == [(1, 0, 0, 5), (1, 1, 0, 1)]
-        assert bench.answers == {}
+        assert bench.responses == {}
         bench.raft.decide()
-        assert [bench.answers[name][0] for name in "abc"] == [0, 0, 2]
+        assert [bench.responses[name][0] for name in "abc"] == [0, 0, 2]
         stored = bench.raft.bodies[0]
-        for _, offsets, error in bench.answers.values():
+        for _, offsets, error in bench.responses.values():
             assert error is None
             for offset in offsets:
                 at = offset - HEADER_BYTES
                 assert int.from_bytes(stored[at + 28 : at + 36], "big") == offset
         bench.append("d")
-        await turn()
+        await run_pending()
         bench.raft.decide()
-        assert bench.answers["d"][0] == 5
-        assert bench.answers["d"][1][0] > len(stored)
+        assert bench.responses["d"][0] == 5
+        assert bench.responses["d"][1][0] > len(stored)
 
     bench = scripted(script)
     assert len(bench.raft.bodies) == 2
@@ -194,17 +196,17 @@ def test_a_request_that_needs_only_offsets_completes_before_the_apply() -> None:
 
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
-        bench.append("early", 2, leave=lambda: left.append("early"))
+        bench.append("early", 2, flush_response=lambda: left.append("early"))
         bench.append("reads the state")
-        bench.append("gone", topic=OTHER, leave=lambda: left.append("gone"))
+        bench.append("gone", topic=OTHER, flush_response=lambda: left.append("gone"))
         del bench.store.topics[OTHER.topic_id]
-        await turn()
+        await run_pending()
         bench.raft.commit()
-        assert (list(bench.answers), left) == (["early"], ["early"])
+        assert (list(bench.responses), left) == (["early"], ["early"])
         bench.raft.decide(MessagesApplied((OTHER.topic_id,)))
-        assert bench.answers["early"][::2] == (0, None)
-        assert bench.answers["reads the state"][::2] == (2, None)
-        assert isinstance(bench.answers["gone"][2], TopicNotFoundError)
+        assert bench.responses["early"][::2] == (0, None)
+        assert bench.responses["reads the state"][::2] == (2, None)
+        assert isinstance(bench.responses["gone"][2], TopicNotFoundError)
 
     bench = scripted(script)
     assert left == ["early"]
@@ -214,12 +216,12 @@ def test_a_request_that_needs_only_offsets_completes_before_the_apply() -> None:
 def test_a_duplicate_of_a_committed_unapplied_send_is_not_stored() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
-        bench.append("first", sequence=1, leave=lambda: None)
-        await turn()
+        bench.append("first", sequence=1, flush_response=lambda: None)
+        await run_pending()
         bench.raft.commit()
         assert bench.append("again", sequence=1), "taken for a new one"
         bench.raft.decide()
-        assert bench.answers["again"] == bench.answers["first"]
+        assert bench.responses["again"] == bench.responses["first"]
 
     assert len(scripted(script).raft.bodies) == 1
 
@@ -229,12 +231,12 @@ def test_apply_is_deferred_only_if_no_request_or_consumer_waits(reason: str) -> 
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.appender.is_awaited = lambda *queue: (reason, queue) == ("awaited", (2, 3))
-        bench.append("plain", leave=lambda: None)
-        leave = None if reason == "reads the state" else lambda: None
-        bench.append("other", topic=OTHER, queue_id=3, leave=leave)
+        bench.append("plain", flush_response=lambda: None)
+        flush_response = None if reason == "reads the state" else lambda: None
+        bench.append("other", topic=OTHER, queue_id=3, flush_response=flush_response)
         if reason == "gone":
             del bench.store.topics[OTHER.topic_id]
-        await turn()
+        await run_pending()
         assert bench.raft.commit() is (not reason)
 
     scripted(script)
@@ -246,7 +248,7 @@ def test_offsets_continue_from_the_store_and_entries_in_flight() -> None:
         bench.raft.serve(1)
         for name in "abc":
             bench.append(name, 2)
-            await turn()
+            await run_pending()
         # The store lags behind the entries in flight, so it must not be read again.
         assert [bench.runs(entry)[0][2] for entry in range(3)] == [10, 12, 14]
 
@@ -256,16 +258,16 @@ def test_offsets_continue_from_the_store_and_entries_in_flight() -> None:
 def test_a_rejected_proposal_leaves_no_offset_gap() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
-        bench.raft.refusal = DiskFullError("full")
+        bench.raft.rejection = DiskFullError("full")
         bench.append("a", 5)
-        await turn()
-        assert isinstance(bench.answers["a"][2], DiskFullError)
-        assert bench.answers["a"][:2] == (-1, [])
-        bench.raft.refusal = None
+        await run_pending()
+        assert isinstance(bench.responses["a"][2], DiskFullError)
+        assert bench.responses["a"][:2] == (-1, [])
+        bench.raft.rejection = None
         bench.append("b")
-        await turn()
+        await run_pending()
         bench.raft.decide()
-        assert bench.answers["b"][0] == 0
+        assert bench.responses["b"][0] == 0
 
     bench = scripted(script)
     assert bench.appender.statistics().commands_in_flight == 0
@@ -280,13 +282,13 @@ def test_an_unknown_outcome_reaches_every_request_and_keeps_its_offsets(
         bench.raft.serve(1)
         bench.append("a", 2)
         bench.append("b", queue_id=3)
-        await turn()
+        await run_pending()
         bench.raft.decide(None, error)
-        assert bench.answers["a"] == (-1, [], error)
-        assert bench.answers["b"] == (-1, [], error)
+        assert bench.responses["a"] == (-1, [], error)
+        assert bench.responses["b"] == (-1, [], error)
         # The entry is still in the log and may be committed, so its offsets stay reserved.
         bench.append("c")
-        await turn()
+        await run_pending()
         assert bench.runs(1) == [(1, 0, 2, 1)]
 
     scripted(script)
@@ -296,7 +298,7 @@ def test_a_new_term_starts_from_the_store() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("a", 2)
-        await turn()
+        await run_pending()
         bench.raft.stop_serving()
         bench.raft.decide(None, LeadershipLostError("lost"))
         with pytest.raises(NotLeaderError):
@@ -304,7 +306,7 @@ def test_a_new_term_starts_from_the_store() -> None:
         bench.store.applied[1, 0] = 1  # another leader's message has offset 0
         bench.raft.serve(3)
         bench.append("c")
-        await turn()
+        await run_pending()
         assert bench.runs(1) == [(1, 0, 1, 1)]
 
     scripted(script)
@@ -314,12 +316,12 @@ def test_a_new_term_starts_from_the_store_even_if_the_old_one_never_ended() -> N
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("a", 5)
-        await turn()
+        await run_pending()
         bench.append("late")
         bench.raft.serve(2)
-        assert isinstance(bench.answers["late"][2], NotLeaderError)
+        assert isinstance(bench.responses["late"][2], NotLeaderError)
         bench.append("b")
-        await turn()
+        await run_pending()
         assert bench.runs(1) == [(1, 0, 0, 1)]
 
     scripted(script)
@@ -332,10 +334,10 @@ def test_unproposed_requests_fail_definitely_when_serving_ends() -> None:
         bench.raft.serve(1)
         bench.append("a")
         bench.raft.stop_serving()
-        error = bench.answers["a"][2]
+        error = bench.responses["a"][2]
         assert isinstance(error, NotLeaderError)
         assert error.definite
-        await turn()
+        await run_pending()
         assert bench.raft.bodies == []
 
     bench = scripted(script)
@@ -350,7 +352,7 @@ def test_an_entry_gets_no_offsets_while_not_serving() -> None:
         taken: list[Any] = []
         bench.raft.propose = lambda command, *_: taken.append(command)  # type: ignore[method-assign]
         bench.append("a")
-        await turn()
+        await run_pending()
         bench.raft.stop_serving()
         with pytest.raises(InvariantError, match="not serving"):
             taken[0].encode(0)
@@ -365,7 +367,7 @@ def test_a_large_batch_is_split_into_entries_in_order() -> None:
             bench.append(f"{number}", 3, size=100)
         bench.append("big", size=5000)
         bench.append("after")
-        await turn()
+        await run_pending()
         assert all(len(body) <= 1500 for body in bench.raft.bodies[:-2])
         assert len(bench.raft.bodies[-2]) > 5000
         firsts = [bench.runs(entry)[0] for entry in range(len(bench.raft.bodies))]
@@ -384,16 +386,16 @@ def test_requests_are_batched_while_the_in_flight_window_is_full() -> None:
         bench.raft.serve(1)
         for name in "abcdef":
             bench.append(name)
-            await turn()
+            await run_pending()
         assert len(bench.raft.bodies) == 2
         assert bench.appender.statistics().commands_waiting == 1
         bench.raft.decide()
-        await turn()
+        await run_pending()
         assert bench.runs(2) == [(1, 0, 2, 4)]
         while bench.raft.decisions:
             bench.raft.decide()
-            await turn()
-        assert [bench.answers[name][0] for name in "abcdef"] == list(range(6))
+            await run_pending()
+        assert [bench.responses[name][0] for name in "abcdef"] == list(range(6))
 
     scripted(script, commands_in_flight_max=2)
 
@@ -404,18 +406,18 @@ def test_appends_are_rejected_while_too_many_bytes_are_pending() -> None:
         bench.append("a", size=3000)
         with pytest.raises(FlowControlError, match="pending_bytes_max"):
             bench.append("b", size=3000)
-        await turn()
+        await run_pending()
         with pytest.raises(FlowControlError):
             bench.append("b", size=3000)
         bench.raft.decide()
         bench.append("b", size=3000)
-        await turn()
+        await run_pending()
         bench.raft.decide()
         with pytest.raises(MessageRejectedError, match="more than the 4000"):
             bench.append("c", size=4001)
 
     bench = scripted(script, pending_bytes_max=5000, request_bytes_max=4000)
-    assert set(bench.answers) == {"a", "b"}
+    assert set(bench.responses) == {"a", "b"}
 
 
 def test_an_append_fails_if_its_topic_is_deleted_in_flight() -> None:
@@ -423,10 +425,10 @@ def test_an_append_fails_if_its_topic_is_deleted_in_flight() -> None:
         bench.raft.serve(1)
         bench.append("a")
         bench.append("b", topic=OTHER)
-        await turn()
+        await run_pending()
         bench.raft.decide(MessagesApplied((1,)))
-        assert isinstance(bench.answers["a"][2], TopicNotFoundError)
-        assert bench.answers["b"][2] is None
+        assert isinstance(bench.responses["a"][2], TopicNotFoundError)
+        assert bench.responses["b"][2] is None
 
     scripted(script)
 
@@ -438,7 +440,7 @@ def test_store_timestamps_never_go_back_within_a_term() -> None:
         for seconds in (5, -3, 1, 4):
             bench.clock.advance(seconds)
             bench.append(f"{seconds}")
-            await turn()
+            await run_pending()
         stamps = [decode_messages(body).store_timestamp_ms - start for body in bench.raft.bodies]
         assert stamps == [5000, 5000, 5000, 7000]
 
@@ -456,9 +458,9 @@ def test_a_failing_callback_does_not_affect_other_requests(
 
         bench.appender.append(TOPIC, 0, [EncodedMessage(bytes(100))], broken)
         bench.append("a")
-        await turn()
+        await run_pending()
         bench.raft.decide()
-        assert bench.answers["a"][0] == 1
+        assert bench.responses["a"][0] == 1
 
     scripted(script)
     assert "append callback failed" in caplog.text
@@ -482,11 +484,11 @@ def test_a_producer_sequence_is_recorded_in_its_entry() -> None:
         bench.raft.serve(1)
         bench.append("plain")
         assert not bench.append("a", 2, sequence=10)
-        await turn()
+        await run_pending()
         bench.append("only plain")
-        await turn()
+        await run_pending()
 
-    limits = LaneLimits(lanes_max=3, idle_s=4, batches_max=5)
+    limits = DeduplicationLimits(lanes_max=3, idle_s=4, batches_max=5)
     bench = scripted(script, lanes=limits)
     command = decode_messages(bench.raft.bodies[0])
     (send,) = command.sends
@@ -503,17 +505,19 @@ def test_a_duplicate_waits_for_the_first_attempt() -> None:
         bench.raft.serve(1)
         assert not bench.append("first", 2, sequence=0)
         assert bench.append("gathering", 2, sequence=0)
-        await turn()
+        await run_pending()
         assert bench.append("proposed", 2, sequence=0)
         assert not bench.append("next", 1, sequence=2)
         assert not bench.append("other queue", 2, queue_id=1, sequence=0)
-        await turn()
-        assert bench.answers == {}
+        await run_pending()
+        assert bench.responses == {}
         bench.raft.decide()
-        assert bench.answers["first"][0] == 0
-        assert bench.answers["first"] == bench.answers["gathering"] == bench.answers["proposed"]
+        assert bench.responses["first"][0] == 0
+        assert (
+            bench.responses["first"] == bench.responses["gathering"] == bench.responses["proposed"]
+        )
         bench.raft.decide()
-        assert bench.answers["next"][0] == 2
+        assert bench.responses["next"][0] == 2
 
     bench = scripted(script)
     assert [run for entry in range(2) for run in bench.runs(entry)] == [
@@ -523,16 +527,16 @@ def test_a_duplicate_waits_for_the_first_attempt() -> None:
 
 def test_a_duplicate_of_a_stored_request_gets_the_original_offsets() -> None:
     async def script(bench: Bench) -> None:
-        bench.store.sends[7, 1, 0, 4, 2] = LaneBatch(4, 2, 30, 1030)
+        bench.store.sends[7, 1, 0, 4, 2] = RecordedBatch(4, 2, 30, 1030)
         bench.raft.serve(1)
         assert bench.append("again", 2, sequence=4)
-        assert bench.answers == {}
-        await turn()
-        assert bench.answers["again"] == (30, [1030, 1031], None)
-        bench.store.first_held = 31
+        assert bench.responses == {}
+        await run_pending()
+        assert bench.responses["again"] == (30, [1030, 1031], None)
+        bench.store.min_offset = 31
         assert bench.append("trimmed", 2, sequence=4)
-        await turn()
-        assert bench.answers["trimmed"] == (30, [1030], None)
+        await run_pending()
+        assert bench.responses["trimmed"] == (30, [1030], None)
         assert bench.raft.bodies == []
         assert bench.appender.pending_bytes == 0
 
@@ -543,16 +547,16 @@ def test_a_duplicate_of_a_stored_request_gets_the_original_offsets() -> None:
 def test_a_rejected_request_can_be_retried(error: DLedgerError) -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
-        bench.raft.refusal = error
+        bench.raft.rejection = error
         bench.append("first", sequence=0)
         bench.append("waiting", sequence=0)
-        await turn()
-        assert bench.answers["first"][2] is bench.answers["waiting"][2] is error
-        bench.raft.refusal = None
+        await run_pending()
+        assert bench.responses["first"][2] is bench.responses["waiting"][2] is error
+        bench.raft.rejection = None
         assert not bench.append("again", sequence=0)
-        await turn()
+        await run_pending()
         bench.raft.decide()
-        assert bench.answers["again"][0] == 0
+        assert bench.responses["again"][0] == 0
 
     scripted(script)
 
@@ -564,14 +568,14 @@ def test_a_retry_does_not_wait_for_an_attempt_of_an_earlier_term() -> None:
         bench.raft.serve(1)
         bench.append("first", sequence=0)
         bench.append("later", sequence=1)
-        await turn()
+        await run_pending()
         bench.raft.decide(None, LeadershipLostError("lost"))
         bench.raft.stop_serving()
         bench.raft.serve(2)
         assert not bench.append("again", sequence=0)
-        await turn()
+        await run_pending()
         bench.raft.decide()
-        assert bench.answers["again"][2] is None
+        assert bench.responses["again"][2] is None
 
     scripted(script)
 
@@ -582,21 +586,21 @@ def test_a_timed_out_request_is_not_appended_again_in_its_term() -> None:
         bench.raft.serve(1)
         bench.append("first", sequence=0)
         bench.append("other", queue_id=1, sequence=0)
-        await turn()
+        await run_pending()
         bench.raft.decide(None, CommitTimeoutError("slow"))
         assert bench.append("again", sequence=0)
-        await turn()
-        assert "again" not in bench.answers, "it would be asked again at once"
+        await run_pending()
+        assert "again" not in bench.responses, "it would be asked again at once"
         await asyncio.sleep(0.6)
-        answer = bench.answers["again"][2]
+        answer = bench.responses["again"][2]
         assert isinstance(answer, CommitTimeoutError)
         assert bench.append("applied meanwhile", sequence=0)
-        bench.store.sends[7, 1, 0, 0, 1] = LaneBatch(0, 1, 0, 1000)
+        bench.store.sends[7, 1, 0, 0, 1] = RecordedBatch(0, 1, 0, 1000)
         await asyncio.sleep(0.6)
-        assert bench.answers["applied meanwhile"] == (0, [1000], None)
+        assert bench.responses["applied meanwhile"] == (0, [1000], None)
         # Once a later proposal is applied, so are the timed-out ones: only the store counts now.
         bench.append("later")
-        await turn()
+        await run_pending()
         bench.raft.decide()
         assert not bench.append("not applied", queue_id=1, sequence=0)
 
@@ -606,7 +610,7 @@ def test_a_timed_out_request_is_not_appended_again_in_its_term() -> None:
 def test_stale_sequences_are_rejected() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
-        bench.store.sends[7, 1, 1, 3, 1] = Repeated.TOO_OLD
+        bench.store.sends[7, 1, 1, 3, 1] = DuplicateStatus.TOO_OLD
         with pytest.raises(StaleSequenceError, match="0000000000000007"):
             bench.append("a", queue_id=1, sequence=3)
         bench.append("b", 2, sequence=10)
@@ -623,9 +627,9 @@ def test_a_request_to_a_deleted_topic_can_be_retried() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("first", sequence=0)
-        await turn()
+        await run_pending()
         bench.raft.decide(MessagesApplied((1,)))
-        assert isinstance(bench.answers["first"][2], TopicNotFoundError)
+        assert isinstance(bench.responses["first"][2], TopicNotFoundError)
         assert not bench.append("again", sequence=0)
 
     scripted(script)

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from broker.cluster.local_addresses import is_hidden, listen_host, own_hosts
+from broker.cluster.local_addresses import is_unreachable, listen_host, own_hosts
 from broker.cluster.plan import ClusterPlan, load_plan
-from cli.cluster.plan_builder import Wanted, make_plan, plan_text, split_hosts
+from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts
 from cli.cluster.plan_host import tls_options
 from cli.errors import UsageError
 from cli.main import run
@@ -22,7 +22,7 @@ HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
 
 def plan_of(hosts: list[str], **wanted: Any) -> ClusterPlan:
-    text = plan_text(make_plan(Wanted(hosts=hosts, **wanted)))
+    text = plan_text(make_plan(PlanSpec(hosts=hosts, **wanted)))
     return build_config(ClusterPlan, tomllib.loads(text))
 
 
@@ -61,7 +61,9 @@ def test_several_groups_share_hosts_and_spread_their_leaders() -> None:
 
 
 def test_the_most_specific_setting_takes_precedence() -> None:
-    raw = make_plan(Wanted(hosts=HOSTS, settings={"store": {"flush": "async", "map_bytes": 2**21}}))
+    raw = make_plan(
+        PlanSpec(hosts=HOSTS, settings={"store": {"flush": "async", "map_bytes": 2**21}})
+    )
     raw["groups"][0]["store"] = {"flush": "sync"}
     raw["groups"][0]["replicas"][2]["store"] = {"retention_hours": 5.0}
     plan = build_config(ClusterPlan, raw)
@@ -95,7 +97,7 @@ def test_environment_and_arguments_override_the_plan() -> None:
         ),
         (lambda p: p["nameservers"][0].update(address="10.0.0.1:10911"), "10.0.0.1:10911"),
         (lambda p: p.update(broker={"store": {"flsh": "sync"}}), "did you mean flush"),
-        (lambda p: p["groups"][0].update(cluster_name="x"), "at the top of the plan"),
+        (lambda p: p["groups"][0].update(cluster_name="x"), "at the top level of the plan"),
         (lambda p: p.update(broker={"replica_id": "x"}), "broker.replica_id"),
         (
             lambda p: p["groups"][0]["replicas"][1].update(address=" 10.0.0.1:10911"),
@@ -110,7 +112,7 @@ def test_environment_and_arguments_override_the_plan() -> None:
 def test_an_invalid_plan_is_rejected_with_the_offending_field(
     tmp_path: Path, change: Any, text: str
 ) -> None:
-    raw = make_plan(Wanted(hosts=HOSTS))
+    raw = make_plan(PlanSpec(hosts=HOSTS))
     change(raw)
     path = tmp_path / "dledger.toml"
     path.write_text(plan_text(raw))
@@ -119,9 +121,9 @@ def test_an_invalid_plan_is_rejected_with_the_offending_field(
 
 
 def test_replicas_of_one_host_do_not_share_a_folder() -> None:
-    raw = make_plan(Wanted(hosts=["127.0.0.1"], groups=2, replicas=1))
+    raw = make_plan(PlanSpec(hosts=["127.0.0.1"], groups=2, replicas=1))
     build_config(ClusterPlan, raw)
-    with pytest.raises(ConfigError, match="a folder for each replica of a host"):
+    with pytest.raises(ConfigError, match="a separate data directory for each replica of a host"):
         build_config(ClusterPlan, {**raw, "broker": {"data_directory": "/data"}})
 
 
@@ -131,7 +133,7 @@ def test_replicas_of_one_host_do_not_share_a_folder() -> None:
         (["a", "b"], {}, "need as many hosts"),
         (["a"], {"replicas": 3}, "need as many hosts"),
         (["a", "b", "c"], {"replicas": 2}, "--replicas must be 1, 3 or 5"),
-        (["a", "b", "c"], {"groups": 0}, "--groups"),
+        (["a", "b", "c"], {"groups": 0}, "--broker-groups"),
         (["a", "b", "c"], {"nameservers": 4}, "--nameservers"),
     ],
 )
@@ -139,7 +141,7 @@ def test_impossible_topologies_are_rejected(
     hosts: list[str], wanted: dict[str, int], text: str
 ) -> None:
     with pytest.raises(UsageError, match=text):
-        make_plan(Wanted(hosts=hosts, **wanted))  # type: ignore[arg-type]
+        make_plan(PlanSpec(hosts=hosts, **wanted))  # type: ignore[arg-type]
 
 
 def test_host_lists_are_parsed_and_validated() -> None:
@@ -176,9 +178,9 @@ def test_listen_host_is_the_wildcard_unless_the_address_is_local(
 
 
 def test_an_advertised_address_without_a_listener_is_detected() -> None:
-    assert is_hidden("127.0.0.1", "10.0.0.1")
-    assert not is_hidden("0.0.0.0", "10.0.0.1")
-    assert not is_hidden("10.0.0.1", "10.0.0.1")
+    assert is_unreachable("127.0.0.1", "10.0.0.1")
+    assert not is_unreachable("0.0.0.0", "10.0.0.1")
+    assert not is_unreachable("10.0.0.1", "10.0.0.1")
 
 
 def test_nameservers_inherit_the_brokers_tls_and_access_settings() -> None:
@@ -203,7 +205,7 @@ def test_config_set_edits_the_plan_in_place(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "dledger.toml"
-    text = plan_text(make_plan(Wanted(hosts=HOSTS))) + (
+    text = plan_text(make_plan(PlanSpec(hosts=HOSTS))) + (
         "\n[broker.store]  # ours\nretention_hours = 100  # asked for by sales\nflush = 'sync'\n"
     )
     path.write_text(text)

@@ -101,7 +101,7 @@ def test_port_zero_is_advertised_as_bound():
         ({"data_directory": "$HOME/data"}, r"data_directory.*variables such as"),
         ({"metrics_port": 8081, "grpc_port": 8081}, "metrics_port.*grpc_port already"),
         ({"replicas": [{**replica(), "address": "10.0.0.256:1"}]}, r"replicas\[0\]\.address"),
-        ({"nameservers": ["Host:1", " host:1 "]}, "must not name one twice"),
+        ({"nameservers": ["Host:1", " host:1 "]}, "must not contain duplicates"),
         ({"retention_hours": 3}, r"belongs to store\.retention_hours"),
     ],
 )

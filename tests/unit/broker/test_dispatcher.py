@@ -5,7 +5,7 @@ import inspect
 
 import pytest
 
-from broker.dispatcher import Dispatcher, Place, Route
+from broker.dispatcher import Dispatcher, HandledBy, Route
 from broker.tasks import Tasks
 from dledger.errors import (
     Corruption,
@@ -22,15 +22,15 @@ class RecordingConnection:
     is_closing = False
 
     def __init__(self):
-        self.answers = []
+        self.responses = []
 
     def reply(self, command, code=0, ext=None, remark=None, body=b""):
         command.answered = True
-        self.answers.append((code, remark))
+        self.responses.append((code, remark))
 
     def reply_error(self, command, error):
         command.answered = True
-        self.answers.append(error)
+        self.responses.append(error)
 
 
 class RecordingForwarder:
@@ -42,7 +42,7 @@ class RecordingForwarder:
 
 
 class Setup:
-    def __init__(self, handle, place=Place.HERE, serving=True):
+    def __init__(self, handle, handled_by=HandledBy.HERE, serving=True):
         self.fatal = []
         self.tasks = Tasks(self.fatal.append)
         self.forwarder = RecordingForwarder()
@@ -52,14 +52,14 @@ class Setup:
         )
         if inspect.iscoroutinefunction(handle):
             handle = self.dispatcher.background(handle)
-        self.dispatcher.connect({5: Route(place, handle, ())}, self.forwarder)
+        self.dispatcher.connect({5: Route(handled_by, handle, ())}, self.forwarder)
         self.command = Command(5, 1)
 
     async def run(self):
         self.dispatcher.handle(self.connection, self.command)
         while len(self.tasks):
             await asyncio.sleep(0)
-        return self.connection.answers
+        return self.connection.responses
 
 
 def raising(error):
@@ -86,15 +86,15 @@ def test_a_rejection_becomes_an_error_response(make):
 
 @pytest.mark.parametrize("make", [raising, raising_later])
 def test_a_request_is_forwarded_after_not_leader_error(make):
-    setup = Setup(make(NotLeaderError()), place=Place.LEADER)
+    setup = Setup(make(NotLeaderError()), handled_by=HandledBy.LEADER)
     assert asyncio.run(setup.run()) == []
     assert setup.forwarder.forwarded == [5]
 
 
 def test_a_follower_forwards_only_leader_requests():
     handled = []
-    for place, forwarded in ((Place.LEADER, [5]), (Place.HERE, [])):
-        setup = Setup(lambda *_: handled.append(1), place=place, serving=False)
+    for handled_by, forwarded in ((HandledBy.LEADER, [5]), (HandledBy.HERE, [])):
+        setup = Setup(lambda *_: handled.append(1), handled_by=handled_by, serving=False)
         asyncio.run(setup.run())
         assert setup.forwarder.forwarded == forwarded
     assert handled == [1]
@@ -102,7 +102,7 @@ def test_a_follower_forwards_only_leader_requests():
 
 def test_a_follower_forwards_a_request_for_an_unknown_topic():
     for serving, forwarded in ((False, [5]), (True, [])):
-        setup = Setup(raising(TopicNotFoundError("t")), Place.HERE_THEN_LEADER, serving)
+        setup = Setup(raising(TopicNotFoundError("t")), HandledBy.HERE_THEN_LEADER, serving)
         asyncio.run(setup.run())
         assert setup.forwarder.forwarded == forwarded
 
@@ -158,6 +158,6 @@ async def test_shutdown_fails_requests_in_flight_with_an_unknown_outcome():
     setup.dispatcher.handle(setup.connection, setup.command)
     await asyncio.sleep(0)
     await setup.tasks.close()
-    (error,) = setup.connection.answers
+    (error,) = setup.connection.responses
     assert not error.definite
     assert setup.fatal == []

@@ -36,7 +36,7 @@ APPLIED = 903
 REPLICA = {"id": "a", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}
 
 
-class TurningMaintenance(InlineMaintenance):
+class YieldingMaintenance(InlineMaintenance):
     """Inline maintenance that yields to the event loop around each job, like a thread."""
 
     async def run(
@@ -78,7 +78,7 @@ class Replica:
         )
 
     def make_installer(self) -> Installer:
-        return Installer(self.config.data_directory, self.stores, TurningMaintenance())
+        return Installer(self.config.data_directory, self.stores, YieldingMaintenance())
 
     def append(self, first: int, last: int, term: int) -> None:
         for index in range(first, last + 1):
@@ -126,13 +126,13 @@ def test_a_snapshot_is_taken_when_the_replay_limit_is_reached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_scheduler, "REPLAY_ENTRIES_MAX", 10)
-    monkeypatch.setattr(snapshot_scheduler, "LOOK_S", 0.001)
+    monkeypatch.setattr(snapshot_scheduler, "POLL_S", 0.001)
 
     async def scenario() -> None:
         replica = Replica(tmp_path)
         replica.append(1, 19, 1)
         replica.apply(9, 1)
-        snapshotter = Snapshotter(replica.stores, TurningMaintenance())
+        snapshotter = Snapshotter(replica.stores, YieldingMaintenance())
         running = asyncio.create_task(snapshotter.run(interval_s=3600.0))
         await asyncio.sleep(0.01)
         assert replica.stores.snapshots.newest is None
@@ -168,7 +168,7 @@ def test_an_installation_waits_for_a_snapshot_in_progress(tmp_path: Path) -> Non
         replica = Replica(tmp_path / str(turns))
         replica.append(1, 5, 1)
         replica.apply(5, 1)
-        snapshotter = Snapshotter(replica.stores, TurningMaintenance())
+        snapshotter = Snapshotter(replica.stores, YieldingMaintenance())
         installing = asyncio.create_task(replica.install(await replica.receive()))
         for _ in range(turns):
             await asyncio.sleep(0)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from broker.append.validation import BATCH_COUNT_MAX, MessageIntake
+from broker.append.validation import BATCH_COUNT_MAX, MessageEncoder
 from dledger.codes import PROPERTIES_BYTES_MAX
 from dledger.errors import InvalidParameterError, MessageRejectedError, PermissionDeniedError
 from dledger.message import (
@@ -32,7 +32,7 @@ class Header:
 
 
 def encode(body=b"x", is_batch=False, **fields):
-    intake = MessageIntake(cluster_name="C", store_host=HOST, new_unique_key=lambda: "NEW")
+    intake = MessageEncoder(cluster_name="C", store_host=HOST, new_unique_key=lambda: "NEW")
     return intake.encode(
         Header(**fields), body, topic="t", queue_id=2, born_host=bytes(8), is_batch=is_batch
     )
@@ -130,7 +130,7 @@ def test_empty_torn_and_oversized_batches_are_rejected():
     one = encode_batch_element(b"x", b"")
     with pytest.raises(MessageRejectedError, match="without messages"):
         encode(b"", is_batch=True)
-    with pytest.raises(MessageRejectedError, match="torn"):
+    with pytest.raises(MessageRejectedError, match="truncated"):
         encode(one + b"torn", is_batch=True)
     with pytest.raises(MessageRejectedError, match=f"more than {BATCH_COUNT_MAX}"):
         encode(one * (BATCH_COUNT_MAX + 1), is_batch=True)
@@ -157,7 +157,7 @@ class PlacedHeader(Header):
 
 def test_a_message_with_cached_properties_keeps_its_own_keys():
     """Properties are parsed once. Later messages that differ only in keys reuse them."""
-    intake = MessageIntake(cluster_name="C", store_host=HOST, new_unique_key=lambda: "NEW")
+    intake = MessageEncoder(cluster_name="C", store_host=HOST, new_unique_key=lambda: "NEW")
     for number, words in enumerate(("a b", "c", "", "d  e")):
         text = f"TAGS\x01x\x02KEYS\x01{words}\x02UNIQ_KEY\x01U{number}\x02"
         message = plain(intake, properties=text)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 BROKER = Path(__file__).parents[3] / "broker"
 # A class whose constructor takes one of these types can read the state.
-SIGHTS = {
+STATE_TYPES = {
     "AppliedState",
     "KeyIndex",
     "RowReader",
@@ -21,48 +21,56 @@ SIGHTS = {
     "Stores",
 }
 
-FORGETS = "forgets by itself: RowReader.on_replaced"
-TOLD = "told by Broker._on_replaced"
-LEADS = "only of use to a leader, who begins anew with each term and is never given a snapshot"
+SELF_INVALIDATING = "forgets by itself: RowReader.on_replaced"
+NOTIFIED = "told by Broker._on_replaced"
+LEADER_ONLY = (
+    "only of use to a leader, who begins anew with each term and is never given a snapshot"
+)
 
 KEPT = {
-    "access/authorizer.py:Guard": (TOLD, "_people _stored"),
-    "delays/delivery.py:TimerDelivery": (LEADS, None),
+    "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
+    "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
     "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),
     "disk/snapshot_scheduler.py:Snapshotter": ("its own copies", "_is_checked _took_s"),
-    "cluster/registration.py:Registrar": (TOLD, "_body _tasks _topics_changed_ms _users_version"),
-    "grpc/topic_locations.py:Groups": ("what others say", "_asked _nameservers _routes _served"),
-    "grpc/receive.py:_Reception": ("one call", None),
-    "grpc/lease_renewal.py:Renewal": ("what consumers hold by their receipts", "_runs"),
-    "delays/recall.py:RecallProcessor": (LEADS, None),
-    "disk/retention.py:UnreadWatch": ("one look", None),
+    "cluster/registration.py:Registrar": (
+        NOTIFIED,
+        "_body _tasks _topics_changed_ms _users_version",
+    ),
+    "grpc/topic_locations.py:TopicLocator": (
+        "what others say",
+        "_grpc_addresses _lookups _nameservers _routes",
+    ),
+    "grpc/receive.py:_ReceiveCall": ("one call", None),
+    "grpc/lease_renewal.py:LeaseReporter": ("what consumers hold by their receipts", "_is_running"),
+    "delays/recall.py:RecallProcessor": (LEADER_ONLY, None),
+    "disk/retention.py:UnconsumedTracker": ("one look", None),
     "monitoring/backlogs.py:Backlogs": ("a stored message keeps its time", "_known"),
     "disk/segment_age.py:SegmentAges": ("files of the log, for one term", None),
     "clients/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),
     "clients/heartbeats.py:ClientProcessor": (
         "who is connected here",
-        "_asked _changed _connections _fingerprints _leader_before _released _reminder _timer",
+        "_changed _connections _fingerprints _previous_leader _released _reminder _round_robin _timer",
     ),
-    "pop/leases.py:PopHolds": (LEADS, None),
-    "pop/handler.py:PopProcessor": (LEADS, None),
+    "pop/leases.py:PopLeases": (LEADER_ONLY, None),
+    "pop/handler.py:PopProcessor": (LEADER_ONLY, None),
     "pull/handler.py:PullProcessor": (
-        TOLD,
+        NOTIFIED,
         "_grown _replay_to _selected _timer _timer_due_ms",
     ),
-    "replicated/group_clock.py:GroupClock": (FORGETS, "_read _serves"),
-    "replicated/queue_locks.py:LockClock": (LEADS, None),
-    "replicated/offset_resets.py:PendingResets": (FORGETS, "_followed _pending"),
+    "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
+    "replicated/queue_locks.py:LockClock": (LEADER_ONLY, None),
+    "replicated/offset_resets.py:PendingResets": (SELF_INVALIDATING, "_followed _pending"),
     "replicated/live_settings.py:LiveSettings": ("of this replica alone", "_local"),
-    "replicated/state_machine.py:BrokerStateMachine": (FORGETS, "_clock_ms"),
-    "append/appender.py:Appender": (LEADS, None),
-    "send/batcher.py:SendBatcher": (LEADS, None),
-    "append/deduplication.py:MessageIds": (LEADS, None),
-    "send/remoting_fast_path.py:ShortSends": (
+    "replicated/state_machine.py:BrokerStateMachine": (SELF_INVALIDATING, "_clock_ms"),
+    "append/appender.py:Appender": (LEADER_ONLY, None),
+    "send/batcher.py:SendBatcher": (LEADER_ONLY, None),
+    "append/deduplication.py:MessageIdDeduplicator": (LEADER_ONLY, None),
+    "send/remoting_fast_path.py:RemotingFastPath": (
         "compares the topic with the stored one each time",
         "_destinations",
     ),
-    "topics/changes.py:TopicChanges": (LEADS, None),
-    "transactions/service.py:TransactionService": (LEADS, None),
+    "topics/changes.py:TopicChanges": (LEADER_ONLY, None),
+    "transactions/service.py:TransactionService": (LEADER_ONLY, None),
 }
 _CONTAINERS = {"Counter", "OrderedDict", "defaultdict", "deque", "dict", "list", "set"}
 
@@ -87,7 +95,7 @@ def _is_container(value):
     return made in _CONTAINERS or isinstance(value, ast.Dict | ast.List | ast.Set | ast.DictComp)
 
 
-def remembered(class_):
+def mutable_attributes(class_):
     """Return the class's mutable attributes, or None if it cannot read the state."""
     methods = [
         each for each in class_.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
@@ -98,7 +106,7 @@ def remembered(class_):
     given = [*begin.args.args, *begin.args.kwonlyargs]
     types = " ".join(ast.unparse(each.annotation) for each in given if each.annotation)
     names = re.findall(r"\w+", types)
-    if SIGHTS.isdisjoint(names) and not any(name.endswith("Context") for name in names):
+    if STATE_TYPES.isdisjoint(names) and not any(name.endswith("Context") for name in names):
         return None
     return {
         name
@@ -114,7 +122,7 @@ def test_every_class_that_caches_state_is_listed():
     for path in sorted(BROKER.rglob("*.py")):
         source = path.read_text()
         for class_ in ast.parse(source).body:
-            if isinstance(class_, ast.ClassDef) and (names := remembered(class_)):
+            if isinstance(class_, ast.ClassDef) and (names := mutable_attributes(class_)):
                 name = f"{path.relative_to(BROKER)}:{class_.name}"
                 found[name] = names
                 sources[name] = ast.get_source_segment(source, class_)
@@ -122,7 +130,7 @@ def test_every_class_that_caches_state_is_listed():
     for name, (why, names) in KEPT.items():
         if names is not None:
             assert found[name] == set(names.split()), f"{name} ({why}): does this still hold?"
-        assert (why == FORGETS) == (".on_replaced(" in sources[name]), name
+        assert (why == SELF_INVALIDATING) == (".on_replaced(" in sources[name]), name
 
 
 def test_the_scan_detects_a_new_caching_class():
@@ -131,4 +139,4 @@ def test_the_scan_detects_a_new_caching_class():
     late += " async def load(self):\n  self._a, b = 1, 2\n"
     blind = "class C:\n def __init__(self, name: str):\n  self._known = {}\n"
     classes = ast.parse(filled + late + blind).body
-    assert [remembered(class_) for class_ in classes] == [{"_known"}, {"_a"}, None]
+    assert [mutable_attributes(class_) for class_ in classes] == [{"_known"}, {"_a"}, None]

@@ -5,41 +5,41 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.append.write_gate import WriteGate, leave_full_disk
-from broker.cluster.leadership import PreferredLeader, hand_over
+from broker.append.write_gate import WriteGate, transfer_leadership_when_full
+from broker.cluster.leadership import PreferredLeader, transfer_before_stop
 from dledger.errors import TransferFailedError
 
 
-def look(preferred, now, *, match=100, commit=100, connected=1):
+def observe(preferred, now, *, match=100, commit=100, connected=1):
     progress = {"a-0": {"connected": connected, "match_index": match}}
     return preferred.observe(now, commit_index=commit, progress=progress)
 
 
 def test_leadership_transfers_once_the_preferred_replica_is_stable():
     preferred = PreferredLeader("a-0", 10.0)
-    assert [look(preferred, now) for now in (0.0, 5.0, 9.9, 10.0)] == [False, False, False, True]
+    assert [observe(preferred, now) for now in (0.0, 5.0, 9.9, 10.0)] == [False, False, False, True]
     # A failed transfer is not retried immediately.
-    assert not look(preferred, 10.5)
+    assert not observe(preferred, 10.5)
 
 
 def test_a_disconnect_restarts_the_stability_period():
     preferred = PreferredLeader("a-0", 10.0)
-    look(preferred, 0.0)
-    assert not look(preferred, 6.0, connected=0)
-    assert not look(preferred, 7.0)
-    assert not look(preferred, 16.0)
-    assert look(preferred, 17.0)
+    observe(preferred, 0.0)
+    assert not observe(preferred, 6.0, connected=0)
+    assert not observe(preferred, 7.0)
+    assert not observe(preferred, 16.0)
+    assert observe(preferred, 17.0)
 
 
 def test_the_replica_must_reach_the_commit_index_of_the_last_check():
     preferred = PreferredLeader("a-0", 2.0)
-    look(preferred, 0.0, match=90, commit=100)
-    assert not look(preferred, 1.0, match=190, commit=200)
-    assert not look(preferred, 2.0, match=290, commit=300)
-    assert look(preferred, 3.0, match=390, commit=400)
+    observe(preferred, 0.0, match=90, commit=100)
+    assert not observe(preferred, 1.0, match=190, commit=200)
+    assert not observe(preferred, 2.0, match=290, commit=300)
+    assert observe(preferred, 3.0, match=390, commit=400)
     preferred = PreferredLeader("a-0", 2.0)
     for now in range(5):  # always behind the previous commit index
-        assert not look(preferred, float(now), match=100 * now - 1, commit=100 * (now + 1))
+        assert not observe(preferred, float(now), match=100 * now - 1, commit=100 * (now + 1))
 
 
 def test_no_transfer_starts_without_progress_of_the_preferred_replica():
@@ -69,18 +69,20 @@ class Raft:
 def test_shutdown_does_not_depend_on_a_successful_transfer():
     alone, failing, serving = Raft({}), Raft({"x": {}}, TransferFailedError("no")), Raft({"x": {}})
     for raft in (alone, failing, serving):
-        asyncio.run(hand_over(raft))
+        asyncio.run(transfer_before_stop(raft))
     assert (alone.asked, failing.asked, serving.asked) == ([], [(None, 0.5)], [(None, 0.5)])
 
 
-def look_for_room(raft, full, rooms):
+def transfer_targets(raft, full, rooms):
     """Run a few disk checks on a leader and return its first two transfer targets."""
 
     async def run():
-        async def has_room(peer):
+        async def has_space(peer):
             return rooms[peer]
 
-        looking = asyncio.ensure_future(leave_full_disk(raft, lambda: not full, has_room, 0.001))
+        looking = asyncio.ensure_future(
+            transfer_leadership_when_full(raft, lambda: not full, has_space, 0.001)
+        )
         for _ in range(10):
             await asyncio.sleep(0.001)
             if raft.asked:
@@ -109,21 +111,21 @@ PEERS = {
     ],
 )
 def test_a_leader_with_a_full_disk_transfers_to_a_peer_with_space(full, rooms, asked):
-    assert look_for_room(Raft(PEERS), full, rooms) == asked
+    assert transfer_targets(Raft(PEERS), full, rooms) == asked
 
 
 def test_the_next_peer_is_tried_after_a_failed_transfer():
     raft = Raft(PEERS, TransferFailedError("no"))
-    assert look_for_room(raft, True, {"a-1": True, "a-2": True}) == ["a-2", "a-1"]
+    assert transfer_targets(raft, True, {"a-1": True, "a-2": True}) == ["a-2", "a-1"]
 
 
 def test_a_leader_needs_free_space_for_a_new_log_segment():
     raft = SimpleNamespace(is_log_full=False, full_replicas=[])
     gate = WriteGate(raft, disk_free_min_bytes=100, pending_bytes_max=1)
-    assert gate.has_room_to_lead
+    assert gate.has_space_to_lead
     gate.observe_disk(199)
-    assert (gate.has_room_to_lead, gate.is_disk_full) == (False, False)
+    assert (gate.has_space_to_lead, gate.is_disk_full) == (False, False)
     gate.observe_disk(200)
-    assert gate.has_room_to_lead
+    assert gate.has_space_to_lead
     raft.is_log_full = True
-    assert not gate.has_room_to_lead
+    assert not gate.has_space_to_lead

@@ -44,9 +44,9 @@ def test_every_changeable_setting_exists_and_round_trips():
 def test_replica_settings_override_group_settings_and_the_file():
     live = LiveSettings(config(), Rows(auto_create_topics="false", log_level="ERROR"))
     assert live.current().auto_create_topics is False
-    live.set_here({"log_level": "DEBUG"})
+    live.set_local({"log_level": "DEBUG"})
     assert live.current().log_level == "DEBUG"
-    live.set_here({"log_level": "default"})
+    live.set_local({"log_level": "default"})
     assert live.current().log_level == "ERROR"
     assert live.current().auto_create_groups is True
 

@@ -8,9 +8,9 @@ from broker.replicated.queue_locks import (
     LockClock,
     LockQueues,
     UnlockQueues,
-    acceptable,
     holder,
     lock_key,
+    lockable_queues,
 )
 from dledger.clock import ManualClock
 from dledger.errors import InvariantError
@@ -108,7 +108,7 @@ def test_only_existing_local_queues_can_be_locked():
         ("t", "a", -1),
         ("t", "a", 1),
     ]
-    found = acceptable(asked, broker_name="a", queue_count=lambda topic: count(topic, 0))
+    found = lockable_queues(asked, broker_name="a", queue_count=lambda topic: count(topic, 0))
     assert found == [T0, T1]
 
 

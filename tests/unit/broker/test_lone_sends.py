@@ -2,10 +2,10 @@
 
 from types import SimpleNamespace
 
-from broker.append.deduplication import MessageIds
+from broker.append.deduplication import MessageIdDeduplicator
 from broker.replicated.messages_command import EncodedMessage
-from broker.send.grpc_fast_path import LoneMessage, LoneSends
-from tests.unit.broker.test_appender import TOPIC, scripted, turn
+from broker.send.grpc_fast_path import GrpcFastPath, SingleMessage
+from tests.unit.broker.test_appender import TOPIC, run_pending, scripted
 
 KEY = "01" + "A" * 16 + "0" * 16
 
@@ -25,7 +25,7 @@ def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
 
     async def script(bench):
         bench.raft.serve(1)
-        ids = bench.appender.message_ids = MessageIds(Index(), None)
+        ids = bench.appender.message_ids = MessageIdDeduplicator(Index(), None)
         context = SimpleNamespace(
             appender=bench.appender,
             clock=bench.clock,
@@ -34,8 +34,8 @@ def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
             statistics=SimpleNamespace(stored=lambda *_, **__: None),
         )
         intake = SimpleNamespace(compose=lambda *_: EncodedMessage(bytes(100), 0, KEY.encode()))
-        sends = LoneSends(context, intake, ids)
-        message = LoneMessage(KEY, "", "", "", "", 0, b"body")
+        sends = GrpcFastPath(context, intake, ids)
+        message = SingleMessage(KEY, "", "", "", "", 0, b"body")
 
         def take(name):
             def stored(first, _places, error):
@@ -44,11 +44,11 @@ def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
             sends.take(TOPIC, message, bytes(8), stored, lambda: left.append(name))
 
         take("first")
-        await turn()
+        await run_pending()
         bench.raft.commit()
         assert (heard, left) == ([("first", 0, None)], ["first"])
         take("again")
-        await turn()
+        await run_pending()
         assert len(heard) == 1
         bench.raft.decide()
         assert heard == [("first", 0, None), ("again", 0, None)]

@@ -6,7 +6,7 @@ import pytest
 
 from broker.append.write_gate import WriteGate
 from broker.offsets import commit_batcher as offset_commits
-from broker.offsets.commit_batcher import GATHER_MAX, OffsetCommits
+from broker.offsets.commit_batcher import BATCH_OFFSETS_MAX, OffsetCommits
 from broker.replicated.commands import decode_entry
 from broker.replicated.metadata_commands import offsets_of
 from dledger.errors import (
@@ -29,17 +29,17 @@ class ScriptedRaft:
 
     def __init__(self):
         self.proposals = []
-        self.refusal = None
+        self.rejection = None
 
     def propose(self, command, callback):
-        if self.refusal is not None:
-            raise self.refusal
+        if self.rejection is not None:
+            raise self.rejection
         self.proposals.append((offsets_of(decode_entry(command)), callback))
 
 
-def commits_for(raft, gather_ms=5):
+def commits_for(raft, linger_ms=5):
     gate = WriteGate(raft, disk_free_min_bytes=0, pending_bytes_max=100)
-    return OffsetCommits(raft, gate, gather_ms=gather_ms)
+    return OffsetCommits(raft, gate, linger_ms=linger_ms)
 
 
 def test_commits_share_an_entry_and_the_last_offset_wins():
@@ -65,21 +65,21 @@ def test_an_offset_in_flight_is_visible_until_its_entry_is_applied():
         raft = ScriptedRaft()
         commits = commits_for(raft)
 
-        def under_way():
-            return commits.under_way("g", "t", 0)
+        def in_flight():
+            return commits.in_flight("g", "t", 0)
 
-        assert under_way() is None
+        assert in_flight() is None
         for offset in (20, 5, 20):  # the consumer rewinds and catches up
             commits.add("g", "t", 0, offset)
-            assert under_way() == offset
+            assert in_flight() == offset
             commits.flush()
-            assert under_way() == offset
+            assert in_flight() == offset
         first, second, third = (callback for _, callback in raft.proposals)
         first(1, None)
         second(1, None)
-        assert under_way() == 20
+        assert in_flight() == 20
         third(1, None)
-        assert under_way() is None
+        assert in_flight() is None
 
     asyncio.run(run())
 
@@ -87,10 +87,10 @@ def test_an_offset_in_flight_is_visible_until_its_entry_is_applied():
 def test_a_full_batch_is_proposed_immediately():
     async def run():
         raft = ScriptedRaft()
-        commits = commits_for(raft, gather_ms=60_000)
-        for queue_id in range(GATHER_MAX):
+        commits = commits_for(raft, linger_ms=60_000)
+        for queue_id in range(BATCH_OFFSETS_MAX):
             commits.add("g", "t", queue_id, 0)
-        assert [len(offsets) for offsets, _ in raft.proposals] == [GATHER_MAX]
+        assert [len(offsets) for offsets, _ in raft.proposals] == [BATCH_OFFSETS_MAX]
         commits.close()
 
     asyncio.run(run())
@@ -104,11 +104,11 @@ def test_an_error_reaches_every_waiter():
         commits.flush()
         error = CommitTimeoutError("no majority")
         raft.proposals[0][1](None, error)
-        raft.refusal = NotLeaderError("b", 2)
+        raft.rejection = NotLeaderError("b", 2)
         commits.add("g", "t", 0, 2, answers.append)
         commits.add("g", "t", 1, 2)
         commits.flush()
-        assert answers == [error, raft.refusal]
+        assert answers == [error, raft.rejection]
         commits.flush()
         assert len(answers) == 2
 

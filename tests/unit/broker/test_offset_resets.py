@@ -82,11 +82,11 @@ def test_a_followed_reset_is_hidden_while_its_proposal_is_in_flight(machine):
     machine.apply(ResetOffsets("g", "t", [(0, 5)]))
     asked = []
     found = PendingResets(machine.store.rows, lambda key, offset: asked.append((key, offset)))
-    found.has_come(KEY, 5)
+    found.record_reached(KEY, 5)
     assert (asked, found.target(KEY)) == ([(KEY, 5)], None)
     found.settled(KEY, 5)
     assert found.target(KEY) == 5, "the proposal failed"
-    found.has_come(KEY, 5)
+    found.record_reached(KEY, 5)
     machine.apply(ResetOffsets("g", "t", [(0, 3)]))
     found.changed()
     assert found.target(KEY) == 3, "a newer reset counts at once"

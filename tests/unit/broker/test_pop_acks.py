@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker.pop.pending_acks import IN_FLIGHT_MAX, PLACES_MAX, PopAcks, UnderWay
+from broker.pop.pending_acks import IN_FLIGHT_MAX, PENDING_MESSAGES_MAX, PendingChanges, PopAcks
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.pop_commands import Ack, Acked
@@ -29,7 +29,7 @@ class Raft:
     def propose(self, command: bytes, callback: Callable[[Any, Any], None]) -> None:
         self.proposed.append((command, callback))
 
-    async def answer_all(self) -> None:
+    async def complete_all(self) -> None:
         await asyncio.sleep(0)
         while self.proposed:
             command, callback = self.proposed.pop(0)
@@ -52,17 +52,17 @@ def test_the_cost_per_ack_does_not_grow_with_the_number_of_acks() -> None:
 
     async def main() -> None:
         raft = Raft()
-        under_way = UnderWay(raft, raft)
-        acks = PopAcks(raft, Gate(), under_way)  # type: ignore[arg-type]
+        in_flight = PendingChanges(raft, raft)
+        acks = PopAcks(raft, Gate(), in_flight)  # type: ignore[arg-type]
         done: list[Acked | None] = []
         began = time.process_time()
         for start in range(60_000):
             acks.add(ack_of(start), lambda acked, _error: done.append(acked))
         acks.add(ack_of(7), lambda acked, _error: done.append(acked))
-        assert ("g", "t", 0, 7) in under_way
-        await raft.answer_all()
+        assert ("g", "t", 0, 7) in in_flight
+        await raft.complete_all()
         assert done == [Acked.DONE] * 60_001
-        assert ("g", "t", 0, 7) not in under_way
+        assert ("g", "t", 0, 7) not in in_flight
         assert time.process_time() - began < 8.0
 
     asyncio.run(main())
@@ -71,37 +71,37 @@ def test_the_cost_per_ack_does_not_grow_with_the_number_of_acks() -> None:
 def test_the_number_of_messages_with_pending_acks_is_bounded() -> None:
     async def main() -> None:
         raft = Raft()
-        under_way = UnderWay(raft, raft)
-        acks = PopAcks(raft, Gate(), under_way)  # type: ignore[arg-type]
+        in_flight = PendingChanges(raft, raft)
+        acks = PopAcks(raft, Gate(), in_flight)  # type: ignore[arg-type]
         done: list[Acked | None] = []
         with pytest.raises(FlowControlError):
-            for number in range(PLACES_MAX):
+            for number in range(PENDING_MESSAGES_MAX):
                 acks.add(ack_of(number * SPAN_MAX, SPAN_MAX), lambda acked, _e: done.append(acked))
         assert len(done) == 0
-        await raft.answer_all()
-        assert len(done) == PLACES_MAX // SPAN_MAX
+        await raft.complete_all()
+        assert len(done) == PENDING_MESSAGES_MAX // SPAN_MAX
         acks.add(ack_of(0), lambda acked, _error: done.append(acked))
-        await raft.answer_all()
-        assert len(done) == PLACES_MAX // SPAN_MAX + 1
+        await raft.complete_all()
+        assert len(done) == PENDING_MESSAGES_MAX // SPAN_MAX + 1
 
     asyncio.run(main())
 
 
 def test_a_rejected_entry_fails_every_ack_and_leaves_none_pending() -> None:
-    class Refusing(Raft):
+    class RejectingRaft(Raft):
         def propose(self, command: bytes, callback: Callable[[Any, Any], None]) -> None:
             raise NotLeaderError(None, 2)
 
     async def main() -> None:
-        raft = Refusing()
-        under_way = UnderWay(raft, raft)
-        acks = PopAcks(raft, Gate(), under_way)  # type: ignore[arg-type]
+        raft = RejectingRaft()
+        in_flight = PendingChanges(raft, raft)
+        acks = PopAcks(raft, Gate(), in_flight)  # type: ignore[arg-type]
         errors: list[DLedgerError | None] = []
         for start in range(2):
             acks.add(ack_of(start), lambda _acked, error: errors.append(error))
-        await raft.answer_all()
+        await raft.complete_all()
         assert [type(error) for error in errors] == [NotLeaderError] * 2
-        assert len(under_way) == 0
+        assert len(in_flight) == 0
 
     asyncio.run(main())
 
@@ -109,13 +109,13 @@ def test_a_rejected_entry_fails_every_ack_and_leaves_none_pending() -> None:
 def test_acks_wait_while_the_in_flight_window_is_full() -> None:
     async def main() -> None:
         raft = Raft()
-        acks = PopAcks(raft, Gate(), UnderWay(raft, raft))  # type: ignore[arg-type]
+        acks = PopAcks(raft, Gate(), PendingChanges(raft, raft))  # type: ignore[arg-type]
         done: list[Acked | None] = []
         for start in range(IN_FLIGHT_MAX + 3):
             acks.add(ack_of(start), lambda acked, _error: done.append(acked))
             await asyncio.sleep(0)
         assert len(raft.proposed) == IN_FLIGHT_MAX
-        await raft.answer_all()
+        await raft.complete_all()
         assert len(done) == IN_FLIGHT_MAX + 3
 
     asyncio.run(main())
@@ -124,11 +124,11 @@ def test_acks_wait_while_the_in_flight_window_is_full() -> None:
 def test_lingering_acks_are_proposed_with_the_first_urgent_ack() -> None:
     async def main() -> None:
         raft = Raft()
-        acks = PopAcks(raft, Gate(), UnderWay(raft, raft))  # type: ignore[arg-type]
+        acks = PopAcks(raft, Gate(), PendingChanges(raft, raft))  # type: ignore[arg-type]
         done: list[Acked | None] = []
 
-        async def add(start: int, patience_s: float) -> list[int]:
-            acks.add(ack_of(start), lambda acked, _error: done.append(acked), patience_s)
+        async def add(start: int, linger_s: float) -> list[int]:
+            acks.add(ack_of(start), lambda acked, _error: done.append(acked), linger_s)
             await asyncio.sleep(0.01)
             return [len(decode_entry(command).acks) for command, _ in raft.proposed]
 
@@ -136,11 +136,11 @@ def test_lingering_acks_are_proposed_with_the_first_urgent_ack() -> None:
         assert await add(2, 50) == []
         assert await add(3, 0) == [3]
         assert await add(4, 60) == [3]
-        await raft.answer_all()
+        await raft.complete_all()
         assert await add(5, 0.05) == []
         await asyncio.sleep(0.05)
         assert len(raft.proposed) == 1
-        await raft.answer_all()
+        await raft.complete_all()
         assert len(done) == 5
 
     run_virtual(main())

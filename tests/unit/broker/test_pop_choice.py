@@ -1,7 +1,7 @@
 """Tests for selecting the messages that a pop takes from a queue."""
 
 from broker.pop import selection as pop_choice
-from broker.pop.request_state import is_worth
+from broker.pop.request_state import is_worth_proposing
 from broker.replicated.commands import encode_commit_offsets, encode_delete_group, encode_put_group
 from broker.replicated.pop_commands import Ack, AckMessages, Change, ChangeVisibility
 from broker.replicated.pop_table import POP, pack_bits
@@ -187,7 +187,7 @@ def test_an_unfinished_scan_advances_the_cursor(tmp_path, monkeypatch):
     state.pop(count_max=1)
     choice = state.choose(codes=frozenset({77}))
     assert not choice.messages
-    assert choice.is_unfinished and is_worth(choice)
+    assert choice.is_unfinished and is_worth_proposing(choice)
     assert choice.part.stop == 7
 
 

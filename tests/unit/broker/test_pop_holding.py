@@ -8,12 +8,19 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from broker.pop.leases import GRACE_MS, SILENCE_MAX_MS, Gone, HolderReport, Living, PopHolds
+from broker.pop.leases import (
+    GRACE_MS,
+    SILENCE_MAX_MS,
+    ConsumerReport,
+    DisconnectedConsumer,
+    LiveConsumer,
+    PopLeases,
+)
 from broker.replicated.commands import encode_put_topic
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Part, PopMessages
-from broker.replicated.pop_leases import HeldRun, all_holds
+from broker.replicated.pop_leases import LeasedRun, all_leases
 from broker.replicated.pop_table import RunKey, runs_by_time
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
@@ -31,12 +38,12 @@ class Leader:
         part = Part("t", 0, -1, -1, 0, 1, 0, b"\1")
         pop = PopMessages("g", self.clock.wall_ms(), 60_000, "", [part])
         (popped,) = self.machine.apply(pop)
-        self.run = HeldRun("g", "t", 0, RunKey(0, popped.pop_ms))
+        self.run = LeasedRun("g", "t", 0, RunKey(0, popped.pop_ms))
         self.shown: list[str] = []
         self.proposed = 0
         self.holds = self.new_replica()
 
-    def new_replica(self) -> PopHolds:
+    def new_replica(self) -> PopLeases:
         context: Any = SimpleNamespace(
             store=self.machine.store,
             clock=self.clock,
@@ -45,7 +52,7 @@ class Leader:
             raft=SimpleNamespace(propose=self._propose, is_serving=True),
             config=SimpleNamespace(timing=SimpleNamespace(hold_max_s=10_800)),
         )
-        return PopHolds(
+        return PopLeases(
             context, on_visibility=self.shown.append, redirect=lambda _connection, _command: None
         )
 
@@ -56,7 +63,7 @@ class Leader:
 
     def take(self, **report: Any) -> None:
         told: list[DLedgerError | None] = []
-        self.holds.take(HolderReport(**{"replica": "r1", **report}), told.append)
+        self.holds.take(ConsumerReport(**{"replica": "r1", **report}), told.append)
         assert told == [None]
 
     def visible_in_ms(self) -> int:
@@ -80,27 +87,27 @@ def play(path: Path, scenario: Callable[[Leader], Coroutine[Any, Any, None]], le
 
 def test_a_silent_consumer_loses_its_leases(tmp_path: Path) -> None:
     async def scenario(leader: Leader) -> None:
-        leader.take(living=[Living("a", [leader.run])])
+        leader.take(living=[LiveConsumer("a", [leader.run])])
         assert leader.visible_in_ms() > 10_000_000
         await asyncio.sleep(30)
-        leader.take(living=[Living("a")])
+        leader.take(living=[LiveConsumer("a")])
         await asyncio.sleep(SILENCE_MAX_MS / 1000 - 1)
         assert leader.shown == []
         await asyncio.sleep(2)
         assert leader.shown == ["t"]
         assert leader.visible_in_ms() <= 0
-        assert all_holds(leader.machine.store.rows) == []
+        assert all_leases(leader.machine.store.rows) == []
 
     play(tmp_path, scenario, Level.SECOND_RELEASE)
 
 
 def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Path) -> None:
     async def scenario(leader: Leader) -> None:
-        leader.take(living=[Living("a", [leader.run])])
-        leader.take(replica="r2", living=[Living("a")])
-        leader.take(gone=[Gone("a", is_certain=False)])
+        leader.take(living=[LiveConsumer("a", [leader.run])])
+        leader.take(replica="r2", living=[LiveConsumer("a")])
+        leader.take(gone=[DisconnectedConsumer("a", is_certain=False)])
         assert leader.shown == []
-        leader.take(gone=[Gone("a", is_certain=True)])
+        leader.take(gone=[DisconnectedConsumer("a", is_certain=True)])
         assert leader.shown == ["t"]
 
     play(tmp_path, scenario, Level.SECOND_RELEASE)
@@ -108,7 +115,7 @@ def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Pat
 
 def test_a_consumer_gets_a_grace_period_after_a_leaderless_interval(tmp_path: Path) -> None:
     async def scenario(leader: Leader) -> None:
-        leader.take(living=[Living("a", [leader.run])])
+        leader.take(living=[LiveConsumer("a", [leader.run])])
         leader.holds.on_stopped_serving()
         await asyncio.sleep(600)
         for _ in range(3):  # a new leader does not restart the grace period
@@ -129,7 +136,7 @@ def test_leases_are_not_renewed_at_the_first_release_level(
     tmp_path: Path,
 ) -> None:
     async def scenario(leader: Leader) -> None:
-        leader.take(living=[Living("a", [leader.run])], returned=[leader.run])
+        leader.take(living=[LiveConsumer("a", [leader.run])], returned=[leader.run])
         assert leader.proposed == 0, "the older one would not know what it means"
         assert leader.visible_in_ms() == 60_000
 

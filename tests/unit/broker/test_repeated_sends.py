@@ -31,7 +31,7 @@ class Producers:
         self.attempts = 0
         self.stopping = False
 
-    async def lane(self, producer: int, queue_id: int) -> None:
+    async def send_to_queue(self, producer: int, queue_id: int) -> None:
         sequence = 0
         while not self.stopping:
             count = self.random.randint(1, 4)
@@ -90,7 +90,7 @@ def test_retried_sends_are_stored_once_and_in_order(tmp_path: Path, seed: int) -
         await leader.submit(encode_put_topic(TopicConfig(name="t")))
         producers = Producers(cluster)
         lanes = [
-            asyncio.create_task(producers.lane(producer, queue_id))
+            asyncio.create_task(producers.send_to_queue(producer, queue_id))
             for producer in range(PRODUCERS)
             for queue_id in range(QUEUES)
         ]

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from broker.append.deduplication import MessageId, MessageIds
+from broker.append.deduplication import MessageId, MessageIdDeduplicator
 from dledger.errors import CommitTimeoutError, NotLeaderError
 from dledger.message import encode_properties, encode_stored
 
@@ -19,14 +19,14 @@ class Store:
 
     def __init__(self):
         self.keys = {}
-        self.looks = 0
+        self.lookups = 0
 
     def put(self, key):
         self.keys[key] = len(self.keys) * 1000 + 1
 
     def find_by_key(self, topic_id, key, *, unique):
         assert (topic_id, unique) == (TOPIC, True)
-        self.looks += 1
+        self.lookups += 1
         return [self.keys[key]] if key in self.keys else []
 
     def highest_unique_key(self, topic_id, beginning, length):
@@ -73,17 +73,17 @@ async def outcomes(calls):
 def test_increasing_ids_need_no_index_lookup():
     async def run():
         store = Store()
-        ids = MessageIds(store, store)
+        ids = MessageIdDeduplicator(store, store)
         for number in range(1, 100):
             for process in (1, 2):
                 message_id = known(official(process, number))
-                assert not ids.repeats(message_id, None)
+                assert not ids.deduplicate(message_id, None)
                 attempt = ids.begin(message_id)
                 store.put(message_id.unique_key)
                 ids.end(attempt, 0, [0], None)
-        assert store.looks == 0
-        assert not ids.repeats(known("odd"), None)
-        assert store.looks == 1
+        assert store.lookups == 0
+        assert not ids.deduplicate(known("odd"), None)
+        assert store.lookups == 1
 
     asyncio.run(run())
 
@@ -96,7 +96,7 @@ def test_each_id_is_stored_once_in_any_arrival_order(monkeypatch, seed, processe
 
     async def run():
         store = Store()
-        ids = MessageIds(store, store)
+        ids = MessageIdDeduplicator(store, store)
         under_way = {}
         told = []
         for _ in range(300):
@@ -104,9 +104,11 @@ def test_each_id_is_stored_once_in_any_arrival_order(monkeypatch, seed, processe
             if dice < 0.6:
                 key = official(chance.randrange(4), chance.randrange(60))
                 seen = key in store.keys or key in under_way
-                repeats = ids.repeats(known(key), lambda *outcome, key=key: told.append(key))
-                assert repeats == seen, f"seed {seed}"
-                if not repeats:
+                deduplicate = ids.deduplicate(
+                    known(key), lambda *outcome, key=key: told.append(key)
+                )
+                assert deduplicate == seen, f"seed {seed}"
+                if not deduplicate:
                     under_way[key] = ids.begin(known(key))
             elif dice < 0.95 and under_way:
                 key = chance.choice(sorted(under_way))
@@ -126,20 +128,20 @@ def test_each_id_is_stored_once_in_any_arrival_order(monkeypatch, seed, processe
 def test_a_duplicate_gets_the_outcome_of_the_first_attempt():
     async def run():
         store = Store()
-        ids = MessageIds(store, store)
+        ids = MessageIdDeduplicator(store, store)
         calls = []
 
         def callback(*outcome):
             calls.append(outcome)
 
         message_id = known(official(1, 1))
-        assert not ids.repeats(message_id, callback)
+        assert not ids.deduplicate(message_id, callback)
         attempt = ids.begin(message_id)
-        assert ids.repeats(message_id, callback)
+        assert ids.deduplicate(message_id, callback)
         ids.end(attempt, 7, [5], None)
         assert calls == [(7, [5], None)]
         store.put(message_id.unique_key)
-        assert ids.repeats(message_id, callback)
+        assert ids.deduplicate(message_id, callback)
         assert (await outcomes(calls))[1:] == [(0, [1], None)]
 
     asyncio.run(run())
@@ -150,17 +152,17 @@ def test_nothing_is_stored_while_an_attempt_may_still_be_applied(monkeypatch):
 
     async def run():
         store = Store()
-        ids = MessageIds(store, store)
+        ids = MessageIdDeduplicator(store, store)
         calls = []
         message_id = known(official(1, 1))
-        assert not ids.repeats(message_id, None)
+        assert not ids.deduplicate(message_id, None)
         ids.end(ids.begin(message_id), -1, [], CommitTimeoutError("slow"))
-        assert ids.repeats(message_id, lambda *outcome: calls.append(outcome))
+        assert ids.deduplicate(message_id, lambda *outcome: calls.append(outcome))
         await asyncio.sleep(0.01)
         [(first, _, error)] = calls
         assert (first, error.definite) == (-1, False)
         ids.applied()  # a later entry is applied, so this attempt was lost
-        assert not ids.repeats(message_id, None)
+        assert not ids.deduplicate(message_id, None)
 
     asyncio.run(run())
 
@@ -171,19 +173,19 @@ def test_an_id_is_recognised_after_the_cache_of_highest_ids_overflows(monkeypatc
 
     async def run():
         store = Store()
-        ids = MessageIds(store, store)
+        ids = MessageIdDeduplicator(store, store)
         message_id = known(official(0, 2))
-        assert not ids.repeats(message_id, None)
+        assert not ids.deduplicate(message_id, None)
         attempt = ids.begin(message_id)
         if state == "overdue":
             ids.end(attempt, -1, [], CommitTimeoutError("slow"))
         for process in range(1, 10):
-            assert not ids.repeats(known(official(process, 1)), None)
+            assert not ids.deduplicate(known(official(process, 1)), None)
         if state == "applied after a lower id":
-            assert not ids.repeats(known(official(0, 1)), None)
+            assert not ids.deduplicate(known(official(0, 1)), None)
             store.put(message_id.unique_key)
             ids.end(attempt, 0, [0], None)
-        assert ids.repeats(message_id, lambda *_: None)
+        assert ids.deduplicate(message_id, lambda *_: None)
 
     asyncio.run(run())
 
@@ -191,10 +193,10 @@ def test_an_id_is_recognised_after_the_cache_of_highest_ids_overflows(monkeypatc
 def test_the_cache_of_highest_ids_stays_bounded(monkeypatch):
     monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", 4)
     store = Store()
-    ids = MessageIds(store, store)
+    ids = MessageIdDeduplicator(store, store)
     for process in range(100):
         message_id = known(official(process, 1))
-        assert not ids.repeats(message_id, None)
+        assert not ids.deduplicate(message_id, None)
         attempt = ids.begin(message_id)
         if process >= 10:  # the first ten stay in flight
             ids.end(attempt, -1, [], NotLeaderError())

@@ -169,7 +169,7 @@ def test_acknowledged_messages_are_stored_at_the_reported_offsets(
         stored = cluster.stored("r0")
         assert cluster.acknowledged.items() <= stored.items()
         assert not cluster.refused & stored.keys()
-        assert stored.keys() <= cluster.acknowledged.keys() | cluster.unknown | lost_answers(
+        assert stored.keys() <= cluster.acknowledged.keys() | cluster.unknown | lost_responses(
             cluster
         )
         assert len(cluster.acknowledged) > 50
@@ -181,7 +181,7 @@ def test_acknowledged_messages_are_stored_at_the_reported_offsets(
     run_virtual(main())
 
 
-def lost_answers(cluster: Cluster) -> set[str]:
+def lost_responses(cluster: Cluster) -> set[str]:
     """Return the messages whose replica was killed before it could respond."""
     told = cluster.acknowledged.keys() | cluster.refused | cluster.unknown
     return {f"m{number}" for number in range(cluster.number)} - told

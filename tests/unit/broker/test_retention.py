@@ -12,7 +12,7 @@ import pytest
 
 from broker.disk import snapshot_scheduler
 from broker.disk.maintenance_thread import InlineMaintenance
-from broker.disk.retention import DatedSegment, Patience, Retention, choose_boundary
+from broker.disk.retention import DatedSegment, FollowerRetention, Retention, choose_boundary
 from broker.disk.segment_age import before_marks
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
@@ -35,7 +35,7 @@ from jepsen_tests.simulated_files import SimulatedFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
 from store.log.group_commit import InlineSyncWorker
-from store.log.segment import SegmentFacts
+from store.log.segment import SegmentRange
 from store.state import keys
 from store.state.garbage_collection import INDEX_SWEPT_MIN
 from store.state.snapshots import Snapshots
@@ -50,7 +50,7 @@ def segments(*newest_hours: float | None) -> list[DatedSegment]:
     """Return a 100-byte, 10-entry segment per age (of its newest message, in hours)."""
     return [
         DatedSegment(
-            SegmentFacts(100 * n, 100 * n + 100, 10 * n + 1, 10 * n + 10),
+            SegmentRange(100 * n, 100 * n + 100, 10 * n + 1, 10 * n + 10),
             None if hours is None else int((1000 - hours) * HOUR),
         )
         for n, hours in enumerate(newest_hours)
@@ -250,7 +250,7 @@ def follower(
 
 
 def test_the_log_is_kept_for_connected_followers_only() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     assert patience.needed_index(0, None, {}) is None
     progress = {"b": follower(7), "c": follower(3, connected=0)}
     assert patience.needed_index(0, 5, progress) == 7
@@ -258,7 +258,7 @@ def test_the_log_is_kept_for_connected_followers_only() -> None:
 
 
 def test_a_stalled_follower_blocks_retention_only_until_the_timeout() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     progress = {"b": follower(7), "c": follower(90)}
     assert patience.needed_index(0, None, progress) == 7
     assert patience.needed_index(100, 10, progress) == 7
@@ -272,14 +272,14 @@ def test_a_stalled_follower_blocks_retention_only_until_the_timeout() -> None:
 
 
 def test_a_slow_follower_gets_a_new_timeout_for_each_segment() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     for turn in range(20):
         progress = {"b": follower(10 * turn + 1)}
         assert patience.needed_index(50 * turn, 10 * turn + 10, progress) == 10 * turn + 1
 
 
 def test_receiving_a_snapshot_counts_as_progress() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     for turn in range(10):
         progress = {"b": follower(0, snapshot_bytes=turn)}
         assert patience.needed_index(50 * turn, 10, progress) == 0
@@ -288,7 +288,7 @@ def test_receiving_a_snapshot_counts_as_progress() -> None:
 
 def test_the_log_is_kept_for_a_follower_that_makes_any_progress() -> None:
     """With a fixed time per segment, a slow follower would need snapshots forever."""
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     for turn in range(100):
         progress = {"b": follower(1 + turn)}
         assert patience.needed_index(50 * turn, 1000, progress) == 1 + turn
@@ -299,7 +299,7 @@ def test_the_log_is_kept_for_a_follower_that_makes_any_progress() -> None:
 
 
 def test_the_progress_of_a_newer_snapshot_is_counted_from_zero() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     for turn in range(20):
         progress = {"b": follower(0, snapshot_index=10, snapshot_bytes=1000 * turn)}
         assert patience.needed_index(50 * turn, 10, progress) == 0
@@ -309,7 +309,7 @@ def test_the_progress_of_a_newer_snapshot_is_counted_from_zero() -> None:
 
 
 def test_resending_the_same_snapshot_chunks_is_not_progress() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     for turn in range(10):  # the follower's disk is full
         progress = {"b": follower(0, snapshot_index=10, snapshot_bytes=turn % 2)}
         patience.needed_index(10 * turn, 10, progress)
@@ -317,7 +317,7 @@ def test_resending_the_same_snapshot_chunks_is_not_progress() -> None:
 
 
 def test_a_brief_disconnect_does_not_invalidate_a_snapshot_transfer() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     progress = {"b": follower(3, connected=0)}
     assert patience.needed_index(0, 10, progress) is None, "it was away before"
     progress = {"b": follower(3, snapshot_index=20, snapshot_bytes=7)}
@@ -328,7 +328,7 @@ def test_a_brief_disconnect_does_not_invalidate_a_snapshot_transfer() -> None:
 
 
 def test_low_disk_space_limits_the_wait_for_a_progressing_follower() -> None:
-    patience = Patience(60)
+    patience = FollowerRetention(60)
     for turn in range(10):
         progress = {"b": follower(1, snapshot_index=20, snapshot_bytes=turn)}
         assert patience.needed_index(10 * turn, 10, progress) == 1
@@ -350,7 +350,7 @@ class Leader:
         self.clock = ManualClock()
         self.group_clock = GroupClock(self.store, self.clock)
         self.submitted: list[Any] = []
-        self.told: list[int] = []  # wall clocks of the other replicas
+        self.peer_clocks_ms: list[int] = []  # wall clocks of the other replicas
         self.is_serving = True
         self.full_replicas: list[str] = []
         self.term = 1
@@ -377,7 +377,7 @@ class Leader:
         )
 
     async def wall_clocks(self, _peers: object) -> list[int]:
-        return self.told
+        return self.peer_clocks_ms
 
     def peer_progress(self) -> dict[str, dict[str, int]]:
         return {"b": follower(self.log.last_index)}
@@ -401,10 +401,10 @@ class Leader:
         with self.store.write() as batch:
             batch.set_applied(self.log.last_index, self.term)
 
-    def look(self) -> bool:
+    def run_once(self) -> bool:
         """Run one retention check and return whether it proposed a trim."""
         self.submitted.clear()
-        asyncio.run(self.retention.look())
+        asyncio.run(self.retention.run_once())
         return bool(self.submitted)
 
 
@@ -426,33 +426,33 @@ def test_delayed_messages_age_from_their_delivery(leader: Leader) -> None:
     leader.append(deliver_prefix([bytes(16)]) + messages(now - HOUR))
     leader.append(b"\x01")
     assert leader.log.segments()
-    assert not leader.look()
+    assert not leader.run_once()
     leader.clock.advance(72 * HOUR / 1000)
-    assert leader.look()
+    assert leader.run_once()
 
 
 def test_one_wrong_clock_does_not_expire_messages(leader: Leader) -> None:
     now = leader.clock.wall_ms()
     for _ in range(3):
         leader.append(messages(now - 80 * HOUR))
-    leader.told = [now - 79 * HOUR, now - 1000]
-    assert not leader.look()
-    leader.told = [now - 1000]
-    assert leader.look()
+    leader.peer_clocks_ms = [now - 79 * HOUR, now - 1000]
+    assert not leader.run_once()
+    leader.peer_clocks_ms = [now - 1000]
+    assert leader.run_once()
 
 
 def test_a_segment_rewritten_by_another_leader_gets_a_new_age(leader: Leader) -> None:
     now = leader.clock.wall_ms()
     for _ in range(3):
         leader.append(messages(now - 70 * HOUR))
-    assert not leader.look()
+    assert not leader.run_once()
     leader.log.truncate_from(2)
     leader.term = 3
     for _ in range(2):
         leader.append(messages(now))
     leader.clock.advance(3 * HOUR / 1000)
     assert [facts.last_index for facts in leader.log.segments()] == [2]
-    assert not leader.look()
+    assert not leader.run_once()
 
 
 def test_messages_age_by_the_group_clock(leader: Leader) -> None:
@@ -461,28 +461,28 @@ def test_messages_age_by_the_group_clock(leader: Leader) -> None:
     leader.clock._wall_ms -= 80 * HOUR  # booted before the clock was set
     for _ in range(3):
         leader.append(messages(leader.clock.wall_ms()))
-    assert not leader.look()
+    assert not leader.run_once()
     for jump_hours in (80, 1000, -2000):
         leader.clock._wall_ms += jump_hours * HOUR
-        assert not leader.look()
+        assert not leader.run_once()
     for _ in range(71):
         leader.clock.advance(HOUR / 1000)
-        assert not leader.look()
+        assert not leader.run_once()
     leader.clock.advance(1.1 * HOUR / 1000)
-    assert leader.look()
+    assert leader.run_once()
 
 
 def test_messages_stored_later_expire_later(leader: Leader) -> None:
     leader.raise_level()
     for _ in range(3):
         leader.append(messages(0))
-    assert not leader.look()
+    assert not leader.run_once()
     leader.clock.advance(71 * HOUR / 1000)
     for _ in range(4):
         leader.append(messages(0))
-    assert not leader.look()
+    assert not leader.run_once()
     leader.clock.advance(2 * HOUR / 1000)
-    assert leader.look()
+    assert leader.run_once()
     assert leader.submitted == [encode_trim_log(leader.log.segments()[0].end)]
 
 
@@ -494,15 +494,15 @@ def test_segments_from_before_the_group_clock_keep_their_relative_age(
         leader.append(messages(now - age_hours * HOUR))
     leader.raise_level()
     leader.clock._wall_ms += 500 * HOUR
-    assert not leader.look()
+    assert not leader.run_once()
     ends = [facts.end for facts in leader.log.segments()]
     for _ in range(13):
         leader.clock.advance(HOUR / 1000)
-        gone = leader.look()
+        gone = leader.run_once()
     assert gone
     assert leader.submitted == [encode_trim_log(ends[0])]
     leader.clock.advance(30 * HOUR / 1000)
-    assert leader.look()
+    assert leader.run_once()
     assert leader.submitted == [encode_trim_log(ends[1])]
 
 
@@ -519,9 +519,9 @@ def test_a_timestamp_from_a_slow_clock_does_not_age_a_segment() -> None:
 def test_full_follower_disks_trigger_deletion_of_the_oldest_segment(leader: Leader) -> None:
     for _ in range(3):
         leader.append(messages(leader.clock.wall_ms()))
-    assert not leader.look()
+    assert not leader.run_once()
     leader.full_replicas = ["b", "c"]
-    assert leader.look()
+    assert leader.run_once()
 
 
 def test_the_first_snapshot_is_taken_when_the_first_segment_is_full(
@@ -542,7 +542,7 @@ def test_the_first_snapshot_is_taken_when_the_first_segment_is_full(
         assert newest.applied_index == 3
         taking.cancel()
 
-    monkeypatch.setattr(snapshot_scheduler, "LOOK_S", 0.001)
+    monkeypatch.setattr(snapshot_scheduler, "POLL_S", 0.001)
     asyncio.run(run())
 
 
@@ -560,8 +560,8 @@ def test_without_space_for_a_snapshot_the_log_is_trimmed_to_the_last_one(
     with leader.store.write() as batch:
         batch.set_retained(leader.log.offset_end)
     monkeypatch.setattr(Snapshots, "prepare", refuse)
-    asyncio.run(leader.retention.look())
+    asyncio.run(leader.retention.run_once())
     assert leader.log.first_index == 3  # the snapshot covers the entries up to 3
     monkeypatch.undo()
-    asyncio.run(leader.retention.look())
+    asyncio.run(leader.retention.run_once())
     assert leader.log.first_index == 7

@@ -1,12 +1,12 @@
 """Tests for the registry that maps request codes to handlers."""
 
-from broker.handler_registry import Place, answers, routes_of
+from broker.handler_registry import HandledBy, handles, routes_of
 from dledger.codes import RequestCode
 
 
 def test_an_override_inherits_the_handler_registration():
     class First:
-        @answers(RequestCode.GET_MAX_OFFSET, at=Place.LEADER, needs=[])
+        @handles(RequestCode.GET_MAX_OFFSET, at=HandledBy.LEADER, needs=[])
         def answer(self, connection, command):
             return "first"
 
@@ -15,4 +15,4 @@ def test_an_override_inherits_the_handler_registration():
             return "second"
 
     route = routes_of([Second()], background=None)[RequestCode.GET_MAX_OFFSET]
-    assert (route.place, route.handle(None, None)) == (Place.LEADER, "second")
+    assert (route.handled_by, route.handle(None, None)) == (HandledBy.LEADER, "second")

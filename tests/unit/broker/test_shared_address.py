@@ -47,9 +47,9 @@ def test_binding_is_retried_during_the_term_and_stops_with_it() -> None:
         assert server.attempts > 1
         server.is_free = True
         await asyncio.sleep(5.0)
-        assert shared.held == "127.0.0.1:1"
+        assert shared.bound_address == "127.0.0.1:1"
         shared.on_stopped_serving()
-        assert shared.held == ""
+        assert shared.bound_address == ""
         await asyncio.sleep(0.1)
         assert server.listener.closed
         server.is_free, attempts = False, server.attempts

@@ -10,13 +10,13 @@ from broker.replicated.messages_command import (
     EncodedMessage,
     MessagesBuilder,
     Part,
-    Singles,
+    SingleMessages,
     decode_messages,
 )
 from dledger.errors import InvariantError
 from dledger.remoting.commands import decode_frames, encode_frame
 from store.state import keys
-from tests.support.send_sides import Side, Transport, make_intake
+from tests.support.send_sides import Side, Transport, make_encoder
 
 NOW = 1_700_000_000_000
 
@@ -25,7 +25,7 @@ def message(name: bytes, **more) -> EncodedMessage:
     return EncodedMessage(name * 100, unique_key=b"K" + name, **more)
 
 
-def encode(*groups: Singles | tuple[int, int, Part]) -> bytes:
+def encode(*groups: SingleMessages | tuple[int, int, Part]) -> bytes:
     builder, next_offsets = MessagesBuilder(), {}
 
     def take(topic_id: int, queue_id: int, count: int) -> int:
@@ -34,7 +34,7 @@ def encode(*groups: Singles | tuple[int, int, Part]) -> bytes:
         return first
 
     for group in groups:
-        if isinstance(group, Singles):
+        if isinstance(group, SingleMessages):
             builder.add_singles(group)
         else:
             builder.add(*group)
@@ -53,7 +53,7 @@ def test_single_messages_are_encoded_like_parts_of_one_message():
         EncodedMessage(b"e" * 95),
     ]
     before, after = Part(1, [message(b"f")]), Part(1, [message(b"g")])
-    singles = Singles(places, messages)
+    singles = SingleMessages(places, messages)
     mixed = encode((1, 3, before), singles, (1, 3, after))
     parts = [(*place, Part(place[0], [each])) for place, each in zip(places, messages, strict=True)]
     apart = encode((1, 3, Part(1, before.messages)), *parts, (1, 3, Part(1, after.messages)))
@@ -71,7 +71,7 @@ def test_single_messages_are_encoded_like_parts_of_one_message():
 
 def test_a_malformed_single_message_raises_invariant_error():
     with pytest.raises(InvariantError):
-        Singles([(1, 0)], [EncodedMessage(b"x")])
+        SingleMessages([(1, 0)], [EncodedMessage(b"x")])
 
 
 def request(opaque: int, topic: str = "t", queue_id: int = 0) -> bytes:
@@ -80,7 +80,7 @@ def request(opaque: int, topic: str = "t", queue_id: int = 0) -> bytes:
     return encode_frame(json.dumps(header, separators=(",", ":")).encode(), b"body")
 
 
-def answers(transport: Transport) -> list[tuple[int, int, str, str]]:
+def responses(transport: Transport) -> list[tuple[int, int, str, str]]:
     headers = [json.loads(frame.header) for frame in decode_frames(transport.written)]
     return [
         (
@@ -93,7 +93,7 @@ def answers(transport: Transport) -> list[tuple[int, int, str, str]]:
     ]
 
 
-async def gathered(side: Side, *reads: tuple[object, bytes]) -> None:
+async def feed(side: Side, *reads: tuple[object, bytes]) -> None:
     for connection, data in reads:
         connection.data_received(data)
     for _ in range(3):
@@ -101,10 +101,10 @@ async def gathered(side: Side, *reads: tuple[object, bytes]) -> None:
 
 
 async def test_connections_share_an_entry_and_each_gets_its_own_responses():
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     other, transport = side.server._new_connection(), Transport()
     other.connection_made(transport)
-    await gathered(
+    await feed(
         side,
         (side.connection, request(1) + request(2, queue_id=1)),
         (other, request(1, queue_id=1) + request(2)),
@@ -114,19 +114,19 @@ async def test_connections_share_an_entry_and_each_gets_its_own_responses():
     (callback,) = side.raft.callbacks
     callback(MessagesApplied(), None)
     await asyncio.sleep(0)
-    assert answers(side.transport) == [(1, 0, "0", "7"), (2, 0, "1", "7"), (3, 0, "0", "9")]
-    assert answers(transport) == [(1, 0, "1", "8"), (2, 0, "0", "8")]
+    assert responses(side.transport) == [(1, 0, "0", "7"), (2, 0, "1", "7"), (3, 0, "0", "9")]
+    assert responses(transport) == [(1, 0, "1", "8"), (2, 0, "0", "8")]
     assert (side.server.inflight, side.server.inflight_bytes) == (0, 0)
 
 
 async def test_only_sends_to_a_deleted_topic_are_rejected():
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     long = "a topic of 128 or more bytes".ljust(130, "x")
-    await gathered(side, (side.connection, request(1) + request(2, long) + request(3)))
+    await feed(side, (side.connection, request(1) + request(2, long) + request(3)))
     (callback,) = side.raft.callbacks
     callback(MessagesApplied((2,)), None)
     await asyncio.sleep(0)
-    assert sorted(answers(side.transport)) == [
+    assert sorted(responses(side.transport)) == [
         (1, 0, "0", "7"),
         (2, 17, "", ""),
         (3, 0, "0", "8"),
@@ -136,15 +136,15 @@ async def test_only_sends_to_a_deleted_topic_are_rejected():
 
 
 async def test_a_general_path_send_keeps_its_order_among_fast_path_sends():
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     (frame,) = decode_frames(request(2))
     # Clients write no space here, so this request misses the fast path.
     general = encode_frame(frame.header.replace(b'"code":', b'"code": '), frame.body)
-    await gathered(side, (side.connection, request(1) + general + request(3)))
+    await feed(side, (side.connection, request(1) + general + request(3)))
     assert side.taken == 2
     side.raft.callbacks[0](MessagesApplied(), None)
     await asyncio.sleep(0)
-    assert sorted(answers(side.transport)) == [
+    assert sorted(responses(side.transport)) == [
         (1, 0, "0", "7"),
         (2, 0, "0", "8"),
         (3, 0, "0", "9"),
@@ -152,11 +152,11 @@ async def test_a_general_path_send_keeps_its_order_among_fast_path_sends():
 
 
 async def test_a_pending_send_is_not_proposed_after_leadership_ends():
-    side = Side(make_intake(), short=True, inflight_max=4096)
+    side = Side(make_encoder(), short=True, inflight_max=4096)
     side.connection.data_received(request(1))
     side.appender.on_stopped_serving()
     for _ in range(3):
         await asyncio.sleep(0)
-    ((opaque, code, *_),) = answers(side.transport)
+    ((opaque, code, *_),) = responses(side.transport)
     assert opaque == 1 and code != 0 and not side.raft.entries
     assert (side.server.inflight, side.server.inflight_bytes) == (0, 0)

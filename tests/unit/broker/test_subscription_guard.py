@@ -31,7 +31,7 @@ class Group:
             kind=KIND,
             subscriptions=[Subscribed(t, e, self.version) for t, e in wanted],
             now_ms=0,
-            refuse_different=refuse,
+            reject_different=refuse,
         )
 
     @property
@@ -96,9 +96,9 @@ def test_the_later_of_two_conflicting_filters_is_rejected():
     group = Group()
     group.join(1, ("a", "x"))
     group.join(2, ("a", "y"))
-    check = group.registry.check_agrees
+    check = group.registry.check_same_filter
     check("g", "client-1", Subscribed("a", "x"))
-    with pytest.raises(SubscriptionDiffersError, match="a: x is what client-1 of group g"):
+    with pytest.raises(SubscriptionDiffersError, match="client-1 of group g subscribes to a: x"):
         check("g", "client-2", Subscribed("a", "y"))
     check("g", "client-2", Subscribed("b", "y"))
     check("unknown", "client-2", Subscribed("a", "y"))

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from broker.cluster import environment_checks
-from broker.cluster.environment_checks import ClockWatch, warn_hidden
+from broker.cluster.environment_checks import ClockSkewMonitor, warn_unreachable_addresses
 from broker.config import BrokerConfig, ReplicaConfig
 from dledger.clock import ManualClock
-from dledger.tls.acceptor import Entrance
+from dledger.tls.acceptor import Acceptor
 from tests.support.certificates import Certificates
 from tests.support.waiting import until
 
@@ -36,9 +36,9 @@ def config(listen_host: str, host: str, count: int = 1, **changes: Any) -> Broke
 def test_an_advertised_address_without_a_listener_causes_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    warn_hidden(config("127.0.0.1", "192.0.2.1", count=3))
+    warn_unreachable_addresses(config("127.0.0.1", "192.0.2.1", count=3))
     clients, replicas = caplog.messages
-    assert "clients are told the address 192.0.2.1" in clients
+    assert "the address advertised to clients is 192.0.2.1" in clients
     assert "the other replicas connect to 192.0.2.1" in replicas
     assert all('listen_host = "192.0.2.1"' in line for line in caplog.messages)
 
@@ -55,14 +55,14 @@ def test_an_advertised_address_without_a_listener_causes_a_warning(
 def test_a_reachable_address_causes_no_warning(
     caplog: pytest.LogCaptureFixture, listen_host: str, host: str, changes: dict[str, str]
 ) -> None:
-    warn_hidden(config(listen_host, host, **changes))
+    warn_unreachable_addresses(config(listen_host, host, **changes))
     assert caplog.messages == []
 
 
 def test_an_expiring_raft_only_certificate_causes_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(environment_checks, "FIRST_LOOK_S", 0.0)
+    monkeypatch.setattr(environment_checks, "FIRST_CHECK_S", 0.0)
     certificates = Certificates(tmp_path)
     soon = certificates.file("soon", days=13)
     tls = certificates.section(soon, mode="disabled", raft="enforcing")
@@ -71,9 +71,9 @@ def test_an_expiring_raft_only_certificate_causes_a_warning(
     async def warned() -> None:
         own = config("127.0.0.1", "127.0.0.1", tls=tls)
         watching = asyncio.ensure_future(
-            environment_checks.watch_surroundings(own, raft, expiry=Entrance(tls).expiry)
+            environment_checks.monitor_environment(own, raft, expiry=Acceptor(tls).expiry)
         )
-        await until(lambda: "soon.pem ends in 13 days" in caplog.text)
+        await until(lambda: "soon.pem expires in 13 days" in caplog.text)
         watching.cancel()
         await asyncio.wait([watching])
 
@@ -94,19 +94,19 @@ class Clocks:
 def test_clock_skew_is_logged_once_per_occurrence(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     clocks = Clocks()
-    watch = ClockWatch(clocks, ManualClock())
+    watch = ClockSkewMonitor(clocks, ManualClock())
 
-    def look(**ahead_ms: float | None) -> list[str]:
+    def check(**ahead_ms: float | None) -> list[str]:
         caplog.clear()
         clocks.ahead_ms = dict(ahead_ms)
-        asyncio.run(watch.look(sorted(ahead_ms)))
+        asyncio.run(watch.check(sorted(ahead_ms)))
         return caplog.messages
 
-    assert look(a=400.0, b=-505.0, c=None) == []
-    [line] = look(a=2000.0, b=0.0, c=None)
+    assert check(a=400.0, b=-505.0, c=None) == []
+    [line] = check(a=2000.0, b=0.0, c=None)
     assert "the clock of replica a is 2.0 s ahead of this one" in line
     assert "chrony" in line
-    [line] = look(a=2000.0, b=-3000.0, c=None)
+    [line] = check(a=2000.0, b=-3000.0, c=None)
     assert "replica b is 3.0 s behind this one" in line
-    assert look(a=0.0, b=-3000.0, c=None) == []
-    assert len(look(a=2000.0, b=-3000.0, c=None)) == 1
+    assert check(a=0.0, b=-3000.0, c=None) == []
+    assert len(check(a=2000.0, b=-3000.0, c=None)) == 1

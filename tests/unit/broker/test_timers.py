@@ -11,7 +11,7 @@ import pytest
 
 from broker.append.appender import Appender, AppenderConfig
 from broker.delays import delivery
-from broker.delays.delivery import AlreadyLeavingError, TimerDelivery
+from broker.delays.delivery import TimerDelivery, TimerInFlightError
 from broker.messages.delays import DelayRules
 from broker.names import TIMER_TOPIC
 from broker.replicated.change_events import AppliedEffects
@@ -52,7 +52,7 @@ class Bench:
         self.listeners: list[Any] = []
         self.log: list[tuple[bytes, Decided]] = []
         self.offset = 0
-        self.refusal: DLedgerError | None = None
+        self.rejection: DLedgerError | None = None
         self.is_full = False
         self.fatal: list[BaseException] = []
         self.timers: TimerDelivery | None = None
@@ -90,8 +90,8 @@ class Bench:
             raise DiskFullError("no room for writes")
 
     def propose(self, command: Any, callback: Decided, on_committed: Any = None) -> None:
-        if self.refusal is not None:
-            raise self.refusal
+        if self.rejection is not None:
+            raise self.rejection
         body = bytes(command.encode(self.offset) if hasattr(command, "encode") else command)
         self.offset += len(body) + 40
         self.log.append((body, callback))
@@ -130,11 +130,11 @@ class Bench:
             )
             message = EncodedMessage(record, parking.deliver_ms)
             self.appender.append(topic, 0, [message], lambda *_: None)
-        await self.turns()
+        await self.run_pending()
         while self.log:
             self.commit()
 
-    async def turns(self) -> None:
+    async def run_pending(self) -> None:
         for _ in range(5):
             await asyncio.sleep(0)
 
@@ -176,7 +176,7 @@ def test_no_timer_is_proposed_before_it_is_due(run: Any) -> None:
         bench.clock.advance(0.0111)
         await bench.proposals(1)
         bench.commit()
-        await bench.turns()
+        await bench.run_pending()
         assert (bench.delivered, bench.store.timers.count(), len(bench.log)) == (2, 1, 0)
 
     run(script)
@@ -190,7 +190,7 @@ def test_a_timer_in_flight_is_neither_proposed_again_nor_recalled(run: Any) -> N
         await bench.proposals(1)
         await asyncio.sleep(0.05)
         assert len(bench.log) == 1
-        with pytest.raises(AlreadyLeavingError):
+        with pytest.raises(TimerInFlightError):
             bench.timers.cancel([timer], lambda *_: None)  # type: ignore[union-attr]
         bench.commit()
         assert bench.delivered == 1
@@ -221,11 +221,11 @@ def test_a_delivery_with_an_unknown_outcome_is_not_retried(run: Any) -> None:
 def test_a_rejected_delivery_is_retried(run: Any, error: DLedgerError) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
-        bench.refusal = error
+        bench.rejection = error
         bench.clock.advance(1)
         await asyncio.sleep(0.05)
         assert bench.log == []
-        bench.refusal = None
+        bench.rejection = None
         await bench.proposals(1)
         bench.commit()
         assert bench.delivered == 1
@@ -264,7 +264,7 @@ def test_commands_of_an_earlier_term_do_not_count_as_in_flight(run: Any) -> None
         await bench.proposals(1)
         while bench.log:
             bench.commit()
-            await bench.turns()
+            await bench.run_pending()
         assert bench.delivered == count
 
     run(script)
@@ -316,7 +316,7 @@ def test_the_number_of_delivery_commands_in_flight_is_bounded(run: Any, is_delet
         while bench.log:
             most = max(most, len(bench.log))
             bench.commit()
-            await bench.turns()
+            await bench.run_pending()
         assert most == delivery.COMMANDS_IN_FLIGHT_MAX
         assert bench.store.timers.count() == 0
 
@@ -347,7 +347,7 @@ def test_many_timers_take_several_commands(run: Any) -> None:
         await bench.proposals(3)
         while bench.log:
             bench.commit()
-            await bench.turns()
+            await bench.run_pending()
         assert (bench.delivered, bench.store.timers.count()) == (600, 0)
 
     run(script)
@@ -357,10 +357,10 @@ def test_a_message_is_still_delivered_after_a_rejected_recall(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         (timer,) = bench.store.timers.find(b"U0")
-        bench.refusal = FlowControlError("full")
+        bench.rejection = FlowControlError("full")
         with pytest.raises(FlowControlError):
             bench.timers.cancel([timer], lambda *_: None)  # type: ignore[union-attr]
-        bench.refusal = None
+        bench.rejection = None
         bench.clock.advance(1)
         await bench.proposals(1)
         bench.commit()

@@ -68,10 +68,12 @@ def test_consumer_groups_of_the_previous_generation_are_recorded(machine):
     machine.apply(messages(machine, 0, 5))
     machine.apply(encode_commit_offsets([("g", "t", 0, 5), ("h", "t", 0, 5)]))
     machine.apply(encode_delete_topic("t"), encode_delete_group("h"), topic())
-    assert topic_generations.lives_of(machine.store.rows, "t").groups == ["g"]
+    assert topic_generations.generation_of(machine.store.rows, "t").groups == ["g"]
     assert machine.store.consumer_offsets("g") == {}
     machine.apply(encode_delete_topic("t"))
-    assert topic_generations.lives_of(machine.store.rows, "t").groups == [], "only of the last life"
+    assert topic_generations.generation_of(machine.store.rows, "t").groups == [], (
+        "only of the last life"
+    )
 
 
 def test_at_level_0_a_recreated_topic_starts_at_offset_zero(tmp_path):
@@ -84,7 +86,7 @@ def test_at_level_0_a_recreated_topic_starts_at_offset_zero(tmp_path):
 
 
 def test_the_oldest_deleted_topic_is_evicted_at_the_limit(machine, monkeypatch):
-    monkeypatch.setattr(topic_generations, "LIVES_MAX", 2)
+    monkeypatch.setattr(topic_generations, "GENERATIONS_MAX", 2)
     for name in ("c", "b", "a"):
         machine.apply(topic(name))
         machine.apply(messages(machine, 0, 1, name))
@@ -94,7 +96,7 @@ def test_the_oldest_deleted_topic_is_evicted_at_the_limit(machine, monkeypatch):
 
 
 def test_deleted_topics_are_evicted_before_recreated_topics(machine, monkeypatch):
-    monkeypatch.setattr(topic_generations, "LIVES_MAX", 2)
+    monkeypatch.setattr(topic_generations, "GENERATIONS_MAX", 2)
     names = ("back", "gone", "last")
     for name in names:
         machine.apply(topic(name))

@@ -6,10 +6,10 @@ import pytest
 
 from broker.messages.half_messages import half_properties, is_half
 from broker.replicated.attached_commands import (
+    ATTACHED_HEAD,
     HEAD,
-    RIDER,
-    Rider,
-    decode_riders,
+    AttachedCommand,
+    decode_attached,
     encode_prefix,
     prefix_bytes,
 )
@@ -19,16 +19,16 @@ from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, 
 from broker.replicated.transaction_table import (
     ENDS_KEPT_MS,
     ChecksSent,
-    EndHalves,
-    KeepHalves,
+    EndTransactions,
+    KeepHalfMessages,
     Outcome,
-    due_halves,
-    end_rider,
+    attached_end,
+    attached_open,
+    due_transactions,
     ended_half,
-    halves_before,
     kept_message,
     open_half,
-    open_rider,
+    transactions_before,
 )
 from dledger.errors import InvariantError, MessageRejectedError
 from dledger.message import decode_properties
@@ -51,14 +51,14 @@ class Log:
         return first
 
     def messages(self, now_ms, *requests):
-        builder, riders = MessagesBuilder(), []
-        for topic_id, rider in requests:
+        builder, attachments = MessagesBuilder(), []
+        for topic_id, attached in requests:
             part = Part(topic_id, [EncodedMessage(bytes(100))])
             builder.add(topic_id, 0, part)
-            riders.append((rider, part, topic_id))
-        start = prefix_bytes(riders)
+            attachments.append((attached, part, topic_id))
+        start = prefix_bytes(attachments)
         body = builder.encode(self.offset + start, now_ms, self.take)
-        command = encode_prefix(riders, now_ms) + body
+        command = encode_prefix(attachments, now_ms) + body
         self.offset += len(command) + 40
         return command
 
@@ -77,11 +77,11 @@ def machine(tmp_path):
 
 
 def opening(log, now_ms=1000, group="pg", immunity_ms=6000):
-    return log.messages(now_ms, (HALF, open_rider(group, immunity_ms)))
+    return log.messages(now_ms, (HALF, attached_open(group, immunity_ms)))
 
 
 def committing(log, half_offset, now_ms=2000):
-    return log.messages(now_ms, (REAL, end_rider(half_offset, Outcome.COMMITTED)))
+    return log.messages(now_ms, (REAL, attached_end(half_offset, Outcome.COMMITTED)))
 
 
 def test_a_commit_ends_the_transaction_and_stores_the_message(machine, log):
@@ -99,7 +99,7 @@ def test_a_commit_ends_the_transaction_and_stores_the_message(machine, log):
 
 def test_rolling_back_stores_nothing_and_happens_once(machine, log):
     machine.apply(opening(log))
-    ends = EndHalves(3000, [(0, Outcome.ROLLED_BACK), (7, Outcome.ROLLED_BACK)])
+    ends = EndTransactions(3000, [(0, Outcome.ROLLED_BACK), (7, Outcome.ROLLED_BACK)])
     assert machine.apply(ends, ends) == [[True, False], [False, False]]
     assert ended_half(machine.store.rows, 0).outcome == Outcome.ROLLED_BACK
     assert machine.store.queue_bounds(REAL, 0) == (0, 0)
@@ -108,16 +108,16 @@ def test_rolling_back_stores_nothing_and_happens_once(machine, log):
 def test_due_half_messages_are_ordered_and_rescheduled_after_a_check(machine, log):
     machine.apply(*(opening(log, immunity_ms=ms) for ms in (5000, 1000, 3000)))
     rows = machine.store.rows
-    assert due_halves(rows, 1999, 10) == []
-    assert [offset for offset, _ in due_halves(rows, 4000, 10)] == [1, 2]
-    assert [offset for offset, _ in due_halves(rows, 9000, 2)] == [1, 2]
+    assert due_transactions(rows, 1999, 10) == []
+    assert [offset for offset, _ in due_transactions(rows, 4000, 10)] == [1, 2]
+    assert [offset for offset, _ in due_transactions(rows, 9000, 2)] == [1, 2]
     machine.apply(ChecksSent(50_000, [(1, True), (2, False), (99, True)]))
-    assert [offset for offset, _ in due_halves(rows, 49_999, 10)] == [0]
+    assert [offset for offset, _ in due_transactions(rows, 49_999, 10)] == [0]
     assert [open_half(rows, offset).checks for offset in range(3)] == [0, 1, 0]
-    assert [offset for offset, _ in due_halves(rows, 50_000, 10)] == [0, 1, 2]
+    assert [offset for offset, _ in due_transactions(rows, 50_000, 10)] == [0, 1, 2]
     machine.apply(committing(log, 1), ChecksSent(60_000, [(1, True)]))
     assert open_half(rows, 1) is None
-    assert [offset for offset, _ in due_halves(rows, 70_000, 10)] == [0, 2]
+    assert [offset for offset, _ in due_transactions(rows, 70_000, 10)] == [0, 2]
 
 
 def test_a_half_message_is_kept_until_its_transaction_ends(machine, log):
@@ -125,11 +125,11 @@ def test_a_half_message_is_kept_until_its_transaction_ends(machine, log):
     machine.apply(committing(log, 1))
     rows = machine.store.rows
     place = open_half(rows, 3).physical_offset
-    assert [offset for offset, _ in halves_before(rows, place, limit=10)] == [0, 2]
-    assert [offset for offset, _ in halves_before(rows, place + 1, start=1, limit=1)] == [2]
-    machine.apply(KeepHalves([(0, b"zero"), (1, b"one"), (2, b"two"), (9, b"nine")]))
+    assert [offset for offset, _ in transactions_before(rows, place, limit=10)] == [0, 2]
+    assert [offset for offset, _ in transactions_before(rows, place + 1, start=1, limit=1)] == [2]
+    machine.apply(KeepHalfMessages([(0, b"zero"), (1, b"one"), (2, b"two"), (9, b"nine")]))
     assert [kept_message(rows, n) for n in (0, 1, 2, 3, 9)] == [b"zero", None, b"two", None, None]
-    machine.apply(EndHalves(3000, [(0, Outcome.ROLLED_BACK)]), committing(log, 2))
+    machine.apply(EndTransactions(3000, [(0, Outcome.ROLLED_BACK)]), committing(log, 2))
     assert [kept_message(rows, n) for n in (0, 2)] == [None, None]
 
 
@@ -143,10 +143,10 @@ def test_a_commit_to_a_deleted_topic_leaves_the_transaction_open(machine, log):
 def test_outcomes_are_removed_after_an_hour(machine, log):
     for number in range(30):
         machine.apply(opening(log))
-        machine.apply(EndHalves(5000, [(number, Outcome.ROLLED_BACK)]))
+        machine.apply(EndTransactions(5000, [(number, Outcome.ROLLED_BACK)]))
     for number in range(30, 34):
         machine.apply(opening(log))
-        machine.apply(EndHalves(5000 + ENDS_KEPT_MS, [(number, Outcome.ROLLED_BACK)]))
+        machine.apply(EndTransactions(5000 + ENDS_KEPT_MS, [(number, Outcome.ROLLED_BACK)]))
     assert [ended_half(machine.store.rows, n) is None for n in (0, 29, 30, 33)] == [
         True,
         True,
@@ -159,9 +159,11 @@ def test_any_restart_gives_the_same_state(machine, log, tmp_path_factory):
     commands = [opening(log) for _ in range(4)]
     commands.append(committing(log, 2))
     commands.append(ChecksSent(9000, [(0, True), (1, True)]))
-    commands.append(EndHalves(9500, [(1, Outcome.GIVEN_UP)]))
+    commands.append(EndTransactions(9500, [(1, Outcome.GIVEN_UP)]))
     commands.append(
-        log.messages(9900, (REAL, end_rider(0, Outcome.COMMITTED)), (HALF, open_rider("pg", 0)))
+        log.messages(
+            9900, (REAL, attached_end(0, Outcome.COMMITTED)), (HALF, attached_open("pg", 0))
+        )
     )
     machine.apply(*commands)
     other = Machine(tmp_path_factory.mktemp("other"))
@@ -173,14 +175,14 @@ def test_any_restart_gives_the_same_state(machine, log, tmp_path_factory):
     other.store.close()
 
 
-@pytest.mark.parametrize("cut", [1, 7, 8, 20, 8 + RIDER.size + 5])
+@pytest.mark.parametrize("cut", [1, 7, 8, 20, 8 + ATTACHED_HEAD.size + 5])
 def test_malformed_commands_are_never_skipped(log, cut):
     command = opening(log)
-    decode_riders(command)
+    decode_attached(command)
     with pytest.raises(InvariantError):
-        decode_riders(command[:cut])
+        decode_attached(command[:cut])
     with pytest.raises(InvariantError):
-        decode_riders(b"\x32\x02" + command[2:])
+        decode_attached(b"\x32\x02" + command[2:])
 
 
 def test_attached_commands_with_a_wrong_total_size_are_rejected(log):
@@ -188,7 +190,7 @@ def test_attached_commands_with_a_wrong_total_size_are_rejected(log):
     type_, version, count, size = HEAD.unpack_from(command)
     for other in (size - 1, size + 1):
         with pytest.raises(InvariantError):
-            decode_riders(HEAD.pack(type_, version, count, other) + command[HEAD.size :])
+            decode_attached(HEAD.pack(type_, version, count, other) + command[HEAD.size :])
 
 
 def test_transactions_advance_the_group_clock(machine, log):
@@ -197,9 +199,9 @@ def test_transactions_advance_the_group_clock(machine, log):
 
 
 def test_an_attached_command_reports_its_size_and_round_trips(log):
-    rider = Rider(1, b"abc")
-    assert rider.size_bytes == RIDER.size + 3
-    (read,), messages = decode_riders(opening(log, group="g"))
+    attached = AttachedCommand(1, b"abc")
+    assert attached.size_bytes == ATTACHED_HEAD.size + 3
+    (read,), messages = decode_attached(opening(log, group="g"))
     assert read.payload == b"\x00\x00\x17\x70g"
     assert messages[0] == 0x10
 
@@ -255,7 +257,7 @@ def test_the_cost_per_commit_does_not_grow_with_the_batch_size(tmp_path):
         began = time.process_time()
         machine.apply(*commits)
         took = time.process_time() - began
-        assert not due_halves(machine.store.rows, 1 << 50, 1)
+        assert not due_transactions(machine.store.rows, 1 << 50, 1)
         machine.store.close()
         return took / count
 

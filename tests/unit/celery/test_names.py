@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from dledger.celery.naming import Names, expression_of, is_for_replies, is_lonely
+from dledger.celery.naming import Names, expression_of, is_for_replies, is_process_private
 from dledger.celery.options import nameservers, read_options, read_tls
 from dledger.celery.payload import due, has_expired, to_message, to_payload
 from dledger.errors import ConfigError, MessageRejectedError
@@ -97,7 +97,7 @@ def test_replies_share_one_topic():
     ],
 )
 def test_per_process_queues_are_recognized_by_name(queue, lonely):
-    assert is_lonely(queue) is lonely
+    assert is_process_private(queue) is lonely
 
 
 def test_the_tag_filter_is_the_union_of_all_bindings():

@@ -2,17 +2,17 @@
 
 import asyncio
 
-from dledger.celery.inbox import Arrivals
+from dledger.celery.inbox import Inbox
 from dledger.celery.prefetch import (
+    ACK_INTERVAL_S,
     AHEAD_MAX,
-    GATHER_S,
-    PATIENCE_S,
-    RETURNS_MAX,
-    Arrived,
-    Pace,
-    Supply,
+    REQUEUES_MAX,
+    STALL_TIMEOUT_S,
+    BufferedMessage,
+    PrefetchBuffer,
+    ReadAhead,
 )
-from dledger.client.consumer.lease_renewal import Ending
+from dledger.client.consumer.lease_renewal import Disposition
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
 
@@ -53,8 +53,8 @@ class Worker:
         self.has = []
         self.link = Link()
         self.receiver = Receiver()
-        self.arrivals = Arrivals()
-        self.supply = Supply(
+        self.arrivals = Inbox()
+        self.supply = PrefetchBuffer(
             self.link,
             self.arrivals,
             lease_s=15.0,
@@ -70,18 +70,18 @@ class Worker:
             )
             for n in numbers
         ]
-        holds = [self.supply.holds.add(self.receiver, message) for message in found]
-        self.supply.put([Arrived(self, {}, held) for held in holds])
-        self.arrivals.make_calls()
+        leases = [self.supply.leases.add(self.receiver, message) for message in found]
+        self.supply.put([BufferedMessage(self, {}, held) for held in leases])
+        self.arrivals.run_callbacks()
 
-    def hand_over(self, payload, held):
+    def deliver(self, payload, held):
         self.has.append(held)
 
     def end(self, count):
         for _ in range(count):
             held = self.has.pop(0)
-            self.supply.end(held, Ending.DONE)
-        self.arrivals.make_calls()
+            self.supply.end(held, Disposition.ACK)
+        self.arrivals.run_callbacks()
 
     def numbers(self):
         return [held.message.queue_offset for held in self.has]
@@ -109,14 +109,14 @@ def test_a_worker_that_runs_tasks_inline_regains_control_between_batches():
 
         def run(payload, held):
             ran.append(held)
-            worker.supply.end(held, Ending.DONE)
+            worker.supply.end(held, Disposition.ACK)
             if len(ran) < 100:
-                worker.supply.put([Arrived(worker, {}, held)])
+                worker.supply.put([BufferedMessage(worker, {}, held)])
 
-        worker.hand_over = run
+        worker.deliver = run
         worker.arrive(range(3))
         assert len(ran) == 3
-        assert worker.arrivals.make_calls()
+        assert worker.arrivals.run_callbacks()
         assert len(ran) == 6
         await worker.supply.close(1)
 
@@ -133,9 +133,9 @@ def test_acks_in_quick_succession_are_batched():
         woken = worker.link.woken
         worker.end(40)
         assert worker.link.woken <= woken + 2
-        await asyncio.sleep(GATHER_S / 2)
+        await asyncio.sleep(ACK_INTERVAL_S / 2)
         assert worker.receiver.done == [0]
-        await asyncio.sleep(GATHER_S)
+        await asyncio.sleep(ACK_INTERVAL_S)
         assert worker.receiver.done == list(range(41))
         await worker.supply.close(1)
 
@@ -146,8 +146,8 @@ def test_read_ahead_messages_are_released_when_a_task_is_slow():
     async def main():
         worker = Worker(prefetch=2)
         worker.arrive(range(6))
-        worker.arrive([6], times=RETURNS_MAX)
-        await asyncio.sleep(PATIENCE_S * 1.5)
+        worker.arrive([6], times=REQUEUES_MAX)
+        await asyncio.sleep(STALL_TIMEOUT_S * 1.5)
         assert worker.receiver.returned == [2, 3, 4, 5]  # in order
         worker.end(1)
         assert worker.numbers() == [1, 6]  # 6 was kept: each release counts as a delivery
@@ -159,14 +159,14 @@ def test_read_ahead_messages_are_released_when_a_task_is_slow():
 def test_messages_within_the_prefetch_limit_are_not_released():
     async def main():
         worker = Worker(prefetch=4)
-        holds = [
-            worker.supply.holds.add(
+        leases = [
+            worker.supply.leases.add(
                 worker.receiver, ReceivedMessage(topic="t", body=b"", physical_offset=n)
             )
             for n in range(4)
         ]
-        worker.supply.put([Arrived(worker, {}, held) for held in holds])
-        await asyncio.sleep(PATIENCE_S * 3)  # kombu's thread is busy running a task
+        worker.supply.put([BufferedMessage(worker, {}, held) for held in leases])
+        await asyncio.sleep(STALL_TIMEOUT_S * 3)  # kombu's thread is busy running a task
         assert worker.receiver.returned == []
         await worker.supply.close(1)
 
@@ -174,15 +174,15 @@ def test_messages_within_the_prefetch_limit_are_not_released():
 
 
 def test_read_ahead_applies_only_to_fast_tasks():
-    pace = Pace()
-    assert pace.look(10.0, 0) == 0
-    assert pace.look(10.1, 50) == 0  # an idle pool fills at once, even with slow tasks
-    assert pace.look(20.0, 52) == 1
-    assert pace.look(30.0, 62) == 0
-    assert pace.look(30.5, 112) == 25
-    assert pace.look(31.0, 10_000) == AHEAD_MAX
+    pace = ReadAhead()
+    assert pace.update(10.0, 0) == 0
+    assert pace.update(10.1, 50) == 0  # an idle pool fills at once, even with slow tasks
+    assert pace.update(20.0, 52) == 1
+    assert pace.update(30.0, 62) == 0
+    assert pace.update(30.5, 112) == 25
+    assert pace.update(31.0, 10_000) == AHEAD_MAX
     pace.restart(31.1, 10_000)
-    assert pace.look(31.2, 10_000) == 0
+    assert pace.update(31.2, 10_000) == 0
 
 
 def test_disabling_read_ahead_limits_fetching_to_the_prefetch_count():

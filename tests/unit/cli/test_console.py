@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cli.main import run
-from cli.output import print_line, print_notice, say_json, say_table
+from cli.output import print_json, print_line, print_notice, print_table
 
 ROOT = Path(__file__).resolve().parents[3]
 ODD = "[red]a\x1b[31m\x9b1mb\n"
@@ -28,13 +28,13 @@ def test_markup_and_escape_codes_are_printed_literally(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
     monkeypatch.setenv("COLUMNS", "150")
     monkeypatch.setenv("TERM", "dumb")
-    say_table(["name", "count"], [[ODD, 7]] * rows, title=ODD.strip())
+    print_table(["name", "count"], [[ODD, 7]] * rows, title=ODD.strip())
     print_line(ODD)
     print_notice(ODD)
     printed = capsys.readouterr()
     assert not set(printed.out + printed.err) & {"\x1b", "\x9b"}
     assert printed.out.count("[red]a\\x1b[31m\\x9b1mb") == rows + 2
-    say_json({"name": ODD})
+    print_json({"name": ODD})
     text = capsys.readouterr().out
     assert json.loads(text) == {"name": ODD}
     assert "\x9b" not in text
@@ -44,7 +44,7 @@ def test_a_piped_table_is_not_wrapped_or_truncated(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
-    say_table(["name", "n"], [["x" * 300, 1], ["中", 1000], [None, None]])
+    print_table(["name", "n"], [["x" * 300, 1], ["中", 1000], [None, None]])
     lines = capsys.readouterr().out.splitlines()
     assert lines[3:6] == [
         f"  {'x' * 300}       1",

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from cli.commands import doctor
 from cli.diagnosis.checks import Level, Observation, diagnose, worst
-from cli.diagnosis.collection import Examination
+from cli.diagnosis.collection import ClusterStatus
 
 NS = "ns:1"
 
@@ -26,7 +26,7 @@ def replica(number, *, silent=False, leader=False, group="broker-a", **table):
         group=group,
         address=f"h:{number}",
         table=None if silent else values,
-        asked_ms=1_700_000_000_000,
+        sampled_ms=1_700_000_000_000,
         round_trip_ms=2,
     )
 
@@ -167,7 +167,7 @@ def test_a_replica_that_denies_access_is_not_reported_as_down():
 
 def test_a_nameserver_that_denies_access_is_not_reported_as_down():
     known = {**routes(), "ns:2": None}
-    findings = diagnose(known, healthy(), {}, unwelcome={"ns:2": "no user is named"})
+    findings = diagnose(known, healthy(), {}, auth_errors={"ns:2": "no user is named"})
     [found] = [finding for finding in findings if finding.level > Level.GOOD]
     assert (found.check, found.level) == ("rights", Level.WARNING)
     assert found.text == "ns:2 does not let you look: no user is named"
@@ -222,8 +222,8 @@ def test_settings_that_could_not_be_read_are_not_reported_as_equal():
 def test_the_verdict_is_not_healthy_while_a_replica_could_not_be_checked(monkeypatch, capsys):
     async def look(*_):
         hidden = replace(replica(0, silent=True), refusal="no")
-        return Examination(nameservers=routes(), replicas=[hidden, replica(1), replica(2)])
+        return ClusterStatus(nameservers=routes(), replicas=[hidden, replica(1), replica(2)])
 
-    monkeypatch.setattr(doctor, "_look", look)
+    monkeypatch.setattr(doctor, "_run_checks", look)
     doctor.doctor(nameserver=NS)
     assert capsys.readouterr().out.splitlines()[-1].startswith("unknown: ")

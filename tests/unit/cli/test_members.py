@@ -47,7 +47,7 @@ class Group:
 
 
 def committed(change: Configuration) -> Configuration:
-    return change.placed(9, 1)
+    return change.with_index(9, 1)
 
 
 def lost(_change: Configuration) -> Configuration:

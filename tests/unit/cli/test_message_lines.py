@@ -5,11 +5,11 @@ import json
 import pytest
 
 from cli.streams.json_output import json_line
-from cli.streams.message_parser import Form
+from cli.streams.message_parser import MessageParser
 from dledger.errors import MessageRejectedError
 from dledger.message import ReceivedMessage
 
-JSON = Form(topic="new", is_json=True)
+JSON = MessageParser(topic="new", is_json=True)
 
 
 def test_json_output_of_consume_round_trips():
@@ -36,7 +36,9 @@ def test_json_fields_are_merged_with_command_options():
     line = json.dumps(
         {"body": "x", "shard_key": "s", "delay": 1.5, "keys": ["a"], "properties": {"p": "1"}}
     )
-    form = Form(topic="t", is_json=True, tag="T", keys=["b"], properties={"p": "0", "q": "2"})
+    form = MessageParser(
+        topic="t", is_json=True, tag="T", keys=["b"], properties={"p": "0", "q": "2"}
+    )
     found = form.read(line.encode())
     assert (found.shard_key, found.delay) == ("s", 1.5)
     message = found.message
@@ -48,7 +50,7 @@ def test_json_fields_are_merged_with_command_options():
 
 
 def test_a_plain_line_becomes_the_body():
-    form = Form(topic="t", tag="T", keys=["k"], properties={"p": "1"}, delay=3)
+    form = MessageParser(topic="t", tag="T", keys=["k"], properties={"p": "1"}, delay=3)
     found = form.read(b'{"body": 1}')
     assert (found.message.body, found.message.keys, found.delay) == (b'{"body": 1}', ["k"], 3)
 

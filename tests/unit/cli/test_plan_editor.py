@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.plan_builder import Wanted, make_plan, plan_text
+from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text
 from cli.cluster.plan_editor import change_plan
 from cli.errors import CommandError
 from dledger.errors import ConfigError
 
-PLAN = plan_text(make_plan(Wanted(hosts=["a", "b", "c"])))
+PLAN = plan_text(make_plan(PlanSpec(hosts=["a", "b", "c"])))
 
 
 @pytest.mark.parametrize(

@@ -12,17 +12,17 @@ import pytest
 
 from cli.commands.produce import ProduceJob, send_lines
 from cli.errors import ExitCode
-from cli.streams.message_parser import Form
+from cli.streams.message_parser import MessageParser
 from cli.streams.send_report import ProduceCounts
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
 from dledger.errors import SendFailedError
 from dledger.message import Message
 
-JOB = ProduceJob(form=Form(topic="t"), nameserver="")
+JOB = ProduceJob(form=MessageParser(topic="t"), nameserver="")
 
 
-class RefusingProducer:
+class FailingProducer:
     """A fake producer that fails every send immediately."""
 
     async def wait_room(self) -> None:
@@ -37,7 +37,7 @@ class RefusingProducer:
 def produce(data: bytes, *, keep_going: bool = False) -> ProduceCounts:
     async def main() -> ProduceCounts:
         counts = ProduceCounts()
-        producer = cast("AsyncProducer", RefusingProducer())
+        producer = cast("AsyncProducer", FailingProducer())
         job = replace(JOB, keep_going=keep_going)
         reading, writing = os.pipe()
         os.write(writing, data)
@@ -71,7 +71,7 @@ def test_a_read_error_is_not_treated_as_end_of_input() -> None:
         directory = os.open("/", os.O_RDONLY)
         try:
             source = cast("BinaryIO", SimpleNamespace(fileno=lambda: directory))
-            producer = cast("AsyncProducer", RefusingProducer())
+            producer = cast("AsyncProducer", FailingProducer())
             await send_lines(JOB, producer, source, counts, asyncio.Event())
         finally:
             os.close(directory)

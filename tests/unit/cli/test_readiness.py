@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.cluster.peer_status import PeerQuestions
+from broker.cluster.peer_status import PeerStatusClient
 from broker.monitoring.health import Health
 from cli.cluster import probe, readiness
 from cli.errors import CommandError
@@ -15,14 +15,14 @@ async def test_a_follower_is_ready_only_while_its_leader_serves(monkeypatch, is_
     async def ask(_self, _replica_id):
         return {"commitIndex": "0", "raftServing": str(is_serving).lower()}
 
-    monkeypatch.setattr(PeerQuestions, "_ask", ask)
+    monkeypatch.setattr(PeerStatusClient, "_runtime_info", ask)
     context = SimpleNamespace(
         raft=SimpleNamespace(leader_id="a", is_serving=False, applied_index=5),
         member=SimpleNamespace(is_voter=True),
         config=SimpleNamespace(replica_id="b"),
         address_of=str,
     )
-    reason = await Health(context, PeerQuestions(None, str)).why_not_ready()
+    reason = await Health(context, PeerStatusClient(None, str)).why_not_ready()
     assert (reason == "") is is_serving
 
 
@@ -30,7 +30,7 @@ def test_a_replica_that_loses_its_leader_while_it_catches_up_is_not_ready(monkey
     follower = {"raftMember": "voter", "raftLeader": "a", "raftLeaderAddress": "a"}
     tables = iter([follower, {**follower, "raftLeader": "", "appliedIndex": "7"}])
     leader = {"raftServing": "true", "commitIndex": "7"}
-    monkeypatch.setattr(probe, "look_at", lambda _: (next(tables), ""))
+    monkeypatch.setattr(probe, "try_broker_runtime", lambda _: (next(tables), ""))
     monkeypatch.setattr(probe, "broker_runtime", lambda _: leader)
     clock = SimpleNamespace(monotonic=iter(range(9)).__next__, sleep=lambda _: None)
     monkeypatch.setattr(readiness, "time", clock)

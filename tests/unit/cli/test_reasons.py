@@ -11,11 +11,11 @@ from dledger.remoting.bodies import ConnectionInfo, ConnectionList, Subscription
 from dledger.remoting.bodies.admin import ProcessQueueInfo, RunningInfo
 from dledger.remoting.bodies.backlogs import (
     Backlog,
-    MemberSeen,
+    MemberInfo,
     QueueBacklog,
-    RunOut,
     TimerInfo,
     TimerList,
+    UnackedRange,
 )
 
 NOW = 10_000_000
@@ -24,13 +24,15 @@ PLACE = MessageQueue("t", "b", 0)
 WAITS = QueueBacklog(topic="t", queue_id=0, offset_max=10, offset=4, next_ms=LONG_AGO)
 
 
-def standing(queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topic="t", timers=()):
+def consumer_status(
+    queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topic="t", timers=()
+):
     """Return the status of a consumer group with one queue.
 
     `held` maps each member to its running info, or to None if it does not respond.
     """
     held = {} if held is None else held
-    members = [MemberSeen(client_id=name, last_seen_ms=seen_ms) for name in held]
+    members = [MemberInfo(client_id=name, last_seen_ms=seen_ms) for name in held]
     wanted = {topic: SubscriptionData(topic=topic, expression=tags)}
     online = [ConnectionInfo(client_id=name) for name in held]
     return GroupStanding(
@@ -43,14 +45,16 @@ def standing(queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topi
     )
 
 
-def holds(count, *, last_ms=0):
+def assigned_info(count, *, last_ms=0):
     """Return the running info of a member that is assigned the queue."""
     info = ProcessQueueInfo(cached_count=count, last_consume_ms=last_ms)
     return RunningInfo(queues={PLACE: info})
 
 
 def popped(**changes):
-    run = RunOut(offset=4, count=2, bits="5", since_ms=LONG_AGO, until_ms=NOW + 5, client_id="c")
+    run = UnackedRange(
+        offset=4, count=2, bits="5", since_ms=LONG_AGO, until_ms=NOW + 5, client_id="c"
+    )
     return QueueBacklog(
         topic="t",
         queue_id=0,
@@ -67,48 +71,48 @@ def popped(**changes):
 FORBIDDEN = GroupConfig(name="g", consume_enable=False)
 CASES = [
     pytest.param(
-        standing(QueueBacklog(topic="t", queue_id=0, offset_max=4, offset=4)),
+        consumer_status(QueueBacklog(topic="t", queue_id=0, offset_max=4, offset=4)),
         (State.DONE, "nothing waits"),
         id="nothing",
     ),
-    pytest.param(standing(), (State.STUCK, "no member of the group is online"), id="nobody"),
+    pytest.param(consumer_status(), (State.STUCK, "no member of the group is online"), id="nobody"),
     pytest.param(
-        standing(held={"c": holds(3, last_ms=NOW - 1000)}),
+        consumer_status(held={"c": assigned_info(3, last_ms=NOW - 1000)}),
         (State.MOVING, "being processed since <9999000> by c"),
         id="at work",
     ),
     pytest.param(
-        standing(held={"c": holds(3)}),
+        consumer_status(held={"c": assigned_info(3)}),
         (State.STUCK, "being processed since <9400000> by c"),
         id="at work for long",
     ),
     pytest.param(
-        standing(held={"c": holds(0)}),
+        consumer_status(held={"c": assigned_info(0)}),
         (State.STUCK, "c has this queue but has not fetched the message"),
         id="not fetched",
     ),
     pytest.param(
-        standing(held={"c": RunningInfo()}),
+        consumer_status(held={"c": RunningInfo()}),
         (State.STUCK, "no member owns this queue, though one is online"),
         id="unowned",
     ),
     pytest.param(
-        standing(held={"c": None}, seen_ms=NOW - 90_000),
+        consumer_status(held={"c": None}, seen_ms=NOW - 90_000),
         (State.STUCK, "no member reads this queue; c is silent since <9910000>"),
         id="silent",
     ),
     pytest.param(
-        standing(held={"c": RunningInfo()}, topic="other"),
+        consumer_status(held={"c": RunningInfo()}, topic="other"),
         (State.STUCK, "no member that is online subscribes to this topic"),
         id="other topic",
     ),
     pytest.param(
-        standing(held={"c": holds(1)}, config=FORBIDDEN),
+        consumer_status(held={"c": assigned_info(1)}, config=FORBIDDEN),
         (State.STUCK, "this group is not allowed to consume"),
         id="forbidden",
     ),
     pytest.param(
-        standing(popped(), held={"c": None}),
+        consumer_status(popped(), held={"c": None}),
         (
             State.STUCK,
             (
@@ -161,41 +165,41 @@ def test_the_outcome_of_a_message_is_explained():
     def text(group, seen, asked=None):
         return Reasons(group).of_message(asked or message(), seen).say(moment)
 
-    assert text(standing(held={"c": holds(0)}), view(passed=True)) == "consumed"
-    assert text(standing(), view(passed=True)) == "passed: consumed, or left out by its tag"
-    assert text(standing(timers=[timer]), view(passed=True)) == (
+    assert text(consumer_status(held={"c": assigned_info(0)}), view(passed=True)) == "consumed"
+    assert text(consumer_status(), view(passed=True)) == "passed: consumed, or left out by its tag"
+    assert text(consumer_status(timers=[timer]), view(passed=True)) == (
         "failed 7 times, and comes again at <7>"
     )
-    assert text(standing(), view(letters=[message()])) == (
+    assert text(consumer_status(), view(letters=[message()])) == (
         "among the dead letters since <5>; it failed too often, or was given up"
     )
-    assert text(standing(held={"c": holds(0)}, tags="a || b"), view(passed=True)) == (
-        "left out: the group wants a || b only, and its tag is none"
-    )
-    assert text(standing(), view(), message(6)) == (
+    assert text(
+        consumer_status(held={"c": assigned_info(0)}, tags="a || b"), view(passed=True)
+    ) == ("left out: the group wants a || b only, and its tag is none")
+    assert text(consumer_status(), view(), message(6)) == (
         "2 messages are before it in its queue, and the first of them: "
         "no member of the group is online"
     )
-    assert text(standing(popped()), view(), message(5)) == (
+    assert text(consumer_status(popped()), view(), message(5)) == (
         "consumed; earlier messages of its queue are not done yet"
     )
-    assert text(standing(popped()), view(), message(6)).startswith("being processed since")
+    assert text(consumer_status(popped()), view(), message(6)).startswith("being processed since")
 
 
 def test_user_text_is_not_interpreted_as_a_format_field():
     hostile = "{since}{0}<b>"
-    reason = Reasons(standing(held={hostile: holds(0)})).of_queue("b", WAITS)
+    reason = Reasons(consumer_status(held={hostile: assigned_info(0)})).of_queue("b", WAITS)
     assert reason.say(moment).startswith(hostile)
     assert [value for _, value in reason.pieces() if value is not None] == [hostile]
 
 
 def test_timestamp_fields_have_their_own_type():
-    reason = Reasons(standing(held={"c": holds(3)})).of_queue("b", WAITS)
+    reason = Reasons(consumer_status(held={"c": assigned_info(3)})).of_queue("b", WAITS)
     assert isinstance(reason.fields["since"], At)
 
 
 def test_a_dead_letter_shows_the_reason_given_by_its_consumer():
     letter = message(DL_RETRY_REASON="the card has expired")
-    assert Reasons(standing()).of_message(message(), view(letters=[letter])).say(moment) == (
+    assert Reasons(consumer_status()).of_message(message(), view(letters=[letter])).say(moment) == (
         "among the dead letters since <5>; its consumer said: the card has expired"
     )

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from cli.commands import acl, service
-from cli.commands.acl import read_refusals, still_missing
+from cli.commands.acl import read_denials, still_missing
 from dledger.access.policies import Action, make_rule
 
 LOG = """\
@@ -25,7 +25,7 @@ a line of something else
 
 
 def test_minimal_rules_are_derived_and_other_denials_are_listed():
-    missing, others = still_missing(read_refusals(LOG), {"ann": []})
+    missing, others = still_missing(read_denials(LOG), {"ann": []})
     assert missing == {"ann": {"Topic:bills": {Action.PUB}, "Topic:orders": {Action.SUB}}}
     [nobody] = others
     assert (nobody.user, nobody.source, nobody.last) == (
@@ -37,11 +37,11 @@ def test_minimal_rules_are_derived_and_other_denials_are_listed():
 
 def test_permissions_granted_since_the_denial_are_not_missing():
     rules = [make_rule("Topic:*", ["Sub"]), make_rule("Topic:bills", ["Pub"])]
-    assert still_missing(read_refusals(LOG), {"ann": rules})[0] == {}
+    assert still_missing(read_denials(LOG), {"ann": rules})[0] == {}
 
 
 def test_a_deleted_user_needs_no_rules():
-    missing, others = still_missing(read_refusals(LOG), {})
+    missing, others = still_missing(read_denials(LOG), {})
     assert missing == {}
     assert {each.user for each in others} == {"ann", "(nobody)"}
 
@@ -59,7 +59,7 @@ def test_audit_logs_in_custom_data_directories_are_found(tmp_path, monkeypatch):
         ),
     )
     monkeypatch.setattr(acl, "find_plan", lambda: tmp_path)
-    monkeypatch.setattr(acl, "hosts_plan", lambda _path: plan)
+    monkeypatch.setattr(acl, "read_plan", lambda _path: plan)
     monkeypatch.setattr(acl, "DEFAULT_DATA", tmp_path / "absent")
     assert acl._own_logs() == [usual, own]
 
@@ -72,6 +72,6 @@ def test_secret_files_become_readable_only_by_the_service_user(tmp_path, monkeyp
     monkeypatch.setattr(service.shutil, "chown", lambda path, user: owners.append((path, user)))
     monkeypatch.setattr("cli.cluster.security_files.secret_files", lambda _plan: [secret])
     monkeypatch.setattr(service, "has_state_directory", lambda _path: True)
-    service._hand_over_files(SimpleNamespace(data_directory=tmp_path), "dledger")
+    service._chown_files(SimpleNamespace(data_directory=tmp_path), "dledger")
     assert owners == [(secret, "dledger")]
     assert secret.stat().st_mode & 0o777 == 0o600

@@ -24,10 +24,10 @@ from dledger.runtime.logs import LOG_BYTES_MAX
 from tests.support.waiting import DEADLINE_S
 
 # A standard library module that runs until it receives a signal.
-STAYS = "http.server"
+LONG_RUNNING_MODULE = "http.server"
 
 
-def plan_in(directory: Path, module: str = STAYS, *more: str) -> ProcessPlan:
+def plan_in(directory: Path, module: str = LONG_RUNNING_MODULE, *more: str) -> ProcessPlan:
     return ProcessPlan(
         name="one",
         module=module,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.plan_builder import Wanted, make_plan, plan_text
+from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text
 from cli.cluster.systemd_units import UnitSettings, unit_files
 from cli.main import run
 
@@ -76,7 +76,7 @@ def test_install_with_root_writes_units_plan_and_links(
     if shutil.which("systemctl") is None:
         pytest.skip("systemd is not installed")
     monkeypatch.chdir(tmp_path)
-    Path("dledger.toml").write_text(plan_text(make_plan(Wanted(hosts=["127.0.0.1"]))))
+    Path("dledger.toml").write_text(plan_text(make_plan(PlanSpec(hosts=["127.0.0.1"]))))
     root = tmp_path / "root"
     assert run(["service", "install", "--root", str(root), "--user", "mq"]) == 0
     assert run(["service", "install", "--root", str(root)]) == 0
@@ -101,7 +101,7 @@ def test_an_edited_plan_is_not_overwritten(
     root = tmp_path / "root"
     own, installed = Path("dledger.toml"), root / "etc/dledger/dledger.toml"
     install = ["service", "install", "--root", str(root)]
-    first = plan_text(make_plan(Wanted(hosts=["127.0.0.1"])))
+    first = plan_text(make_plan(PlanSpec(hosts=["127.0.0.1"])))
     own.write_text(first)
     assert run(install) == 0
     own.write_text(first + "# a change where it was made\n")

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from dledger.client.consumer.ack_batcher import UNDER_WAY_MAX, AckBatches, settle
-from dledger.codes import EXT_PATIENCE_MS, RequestCode, ResponseCode
+from dledger.client.consumer.ack_batcher import IN_FLIGHT_MAX, AckBatcher, call_with_handle
+from dledger.codes import EXT_LINGER_MS, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, ReceiptHandleError, RequestTimeoutError
 from dledger.message import NORMAL_MARK, ReceiptHandle, decode_receipt
 from dledger.remoting.bodies.pop import decode_batch_ack
@@ -45,7 +45,9 @@ def test_a_stale_handle_error_is_not_definite_after_an_unknown_attempt():
 
     async def main():
         with pytest.raises(ReceiptHandleError) as found:
-            await settle(Unsure(), handle(7), RequestCode.CHANGE_MESSAGE_INVISIBLETIME, None)
+            await call_with_handle(
+                Unsure(), handle(7), RequestCode.CHANGE_MESSAGE_INVISIBLETIME, None
+            )
         assert not found.value.definite
 
     run_virtual(main())
@@ -65,7 +67,7 @@ async def ack_all(acks, offsets):
 def test_a_single_ack_is_sent_alone_and_concurrent_acks_are_batched():
     async def main():
         session = Session()
-        acks = AckBatches(session, "g")
+        acks = AckBatcher(session, "g")
         await acks.ack(handle(7), "t")
         assert await ack_all(acks, range(20)) == [None] * 20
         assert session.requests == [[7], list(range(20))]
@@ -76,14 +78,14 @@ def test_a_single_ack_is_sent_alone_and_concurrent_acks_are_batched():
 def test_acks_beyond_the_in_flight_limit_join_the_next_batch():
     async def main():
         session = Session()
-        acks = AckBatches(session, "g")
+        acks = AckBatcher(session, "g")
         tasks = []
         for offset in range(10):
             tasks.append(asyncio.ensure_future(acks.ack(handle(offset), "t")))
             await asyncio.sleep(0.00001)
         await asyncio.gather(*tasks)
-        assert len(session.requests) == UNDER_WAY_MAX + 1
-        assert session.requests[-1] == list(range(UNDER_WAY_MAX, 10))
+        assert len(session.requests) == IN_FLIGHT_MAX + 1
+        assert session.requests[-1] == list(range(IN_FLIGHT_MAX, 10))
 
     run_virtual(main())
 
@@ -91,7 +93,7 @@ def test_acks_beyond_the_in_flight_limit_join_the_next_batch():
 def test_a_stale_handle_fails_alone():
     async def main():
         session = Session(stale=[3])
-        results = await ack_all(AckBatches(session, "g"), range(5))
+        results = await ack_all(AckBatcher(session, "g"), range(5))
         assert [type(result) for result in results] == [
             ReceiptHandleError if offset == 3 else type(None) for offset in range(5)
         ]
@@ -103,7 +105,7 @@ def test_ack_all_returns_a_result_per_handle():
     async def main():
         code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
         for error in (None, BrokerResponseError(code, "what?")):
-            acks = AckBatches(Session(stale=[3], error=error), "g")
+            acks = AckBatcher(Session(stale=[3], error=error), "g")
             for _ in range(2):  # the second pass knows whether batches are supported
                 results = await acks.ack_all([(handle(offset), "t") for offset in range(5)])
                 assert [type(result) for result in results] == [
@@ -117,11 +119,11 @@ def test_immediate_acks_do_not_queue_behind_acks_with_a_grace_period():
     class Patient(Session):
         async def call_leader(self, broker_name, code, header=None, body=b""):
             if isinstance(header, dict):
-                await asyncio.sleep(int(header[EXT_PATIENCE_MS]) / 1000)
+                await asyncio.sleep(int(header[EXT_LINGER_MS]) / 1000)
             await super().call_leader(broker_name, code, header, body)
 
     async def main():
-        acks, loop = AckBatches(Patient(), "g"), asyncio.get_running_loop()
+        acks, loop = AckBatcher(Patient(), "g"), asyncio.get_running_loop()
         patient = []
         for start in range(0, 50, 10):
             handles = [(handle(start + place), "t") for place in range(10)]
@@ -139,7 +141,7 @@ def test_batch_acks_are_tried_only_once_on_a_broker_without_support():
     async def main():
         code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
         session = Session(error=BrokerResponseError(code, "what?"))
-        acks = AckBatches(session, "g")
+        acks = AckBatcher(session, "g")
         for _ in range(2):
             assert await ack_all(acks, range(3)) == [None] * 3
         assert session.requests == [[0, 1, 2], [0], [1], [2], [0], [1], [2]]
@@ -158,7 +160,7 @@ def test_batch_acks_are_tried_only_once_on_a_broker_without_support():
 def test_a_request_level_error_fails_every_ack_in_the_batch(error):
     async def main():
         session = Session(error=error)
-        results = await ack_all(AckBatches(session, "g"), range(3))
+        results = await ack_all(AckBatcher(session, "g"), range(3))
         assert results == [error] * 3
         assert len(session.requests) == 1
 
@@ -168,7 +170,7 @@ def test_a_request_level_error_fails_every_ack_in_the_batch(error):
 def test_cancelling_one_ack_does_not_affect_the_others():
     async def main():
         session = Session()
-        acks = AckBatches(session, "g")
+        acks = AckBatcher(session, "g")
         tasks = [asyncio.ensure_future(acks.ack(handle(offset), "t")) for offset in range(3)]
         await asyncio.sleep(0.0005)
         tasks[1].cancel()

@@ -10,7 +10,7 @@ import pytest
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import (
     Pending,
-    TopicLines,
+    TopicAccumulator,
     encode_elements,
     put_back,
     share_count,
@@ -45,7 +45,7 @@ def encode(message: Message, **settings: int) -> Pending:
     try:
         maker = encoder(**settings)
         item = maker.encode(message, loop.create_future())
-        maker.give_keys([item])
+        maker.assign_keys([item])
         return item
     finally:
         loop.close()
@@ -97,7 +97,7 @@ def test_explicit_batches_share_a_request_and_count_by_message() -> None:
 
 
 def test_the_shared_buffer_counts_messages_and_keeps_explicit_batches_whole() -> None:
-    topic = TopicLines("t")
+    topic = TopicAccumulator("t")
     for _ in range(7):
         topic.place(user_batch(100), None, None)
     assert topic.waiting == 700

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.fan_out import fan_out
 from dledger.errors import ConnectFailedError, PartlyDoneError, RequestTimeoutError
 
 
@@ -20,7 +20,7 @@ def change(failures: dict[str, Exception]) -> dict[str, str]:
         return place.upper()
 
     try:
-        return asyncio.run(everywhere(["a", "b", "c"], make))
+        return asyncio.run(fan_out(["a", "b", "c"], make))
     finally:
         assert sorted({*done, *failures}) == ["a", "b", "c"], "each was tried"
 

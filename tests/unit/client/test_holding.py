@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dledger.client.consumer.lease_renewal import Ending, Holds
+from dledger.client.consumer.lease_renewal import Disposition, LeaseManager
 from dledger.errors import ReceiptHandleError, RequestTimeoutError
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
@@ -15,30 +15,30 @@ class Receiver:
 
     def __init__(self, group="g"):
         self.group = group
-        self.told = []
+        self.calls = []
         self.errors = []
 
-    async def _tell(self, *what):
+    async def _record(self, *what):
         await asyncio.sleep(0.001)
         if self.errors and (error := self.errors.pop(0)) is not None:
             raise error
-        self.told.append(what)
+        self.calls.append(what)
 
     async def ack(self, message):
-        await self._tell("ack", message.queue_id)
+        await self._record("ack", message.queue_id)
 
     async def ack_all(self, messages, *, patience_s):
         await asyncio.sleep(0.001)
         errors = [self.errors.pop(0) if self.errors else None for _ in messages]
         done = [m.queue_id for m, error in zip(messages, errors, strict=True) if error is None]
-        self.told.append(("together", *done))
+        self.calls.append(("together", *done))
         return errors
 
     async def reject(self, message, reason=""):
-        await self._tell("reject", message.queue_id)
+        await self._record("reject", message.queue_id)
 
     async def change_invisible_duration(self, message, seconds):
-        await self._tell(seconds, message.queue_id)
+        await self._record(seconds, message.queue_id)
 
 
 def message(delivery=1, offset=5):
@@ -50,14 +50,14 @@ def message(delivery=1, offset=5):
 
 def test_a_lease_is_renewed_until_the_message_is_acked():
     async def main():
-        receiver, holds = Receiver(), Holds(LEASE_S)
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
         held = holds.add(receiver, message())
         await asyncio.sleep(LEASE_S * 2)
-        prolonged = len(receiver.told)
+        prolonged = len(receiver.calls)
         assert prolonged >= 4
         await holds.acknowledge(held)
         await asyncio.sleep(LEASE_S)
-        assert receiver.told[prolonged:] == [("ack", 1)]
+        assert receiver.calls[prolonged:] == [("ack", 1)]
         assert len(holds) == 0
         await holds.close(1)
 
@@ -66,10 +66,10 @@ def test_a_lease_is_renewed_until_the_message_is_acked():
 
 def test_an_ack_is_retried_until_it_succeeds():
     async def main():
-        receiver, holds = Receiver(), Holds(LEASE_S)
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
         receiver.errors = [RequestTimeoutError("no leader")] * 5
         await holds.acknowledge(holds.add(receiver, message()))
-        assert receiver.told == [("ack", 1)]
+        assert receiver.calls == [("ack", 1)]
         await holds.close(1)
 
     run_virtual(main())
@@ -77,16 +77,16 @@ def test_an_ack_is_retried_until_it_succeeds():
 
 def test_acks_are_batched_and_a_failed_ack_is_retried_alone():
     async def main():
-        receiver, holds = Receiver(), Holds(LEASE_S)
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
         held = [holds.add(receiver, message(n, offset=n)) for n in range(4)]
         receiver.errors = [
             None,
             RequestTimeoutError("no leader"),
         ]  # the first entry is for the released message
-        holds.end(held[0], Ending.AGAIN)
+        holds.end(held[0], Disposition.REQUEUE)
         holds.end_processed(held)
-        await holds.settle()
-        assert sorted(receiver.told, key=str) == [("ack", 1), ("together", 2, 3), (0, 0)]
+        await holds.flush()
+        assert sorted(receiver.calls, key=str) == [("ack", 1), ("together", 2, 3), (0, 0)]
         assert len(holds) == 0
         await holds.close(1)
 
@@ -95,13 +95,13 @@ def test_acks_are_batched_and_a_failed_ack_is_retried_alone():
 
 def test_a_running_task_whose_handle_was_lost_is_not_run_again():
     async def main():
-        receiver, holds = Receiver(), Holds(LEASE_S)
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
         running = holds.add(receiver, message())
         receiver.errors = [ReceiptHandleError("prolonged, but nobody knows by which handle")]
         await asyncio.sleep(LEASE_S)
         assert holds.add(receiver, message(delivery=2)) is None
         await holds.acknowledge(running)
-        assert receiver.told[-1] == ("ack", 2)
+        assert receiver.calls[-1] == ("ack", 2)
         await holds.close(1)
 
     run_virtual(main())
@@ -109,12 +109,12 @@ def test_a_running_task_whose_handle_was_lost_is_not_run_again():
 
 def test_a_finished_task_whose_handle_was_lost_is_acked_on_redelivery():
     async def main():
-        receiver, holds = Receiver(), Holds(LEASE_S)
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
         receiver.errors = [ReceiptHandleError("too late")]
         await holds.acknowledge(holds.add(receiver, message()))
         assert holds.add(receiver, message(delivery=2)) is None
-        await holds.settle()
-        assert receiver.told == [("ack", 2)]
+        await holds.flush()
+        assert receiver.calls == [("ack", 2)]
         # After the ack, a message at the same offset counts as new.
         assert holds.add(receiver, message(delivery=3)) is not None
         await holds.close(1)
@@ -124,22 +124,22 @@ def test_a_finished_task_whose_handle_was_lost_is_acked_on_redelivery():
 
 def test_a_released_message_is_delivered_again():
     async def main():
-        receiver, holds = Receiver(), Holds(LEASE_S)
-        holds.end(holds.add(receiver, message()), Ending.AGAIN)
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
+        holds.end(holds.add(receiver, message()), Disposition.REQUEUE)
         assert holds.add(receiver, message(delivery=2)) is not None
         await holds.close(1)
-        assert sorted(receiver.told) == [(0, 1), (0, 2)]
+        assert sorted(receiver.calls) == [(0, 1), (0, 2)]
 
     run_virtual(main())
 
 
 def test_leases_are_tracked_per_consumer_group():
     async def main():
-        one, other, holds = Receiver("one"), Receiver("other"), Holds(LEASE_S)
+        one, other, holds = Receiver("one"), Receiver("other"), LeaseManager(LEASE_S)
         held = [holds.add(receiver, message()) for receiver in (one, other)]
         for each in held:
             await holds.acknowledge(each)
-        assert one.told == other.told == [("ack", 1)]
+        assert one.calls == other.calls == [("ack", 1)]
         await holds.close(1)
 
     run_virtual(main())

@@ -3,8 +3,8 @@
 import pytest
 
 from dledger.client.cluster.routes import parse_order, topic_route
-from dledger.client.producer.accumulator import Lane, TopicLines
-from dledger.client.producer.sender import NO_ANSWER_S, Isolation, isolation_s
+from dledger.client.producer.accumulator import QueueBuffer, TopicAccumulator
+from dledger.client.producer.sender import NO_RESPONSE_S, Isolation, isolation_s
 from dledger.errors import RemoteProtocolError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import BrokerData, QueueData, TopicRouteData
@@ -24,7 +24,7 @@ def route(order="", groups=("broker-a", "broker-b")):
 def test_isolation_time_grows_with_latency():
     waits = [isolation_s(took_s) for took_s in (0.0, 0.5, 0.55, 1.0, 2.0, 3.0, 20.0)]
     assert waits == [0, 0, 2, 5, 6, 10, 30]
-    assert isolation_s(NO_ANSWER_S) == 10
+    assert isolation_s(NO_RESPONSE_S) == 10
 
 
 def test_isolation_ends_after_its_duration_or_a_fast_response():
@@ -40,37 +40,37 @@ def test_isolation_ends_after_its_duration_or_a_fast_response():
 
 
 def test_selection_prefers_healthy_broker_groups_and_falls_back_to_any():
-    lines = TopicLines("t")
+    lines = TopicAccumulator("t")
     lines.use(route())
 
     def names(*conditions):
-        return {lane.queue.broker_name for lane in lines.free_lanes(99, *conditions)}
+        return {buffer.queue.broker_name for buffer in lines.idle_buffers(99, *conditions)}
 
     assert names(lambda name: name == "broker-b", lambda name: True) == {"broker-b"}
     assert names(lambda name: False, lambda name: name == "broker-a") == {"broker-a"}
     assert names(lambda name: False, lambda name: False) == {"broker-a", "broker-b"}
-    busy: list[Lane] = lines.free_lanes(99, lambda name: name == "broker-b")
-    for lane in busy:
-        lane.busy = True
+    busy: list[QueueBuffer] = lines.idle_buffers(99, lambda name: name == "broker-b")
+    for buffer in busy:
+        buffer.busy = True
     assert names(lambda name: name == "broker-b", lambda name: True) == set()
 
 
 def test_idle_queues_are_selected_round_robin_up_to_the_limit():
-    lines = TopicLines("t")
+    lines = TopicAccumulator("t")
     lines.use(route())
-    every = lines.free_lanes(99)
+    every = lines.idle_buffers(99)
     assert len(every) == 4
-    assert lines.free_lanes(3) == every[:3]
-    lines.turn_taken(every[0])
+    assert lines.idle_buffers(3) == every[:3]
+    lines.advance_past(every[0])
     every[0].busy = every[2].busy = True
-    assert lines.free_lanes(3) == [every[1], every[3]]
+    assert lines.idle_buffers(3) == [every[1], every[3]]
     lines.settled(every[0])
-    assert lines.free_lanes(3) == [every[1], every[3], every[0]]
-    assert lines.free_lanes(1) == [every[1]]
+    assert lines.idle_buffers(3) == [every[1], every[3], every[0]]
+    assert lines.idle_buffers(1) == [every[1]]
 
 
 def test_selection_cost_is_independent_of_the_queue_count():
-    lines = TopicLines("t")
+    lines = TopicAccumulator("t")
     count = 10_000
     lines.use(route(f"broker-a:{count};broker-b:{count}"))
     asked = []
@@ -81,7 +81,7 @@ def test_selection_cost_is_independent_of_the_queue_count():
 
     looked_at = 0
 
-    class CountedLane(Lane):
+    class CountedLane(QueueBuffer):
         @property
         def busy(self):
             nonlocal looked_at
@@ -93,28 +93,28 @@ def test_selection_cost_is_independent_of_the_queue_count():
             pass
 
     for place, queue in enumerate(lines._publish.queues):
-        lines._publish_lanes[place] = CountedLane(queue)
-    assert len(lines.free_lanes(5, is_fit)) == 5
+        lines._publish_buffers[place] = CountedLane(queue)
+    assert len(lines.idle_buffers(5, is_fit)) == 5
     assert sorted(asked) == ["broker-a", "broker-b"]
     assert looked_at == 5
 
 
 def test_a_queue_buffer_with_pinned_messages_is_ready_only_when_idle():
-    lines = TopicLines("t")
+    lines = TopicAccumulator("t")
     lines.use(route())
     queue = lines.choose(None, None)
     first, second = object(), object()
     lines._pin(first, queue)
-    [lane] = lines.take_ready()
+    [buffer] = lines.take_ready()
     assert lines.take_ready() == []
-    lane.busy = True
-    lane.waiting.clear()  # as if in flight
+    buffer.busy = True
+    buffer.waiting.clear()  # as if in flight
     lines._pin(second, queue)
     assert lines.take_ready() == []
-    lines.put_back(lane, [first])
-    lines.settled(lane)
-    assert lines.take_ready() == [lane]
-    assert list(lane.waiting) == [first, second]
+    lines.put_back(buffer, [first])
+    lines.settled(buffer)
+    assert lines.take_ready() == [buffer]
+    assert list(buffer.waiting) == [first, second]
 
 
 def test_an_order_topic_keeps_its_queues_whichever_broker_groups_are_up():

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dledger.client.cluster.routes import FAILED_FOR_MS, LeaderBook
+from dledger.client.cluster.routes import FAILED_FOR_MS, LeaderState
 
 A, B, C = "10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"
 
 
-def book() -> LeaderBook:
-    made = LeaderBook("broker-a")
+def book() -> LeaderState:
+    made = LeaderState("broker-a")
     made.registered(A, [A, B, C], 0)
     return made
 

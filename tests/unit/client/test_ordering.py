@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from dledger.client.consumer.ordering import OrderedLine
+from dledger.client.consumer.ordering import OrderedBuffer
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.model import MessageQueue
 
@@ -17,7 +17,7 @@ class Item:
 
 def line(held=lambda _queue: True):
     window = ProcessQueue(QUEUE, 0, messages_max=10, bytes_max=1000)
-    return OrderedLine(held), window, [Item(window, number) for number in range(4)]
+    return OrderedBuffer(held), window, [Item(window, number) for number in range(4)]
 
 
 def test_messages_are_delivered_one_at_a_time_in_order():
@@ -26,9 +26,9 @@ def test_messages_are_delivered_one_at_a_time_in_order():
     assert ordered.offer(window, items[2:]) is None
     for here, following in zip(items, [*items[1:], None], strict=True):
         assert ordered.take(here)
-        assert ordered.is_in_hand(QUEUE)
+        assert ordered.has_unacked(QUEUE)
         assert ordered.finish(here) is following
-    assert not ordered.is_in_hand(QUEUE)
+    assert not ordered.has_unacked(QUEUE)
     more = Item(window, 9)
     assert ordered.offer(window, [more]) is more
 
@@ -38,7 +38,7 @@ def test_a_failed_message_blocks_later_messages():
     assert ordered.offer(window, items) is items[0]
     assert ordered.take(items[0])
     ordered.fail(items[0])
-    assert not ordered.is_in_hand(QUEUE)
+    assert not ordered.has_unacked(QUEUE)
     assert ordered.offer(window, []) is None
     assert ordered.take(items[0])
     assert ordered.finish(items[0]) is items[1]
@@ -61,6 +61,6 @@ def test_dropping_a_process_queue_keeps_only_the_unacked_message():
     ordered.take(items[0])
     window.dropped = True
     ordered.forget(window)
-    assert ordered.is_in_hand(QUEUE)
+    assert ordered.has_unacked(QUEUE)
     assert ordered.finish(items[0]) is None
-    assert not ordered.is_in_hand(QUEUE)
+    assert not ordered.has_unacked(QUEUE)

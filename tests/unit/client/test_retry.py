@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dledger.client.retry import Step, backoff_s, judge
+from dledger.client.retry import Step, backoff_s, classify_error
 from dledger.errors import (
     BrokerResponseError,
     ConnectFailedError,
@@ -41,7 +41,7 @@ from dledger.errors import (
 def test_an_error_determines_the_next_step_and_whether_it_is_definite(
     error: DLedgerError, step: Step, definite: bool
 ) -> None:
-    verdict = judge(error)
+    verdict = classify_error(error)
     assert verdict.step is step
     assert verdict.definite is definite
 

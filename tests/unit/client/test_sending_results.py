@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from dledger.client.producer.producer import Sending
+from dledger.client.producer.producer import CoroutineSendFuture
 
 
 def soon(value=5):
     loop = asyncio.get_running_loop()
-    future = Sending(loop=loop)
+    future = CoroutineSendFuture(loop=loop)
     if isinstance(value, Exception):
         loop.call_soon(future.set_exception, value)
     else:
@@ -57,14 +57,14 @@ async def test_a_task_of_the_send_future_propagates_errors_and_cancellation():
     with pytest.raises(ValueError, match="no"):
         await asyncio.create_task(soon(ValueError("no")))
     assert await asyncio.gather(soon(1), asyncio.create_task(soon(2)), soon(3)) == [1, 2, 3]
-    under_way = Sending(loop=asyncio.get_running_loop())
+    under_way = CoroutineSendFuture(loop=asyncio.get_running_loop())
     task = asyncio.create_task(under_way)
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     assert under_way.cancelled()
-    early = asyncio.create_task(Sending(loop=asyncio.get_running_loop()))
+    early = asyncio.create_task(CoroutineSendFuture(loop=asyncio.get_running_loop()))
     early.cancel()
     with pytest.raises(asyncio.CancelledError):
         await early

@@ -94,7 +94,7 @@ QUEUES = [MessageQueue("t", name, number) for name in ("a", "b") for number in r
         ({}, "at least one topic"),
         ({"t": None}, "must be text"),
         ({"t": ["a", "b"]}, "must be text"),
-        ({5: "*"}, "the topic name is text, not int"),
+        ({5: "*"}, "the topic name must be a string, not int"),
     ],
 )
 @pytest.mark.parametrize("kind", [AsyncPushConsumer, AsyncSimpleConsumer])
@@ -107,7 +107,7 @@ def test_invalid_subscriptions_raise_a_descriptive_error(
 
 @pytest.mark.parametrize("fields", [{"keys": [42]}, {"keys": 42}, {"keys": [None]}, {"tags": 5}])
 def test_non_string_keys_and_tags_raise_a_descriptive_error(fields: Any) -> None:
-    with pytest.raises(MessageRejectedError, match="is text, not"):
+    with pytest.raises(MessageRejectedError, match="must be a string, not"):
         message_properties(Message("t", b"", **fields))
 
 
@@ -166,9 +166,9 @@ def test_the_route_cache_reports_whether_a_route_changed() -> None:
     cache = RouteCache()
     assert cache.update(topic_route("t", route_data()), 0)
     assert not cache.update(topic_route("t", route_data()), 0)
-    assert cache.book("a").leader == "h:1"
+    assert cache.leader_state("a").leader == "h:1"
     assert cache.update(topic_route("t", route_data(addresses={0: "h:2", 1: "h:1"})), 0)
-    assert cache.book("a").leader == "h:2"
+    assert cache.leader_state("a").leader == "h:2"
     assert cache.broker_names(["t", "unknown"]) == ["a"]
     assert cache.topics == ["t"]
 

@@ -5,12 +5,12 @@ import time
 
 import pytest
 
-from dledger.client.sync.primitives import Busy, Gate, Line, Room
+from dledger.client.sync.primitives import ActivityCounter, BlockingQueue, OneShotEvent, Semaphore
 from dledger.runtime.daemon_thread import DaemonThread
 
 
 def test_the_semaphore_limits_concurrency_and_wakes_all_waiters():
-    room = Room(3)
+    room = Semaphore(3)
     inside = most = 0
     counting = threading.Lock()
 
@@ -24,7 +24,7 @@ def test_the_semaphore_limits_concurrency_and_wakes_all_waiters():
             time.sleep(0)
             with counting:
                 inside -= 1
-            room.give_back()
+            room.release()
 
     threads = [threading.Thread(target=work) for _ in range(8)]
     for thread in threads:
@@ -37,21 +37,21 @@ def test_the_semaphore_limits_concurrency_and_wakes_all_waiters():
 
 
 def test_an_interrupted_acquire_does_not_leak_a_permit(monkeypatch):
-    room = Room(1)
+    room = Semaphore(1)
     room.take()
 
     def interrupted(self, timeout_s=None):
-        room.give_back()  # released at the moment of the interrupt
+        room.release()  # released at the moment of the interrupt
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Gate, "wait", interrupted)
+    monkeypatch.setattr(OneShotEvent, "wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
         room.take()
     assert room.take_nowait()
 
 
 def test_wait_idle_returns_when_all_work_has_ended():
-    busy = Busy()
+    busy = ActivityCounter()
     busy.wait_idle(0)
     first, second = busy.begin(), busy.begin()
     busy.wait_idle(0.01)
@@ -74,7 +74,7 @@ def test_a_daemon_thread_reports_whether_it_is_current_and_alive():
 
 
 def test_an_interrupted_put_does_not_block_a_put_from_the_signal_handler(monkeypatch):
-    line, taken = Line(), []
+    line, taken = BlockingQueue(), []
     taker = threading.Thread(target=lambda: taken.extend(iter(line.take, None)), daemon=True)
     taker.start()
     with monkeypatch.context() as patch:

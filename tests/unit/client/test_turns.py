@@ -6,12 +6,12 @@ import asyncio
 import functools
 import itertools
 
-from dledger.client.producer.sender import LOOP_TURNS, Turns
+from dledger.client.producer.sender import PACING_ITERATIONS, ResponsePacer
 
 
 def test_calls_run_in_order_several_loop_iterations_apart() -> None:
     async def main() -> list[tuple[str, int]]:
-        turns, turn = Turns(), 0
+        turns, turn = ResponsePacer(), 0
         called: list[tuple[str, int]] = []
 
         def note(name: str) -> None:
@@ -23,7 +23,7 @@ def test_calls_run_in_order_several_loop_iterations_apart() -> None:
         while len(called) < 3:
             turn += 1
             await asyncio.sleep(0)
-        for _ in range(LOOP_TURNS):
+        for _ in range(PACING_ITERATIONS):
             turn += 1
             await asyncio.sleep(0)
         turns.call(functools.partial(note, "d"))
@@ -33,4 +33,4 @@ def test_calls_run_in_order_several_loop_iterations_apart() -> None:
     called = asyncio.run(main())
     assert [name for name, _ in called] == ["a", "b", "c", "d"]
     times = [turn for _, turn in called]
-    assert all(second - first >= LOOP_TURNS for first, second in itertools.pairwise(times))
+    assert all(second - first >= PACING_ITERATIONS for first, second in itertools.pairwise(times))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from cli.cluster.plan_builder import Wanted, make_plan, plan_text
+from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text
 from cli.main import app
 
 yaml = pytest.importorskip("yaml")
@@ -38,12 +38,12 @@ def containers() -> list[dict[str, Any]]:
 
 
 def test_deployed_plans_match_the_generated_plans() -> None:
-    wanted = Wanted(
+    wanted = PlanSpec(
         hosts=[f"broker-a-{number}" for number in range(3)],
         nameserver_hosts=[f"nameserver-{number}" for number in range(2)],
     )
     assert (DEPLOY / "compose.toml").read_text() == plan_text(make_plan(wanted))
-    wanted = Wanted(
+    wanted = PlanSpec(
         hosts=[f"broker-a-{number}.broker-a.{DOMAIN}" for number in range(3)],
         nameserver_hosts=[f"nameserver-{number}.nameserver.{DOMAIN}" for number in range(2)],
     )

@@ -25,7 +25,7 @@ class Cluster:
         self.revisions = dict.fromkeys(PODS, "old")
         self.phases = dict.fromkeys(PODS, "ready")
         self.broken = set()  # pairs of pod and revision that never become ready
-        self.refusals = []
+        self.eviction_errors = []
         self.evicted = []
 
     def break_pod(self, name, revision):
@@ -60,8 +60,8 @@ class Cluster:
             return {"items": [self.pod(name) for name in PODS if self.phases[name] != "absent"]}
         name = json.loads(body)["metadata"]["name"]
         assert (verb, path) == ("create", f"/api/v1/namespaces/dledger/pods/{name}/eviction")
-        if self.refusals:
-            raise self.script.RolloutError(f"Error from server ({self.refusals.pop()}): no")
+        if self.eviction_errors:
+            raise self.script.RolloutError(f"Error from server ({self.eviction_errors.pop()}): no")
         assert all(self.phases[other] == "ready" for other in PODS if other != name), self.phases
         self.phases[name] = "terminating"
         self.evicted.append(name)
@@ -114,13 +114,13 @@ def test_a_bad_revision_affects_one_pod_and_can_be_rolled_back(cluster):
 
 
 def test_an_eviction_rejected_by_the_disruption_budget_is_retried(cluster):
-    cluster.refusals = ["TooManyRequests", "Conflict"]
+    cluster.eviction_errors = ["TooManyRequests", "Conflict"]
     assert cluster.roll_out() == 0
     assert cluster.is_updated()
 
 
 def test_any_other_error_ends_the_rollout(cluster):
-    cluster.refusals = ["Forbidden"]
+    cluster.eviction_errors = ["Forbidden"]
     assert cluster.roll_out() == 1
     assert cluster.evicted == []
 

@@ -15,7 +15,7 @@ from dledger.grpc.message_framing import (
     encode_message,
     encode_status_text,
 )
-from dledger.grpc.server_connection import describe_stranger, parse_metadata, parse_timeout
+from dledger.grpc.server_connection import describe_wrong_protocol, parse_metadata, parse_timeout
 from tests.support.grpc_peers import request_fields
 
 
@@ -26,7 +26,7 @@ def test_messages_decode_however_the_data_is_split(size):
     decoder = MessageDecoder(200)
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
     assert [message for piece in pieces for message in decoder.receive(piece)] == messages
-    assert decoder.is_between
+    assert decoder.is_at_boundary
     assert decoder.held_bytes == 0
 
 
@@ -53,7 +53,7 @@ def test_compressed_message_is_decoded_with_the_calls_encoding():
         with pytest.raises(GrpcError) as refused:
             MessageDecoder(limit, encoding).receive(message)
         assert refused.value.status == status
-    with pytest.raises(GrpcError, match="no gzip data"):
+    with pytest.raises(GrpcError, match="invalid gzip data"):
         MessageDecoder(10, "gzip").receive(b"\x01\x00\x00\x00\x01a")
 
 
@@ -107,11 +107,11 @@ def test_malformed_requests(fields):
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (b"\x00\x00\x01\x00\x00\x00\x00\xf0{", "its port is 10911"),
+        (b"\x00\x00\x01\x00\x00\x00\x00\xf0{", "the remoting port is 10911"),
         (b"\x16\x03\x01\x02\x00", "TLS"),
         (b"GET / HTTP/1.1\r\n", "HTTP/1"),
         (b"PROXY TCP4", "begins with b'PROXY TCP4'"),
     ],
 )
 def test_other_protocols_are_identified(data, said):
-    assert said in describe_stranger(data, 10911)
+    assert said in describe_wrong_protocol(data, 10911)

@@ -6,11 +6,11 @@ import zlib
 
 import pytest
 
-from broker.append.validation import MessageIntake
+from broker.append.validation import MessageEncoder
 from broker.grpc.decoding import check_message
 from broker.grpc.message_types import accepted_types
-from broker.grpc.send import stored_answer
-from broker.grpc.statuses import CallRefusedError
+from broker.grpc.send import encode_send_response
+from broker.grpc.statuses import CallRejectedError
 from dledger.codes import MESSAGE_BODY_BYTES_MAX
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, DigestType, Encoding, MessageType
@@ -95,7 +95,7 @@ def test_compressed_bodies_are_stored_uncompressed(packed):
     ],
 )
 def test_fast_path_encodes_like_the_general_path(made):
-    intake = MessageIntake(cluster_name="c", store_host=bytes(8), new_unique_key=str)
+    intake = MessageEncoder(cluster_name="c", store_host=bytes(8), new_unique_key=str)
     checked = check_message(made, None, now_ms=NOW_MS, delay_max_ms=DAY_MS)
     host = b"hostport"
     usual = intake.encode(
@@ -110,7 +110,7 @@ def test_fast_path_encodes_like_the_general_path(made):
 
 
 BOMB = zlib.compress(bytes(MESSAGE_BODY_BYTES_MAX + 1))
-REFUSED = {
+INVALID_MESSAGES = {
     "no id": (message(message_id=""), Code.ILLEGAL_MESSAGE_ID),
     "id with a separator": (message(message_id="a\x01b"), Code.ILLEGAL_MESSAGE_ID),
     "blank tag": (message(tag=" "), Code.ILLEGAL_MESSAGE_TAG),
@@ -160,10 +160,10 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", INVALID_MESSAGES)
 def test_invalid_message_is_rejected_with_its_status(name):
-    made, code = REFUSED[name]
-    with pytest.raises(CallRefusedError) as caught:
+    made, code = INVALID_MESSAGES[name]
+    with pytest.raises(CallRejectedError) as caught:
         sent(made)
     assert caught.value.status == code, str(caught.value)
 
@@ -183,7 +183,7 @@ def test_topic_accepts_all_four_types_unless_configured_with_one():
     assert accepted_types(fifo) == (MessageType.FIFO,)
     sent(message(), plain)
     sent(message(message_group="g"), fifo)
-    with pytest.raises(CallRefusedError, match="takes FIFO messages, not NORMAL"):
+    with pytest.raises(CallRejectedError, match="accepts FIFO messages, not NORMAL"):
         sent(message(), fifo)
 
 
@@ -194,4 +194,4 @@ def test_fast_path_response_matches_protobuf_serialization(offset, length):
     ok = pb.Status(code=Code.OK, message="OK")
     entry = pb.SendResultEntry(status=ok, message_id=key, offset=offset)
     usual = pb.SendMessageResponse(status=ok, entries=[entry])
-    assert stored_answer(key, offset) == usual.SerializeToString()
+    assert encode_send_response(key, offset) == usual.SerializeToString()

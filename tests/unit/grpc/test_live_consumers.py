@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from broker.grpc.lease_renewal import FORGOTTEN_S, GONE_S, RENEW_S, SETTLED_S, LiveConsumers
-from broker.pop.leases import Gone, Living
-from broker.replicated.pop_leases import HeldRun
+from broker.grpc.lease_renewal import ARRIVAL_S, EXPIRY_S, RECONNECT_GRACE_S, RENEW_S, LiveConsumers
+from broker.pop.leases import DisconnectedConsumer, LiveConsumer
+from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey
 
 FIRST, SECOND = "connection 1", "connection 2"
@@ -28,9 +28,9 @@ class Table:
     def seen(self, connection: str = FIRST, *, is_push: bool = True) -> None:
         self.table.seen("a", connection, self.now_s, is_push=is_push)
 
-    def give(self, *runs: HeldRun, unwritten_bytes: int = 0) -> Any:
+    def give(self, *runs: LeasedRun, unwritten_bytes: int = 0) -> Any:
         answer = SimpleNamespace(unwritten_bytes=unwritten_bytes)
-        self.table.given("a", answer, list(runs), self.now_s)
+        self.table.record_delivered("a", answer, list(runs), self.now_s)
         return answer
 
     def report(self, after_s: float = 0.0) -> Any:
@@ -41,14 +41,14 @@ class Table:
         return report
 
 
-def run(start: int) -> HeldRun:
-    return HeldRun("g", "t", 0, RunKey(start, 5))
+def run(start: int) -> LeasedRun:
+    return LeasedRun("g", "t", 0, RunKey(start, 5))
 
 
 @pytest.fixture
 def table() -> Table:
     table = Table()
-    assert table.report().living == [Living("a")]  # it may already have leases
+    assert table.report().living == [LiveConsumer("a")]  # it may already have leases
     assert table.report() is None
     return table
 
@@ -56,9 +56,9 @@ def table() -> Table:
 def test_messages_still_unacked_after_a_delay_are_reported(table: Table) -> None:
     table.give(run(0))
     table.give(run(1))
-    assert table.report(SETTLED_S / 2) is None
+    assert table.report(ARRIVAL_S / 2) is None
     table.out.discard(run(1))  # acknowledged
-    assert table.report(SETTLED_S).living == [Living("a", [run(0)])]
+    assert table.report(ARRIVAL_S).living == [LiveConsumer("a", [run(0)])]
     assert table.report(1) is None, "once is enough"
 
 
@@ -68,7 +68,7 @@ def test_consumer_is_reported_while_it_is_active_and_has_leases(
     for _ in range(3):
         table.now_s += RENEW_S + 1
         table.seen(is_push=False)
-        assert table.report().living == [Living("a")]
+        assert table.report().living == [LiveConsumer("a")]
     table.holds = False
     table.now_s += RENEW_S + 1
     table.seen()
@@ -77,17 +77,17 @@ def test_consumer_is_reported_while_it_is_active_and_has_leases(
     assert table.report(1) is None, "it is looked at now and then"
     table.now_s += RENEW_S
     table.seen()
-    assert table.report().living == [Living("a")]
-    assert table.report(FORGOTTEN_S - 2) is None, "it is silent"
+    assert table.report().living == [LiveConsumer("a")]
+    assert table.report(EXPIRY_S - 2) is None, "it is silent"
     assert table.report(2) is None
     assert len(table.table) == 0
 
 
 def test_unflushed_response_does_not_count_as_delivered(table: Table) -> None:
     answer = table.give(run(0), unwritten_bytes=10)
-    assert table.report(SETTLED_S) is None
+    assert table.report(ARRIVAL_S) is None
     answer.unwritten_bytes = 0
-    assert table.report(1).living == [Living("a", [run(0)])]
+    assert table.report(1).living == [LiveConsumer("a", [run(0)])]
 
 
 def test_disconnected_consumer_expires_and_its_messages_are_returned(
@@ -95,9 +95,12 @@ def test_disconnected_consumer_expires_and_its_messages_are_returned(
 ) -> None:
     table.give(run(0))
     table.table.connection_lost(FIRST, table.now_s)
-    assert table.report(GONE_S - 1) is None
+    assert table.report(RECONNECT_GRACE_S - 1) is None
     report = table.report(1)
-    assert (report.gone, report.returned) == ([Gone("a", is_certain=False)], [run(0)])
+    assert (report.gone, report.returned) == (
+        [DisconnectedConsumer("a", is_certain=False)],
+        [run(0)],
+    )
     assert len(table.table) == 0
 
 
@@ -108,25 +111,25 @@ def test_reconnected_consumer_keeps_its_leases(table: Table) -> None:
     table.seen(SECOND)
     table.table.connection_lost(FIRST, table.now_s)  # late: the consumer has reconnected
     # Delivery of the last messages is unknown, so they are neither renewed nor released early.
-    assert table.report(GONE_S) is None
+    assert table.report(RECONNECT_GRACE_S) is None
     table.give(run(1))
-    assert table.report(SETTLED_S).living == [Living("a", [run(1)])]
+    assert table.report(ARRIVAL_S).living == [LiveConsumer("a", [run(1)])]
 
 
 def test_termination_is_certain_and_reported_until_acknowledged(table: Table) -> None:
     table.table.left("a")
     first = table.table.report("r", table.now_s)
     assert first is not None
-    assert first.gone == [Gone("a", is_certain=True)]
+    assert first.gone == [DisconnectedConsumer("a", is_certain=True)]
     assert table.report() == first, "nobody has taken the first one"
     assert table.report() is None
 
 
 def test_messages_of_a_lost_response_are_returned(table: Table) -> None:
     runs = [run(0)]
-    table.table.given("a", SimpleNamespace(unwritten_bytes=0), runs, table.now_s)
-    table.table.not_given(runs, "a")
-    report = table.report(SETTLED_S)
+    table.table.record_delivered("a", SimpleNamespace(unwritten_bytes=0), runs, table.now_s)
+    table.table.record_undelivered(runs, "a")
+    report = table.report(ARRIVAL_S)
     assert (report.living, report.returned) == ([], runs)
     assert table.report(5) is None
 
@@ -145,8 +148,11 @@ def test_lost_connection_affects_only_consumers_last_seen_on_it() -> None:
     table.seen("b", SECOND, 1, is_push=False)
     table.left("c")
     table.connection_lost(FIRST, 2)
-    report = table.report("r", 2 + GONE_S)
+    report = table.report("r", 2 + RECONNECT_GRACE_S)
     assert report is not None
-    assert report.gone == [Gone("c", is_certain=True), Gone("a", is_certain=False)]
+    assert report.gone == [
+        DisconnectedConsumer("c", is_certain=True),
+        DisconnectedConsumer("a", is_certain=False),
+    ]
     table.connection_lost(SECOND, 10)
     assert len(table) == 3

@@ -7,7 +7,7 @@ import pytest
 
 from broker.grpc.clients import CLIENTS_PER_CONNECTION_MAX, ClientTable
 from broker.grpc.service import GrpcService, rpc
-from broker.grpc.statuses import CallRefusedError
+from broker.grpc.statuses import CallRejectedError
 from broker.tasks import Tasks
 from dledger.codes import RequestCode
 from dledger.errors import FlowControlError, InvariantError, LeadershipLostError
@@ -45,7 +45,7 @@ class FakeCall:
         self.ended = (status, text)
 
 
-class Family:
+class FakeHandlers:
     """Handlers that raise the error selected by the resource name in the request."""
 
     def __init__(self):
@@ -54,13 +54,13 @@ class Family:
     @rpc("Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse, needs=[])
     def at_once(self, call, request):
         self.seen.append((call.client, request.group.name))
-        raise_what(request.group.name)
+        raise_named_error(request.group.name)
         call.reply(pb.HeartbeatResponse(status=OK))
 
     @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, needs=[])
     async def later(self, call, request):
         await asyncio.sleep(0)
-        raise_what(request.topic.name)
+        raise_named_error(request.topic.name)
         answer = await call.request(
             RequestCode.GET_MAX_OFFSET, GetMaxOffsetHeader(topic="t", queue_id=3)
         )
@@ -68,9 +68,9 @@ class Family:
         call.reply(pb.QueryRouteResponse(status=pb.Status(code=Code.OK, message=text)))
 
 
-def raise_what(name):
+def raise_named_error(name):
     if name == "refused":
-        raise CallRefusedError(Code.ILLEGAL_TOPIC, "no")
+        raise CallRejectedError(Code.ILLEGAL_TOPIC, "no")
     if name == "busy":
         raise FlowControlError("full")
     if name == "unknown":
@@ -89,7 +89,7 @@ def handler(connection, command):
 
 def service():
     fatal, lost = [], []
-    family = Family()
+    family = FakeHandlers()
     table = ClientTable(lost.append, lambda connection: None)
     made = GrpcService(
         (family,),
@@ -98,7 +98,7 @@ def service():
         None,
         others={},
         handle=handler,
-        apply_answered=lambda: None,
+        apply_deferred=lambda: None,
         tasks=Tasks(fatal.append),
         on_fatal=fatal.append,
     )
@@ -144,7 +144,7 @@ async def test_malformed_requests_and_unknown_methods_are_rejected():
     status = pb.HeartbeatResponse.FromString(call.answers[0]).status
     assert (status.code, "malformed" in status.message) == (Code.BAD_REQUEST, True)
     call = await answered(made, FakeCall("Nothing"), b"")
-    assert call.ended == (12, "there is no method Nothing")
+    assert call.ended == (12, "unknown method Nothing")
     assert not made.family.seen
 
 

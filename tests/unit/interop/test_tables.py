@@ -3,10 +3,10 @@
 import pytest
 
 from interop.cases import (
-    DOOR_CASES,
     KEY_CASES,
     REMOTING_CASES,
     TEAM_CASES,
+    TLS_CASES,
     Observation,
     Standstill,
     Verdict,
@@ -85,7 +85,7 @@ def test_the_authentication_table_shows_accepted_and_denied_clients():
     assert lines[2:] == [
         "| gRPC | Three | not run | works | refused | not run | not in that client | not run |"
     ]
-    assert len(guest_table({"guest-three": guest}, DOOR_CASES).splitlines()) == 2
+    assert len(guest_table({"guest-three": guest}, TLS_CASES).splitlines()) == 2
 
 
 def test_rewrite_preserves_text_outside_the_markers(tmp_path):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.main import run
+from cli.__main__ import run
 from jepsen_tests.history import (
     AnyRecord,
     Append,

@@ -268,7 +268,7 @@ def test_a_verdict_shows_both_witnesses_and_the_faults_around_them() -> None:
     assert "VIOLATED" in text
     assert "C4 lost write in t@b/0" in text
     assert "append process=0" in text and "read process=9" in text
-    assert "F1 on n0 (bit)" in text and "F2" in text and "F3" not in text
+    assert "F1 on n0 (took effect)" in text and "F2" in text and "F3" not in text
     told = verdict.to_dict()["violations"][0]
     assert [witness["type"] for witness in told["witnesses"]] == ["append", "read"]
     assert [around["name"] for around in told["faults"]] == ["F2", "F1"]

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_tests.mutants.coverage import Reach
-from jepsen_tests.mutants.instrumentation import marking
+from jepsen_tests.mutants.coverage import Coverage
+from jepsen_tests.mutants.instrumentation import instrumented
 from jepsen_tests.mutants.mutations import Mutant, changed_tree, mutants_of
 from jepsen_tests.mutants.results import Results, table
-from jepsen_tests.mutants.subprocesses import work_through
-from jepsen_tests.mutants.trial import Limits, Verdict, chosen, put_in
+from jepsen_tests.mutants.subprocesses import run_forked
+from jepsen_tests.mutants.trial import Limits, Verdict, apply_mutant, select_checks
 
 SOURCE = '''
 class Table:
@@ -77,21 +77,21 @@ def test_a_mutant_affects_only_its_child_process(module):
     [mutant] = mutants_of(path, Path(path).read_text())
 
     def grade(tell):
-        put_in(mutant)
+        apply_mutant(mutant)
         tell(lot.grade(3))
 
     def die(tell):
         tell("alive")
         os.kill(os.getpid(), signal.SIGXCPU)
 
-    told = {child.subject: child.end() for child in work_through([(1, grade), (2, die)], jobs=2)}
+    told = {child.subject: child.end() for child in run_forked([(1, grade), (2, die)], jobs=2)}
     assert told == {1: ["large", None], 2: ["alive"]}
     assert lot.grade(3) == "small"
 
 
 def test_only_tests_that_cover_the_mutated_line_are_selected(module):
     lot, path = module
-    with marking([path]) as marks:
+    with instrumented([path]) as marks:
         lot.grade(3)
         assert marks.take() == {path: [2, 4]}
         lot.grade(4)
@@ -101,13 +101,13 @@ def test_only_tests_that_cover_the_mutated_line_are_selected(module):
     assert not marks.take()
     mutant = Mutant(path, 3, 3, "grade", 0, "")
     reaches = [
-        Reach("elsewhere", 0.1, {path: frozenset([2, 4])}),
-        Reach("quick", 1.0, {path: lines}),
-        Reach("simulation::raft::0", 2.0, {path: lines}),
-        Reach("slow", 3.0, {path: lines}),
-        Reach("simulation::raft::1", 2.5, {path: lines}),
+        Coverage("elsewhere", 0.1, {path: frozenset([2, 4])}),
+        Coverage("quick", 1.0, {path: lines}),
+        Coverage("simulation::raft::0", 2.0, {path: lines}),
+        Coverage("slow", 3.0, {path: lines}),
+        Coverage("simulation::raft::1", 2.5, {path: lines}),
     ]
-    names = [each.name for each in chosen(mutant, reaches, Limits(seeds=1, seconds=2.0))]
+    names = [each.name for each in select_checks(mutant, reaches, Limits(seeds=1, seconds=2.0))]
     assert names == ["quick", "simulation::raft::0"]
 
 
@@ -118,7 +118,7 @@ def test_verdicts_are_persisted_and_counted(tmp_path):
         ("a", "tests/unit/test_x.py::test_y"),
         ("b", "simulation::raft::7 lost"),
         ("c", "survived"),
-        ("d", "hangs, or ends the process: tests/unit/test_x.py::test_y"),
+        ("d", "hangs or crashes: tests/unit/test_x.py::test_y"),
         ("e", "equivalent"),
     ):
         results.add(Verdict(Mutant(path, 1, 1, "f", 0, text), found, 0.0))

@@ -25,33 +25,33 @@ def group(name, *applied, has_leader=True):
     return GroupStatus(name=name, term=1, leader=leader, replicas=replicas)
 
 
-def look(*groups):
+def cluster_status(*groups):
     return ClusterStatus(nameservers=(), groups=groups)
 
 
 def test_followers_that_lag_slightly_under_load_have_recovered():
     recovery = Recovery()
-    assert not recovery.is_done(look(group("a", 100, 95, 85)))
-    assert recovery.is_done(look(group("a", 130, 125, 115)))
+    assert not recovery.is_done(cluster_status(group("a", 100, 95, 85)))
+    assert recovery.is_done(cluster_status(group("a", 130, 125, 115)))
 
 
 def test_a_stalled_follower_has_not_recovered():
     recovery = Recovery()
     for committed in (100, 130, 160):
-        assert not recovery.is_done(look(group("a", committed, committed, 99)))
+        assert not recovery.is_done(cluster_status(group("a", committed, committed, 99)))
 
 
 def test_the_target_index_is_set_only_once_all_replicas_are_up():
     recovery = Recovery()
-    assert not recovery.is_done(look(group("a", 50, 50, 50, has_leader=False)))
-    assert not recovery.is_done(look(group("a", 100, 100, None)))
-    assert not recovery.is_done(look(group("a", 200, 200, 150)))
-    assert recovery.is_done(look(group("a", 210, 205, 200)))
+    assert not recovery.is_done(cluster_status(group("a", 50, 50, 50, has_leader=False)))
+    assert not recovery.is_done(cluster_status(group("a", 100, 100, None)))
+    assert not recovery.is_done(cluster_status(group("a", 200, 200, 150)))
+    assert recovery.is_done(cluster_status(group("a", 210, 205, 200)))
 
 
 def test_every_group_has_to_catch_up_with_its_own_leader():
     recovery = Recovery()
-    assert not recovery.is_done(look(group("a", 10, 9, 9), group("b", 500, 490, 490)))
-    assert not recovery.is_done(look(group("a", 12, 11, 11), group("b", 505, 495, 495)))
-    assert recovery.is_done(look(group("a", 14, 13, 13), group("b", 510, 500, 500)))
-    assert not Recovery().is_done(look())
+    assert not recovery.is_done(cluster_status(group("a", 10, 9, 9), group("b", 500, 490, 490)))
+    assert not recovery.is_done(cluster_status(group("a", 12, 11, 11), group("b", 505, 495, 495)))
+    assert recovery.is_done(cluster_status(group("a", 14, 13, 13), group("b", 510, 500, 500)))
+    assert not Recovery().is_done(cluster_status())

@@ -85,20 +85,20 @@ def test_every_nemesis_is_registered_and_names_are_parsed() -> None:
     assert set(NEMESES) == set(ALL_NAMES)
     assert parse_nemeses("f1, F4,F1") == ["F1", "F4"]
     assert parse_nemeses("none") == []
-    with pytest.raises(HarnessError, match="no nemesis F99"):
+    with pytest.raises(HarnessError, match="unknown nemesis F99"):
         parse_nemeses("F99")
 
 
 def test_an_unknown_workload_is_rejected() -> None:
     assert find_workload("w1") is WORKLOADS["W1"]
-    with pytest.raises(HarnessError, match="no workload W99"):
+    with pytest.raises(HarnessError, match="unknown workload W99"):
         find_workload("W99")
 
 
 def test_smoke_fits_its_budget_and_the_full_tier_has_every_cell() -> None:
     smoke = matrix.cells("smoke")
     length_s = sum(cell.time_s + matrix.OVERHEAD_S for cell in smoke)
-    assert length_s <= matrix.SMOKE_BUDGET_S - matrix.SPARE_S
+    assert length_s <= matrix.SMOKE_BUDGET_S - matrix.RESERVE_S
     log = {name for cell in smoke if cell.workload == "W1" for name in cell.nemeses}
     assert log == {"F1", "F2", "F4", "F5", "F7", "F10"}
     full = matrix.cells("full")
@@ -109,12 +109,12 @@ def test_smoke_fits_its_budget_and_the_full_tier_has_every_cell() -> None:
 
 def test_loads_get_shorter_when_earlier_runs_took_too_long() -> None:
     todo = [matrix.Cell("W1", ("F1",), 30), matrix.Cell("W1", ("F2",), 10)]
-    assert matrix.fitted_s(todo, 100) == 30
-    assert matrix.fitted_s(todo, 40 + 2 * matrix.OVERHEAD_S) == 30
-    assert matrix.fitted_s(todo, 20 + 2 * matrix.OVERHEAD_S) == 15
-    assert matrix.fitted_s(todo, 20 + 2 * 14, 14) == 15
-    assert matrix.fitted_s(todo[1:], 5 + matrix.OVERHEAD_S) == matrix.LOAD_MIN_S
-    assert matrix.fitted_s(todo, -5) == matrix.LOAD_MIN_S
+    assert matrix.fit_load_s(todo, 100) == 30
+    assert matrix.fit_load_s(todo, 40 + 2 * matrix.OVERHEAD_S) == 30
+    assert matrix.fit_load_s(todo, 20 + 2 * matrix.OVERHEAD_S) == 15
+    assert matrix.fit_load_s(todo, 20 + 2 * 14, 14) == 15
+    assert matrix.fit_load_s(todo[1:], 5 + matrix.OVERHEAD_S) == matrix.LOAD_MIN_S
+    assert matrix.fit_load_s(todo, -5) == matrix.LOAD_MIN_S
 
 
 def test_the_worst_verdict_determines_the_matrix_exit_code() -> None:

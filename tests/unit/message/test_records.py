@@ -174,7 +174,7 @@ def test_corrupt_messages_are_rejected(at, value):
     with pytest.raises(RemoteProtocolError):
         m.decode_stored(damaged)
     with pytest.raises(RemoteProtocolError, match=f"at byte {len(STORED)} "):
-        m.decode_run(STORED + damaged)
+        m.decode_stored_batch(STORED + damaged)
 
 
 def test_checksum_is_verified_on_request():
@@ -208,5 +208,5 @@ def test_keys_may_not_contain_spaces():
 
 
 def test_tag_containing_the_filter_separator_is_rejected():
-    with pytest.raises(MessageRejectedError, match="nobody could subscribe"):
+    with pytest.raises(MessageRejectedError, match="no subscription could match"):
         m.message_properties(m.Message("t", b"", tags="created||paid"))

@@ -36,10 +36,10 @@ def check(body: bytes) -> list[m.ReceivedMessage]:
         plain = list(m.iter_stored(body, broker_name="b"))
     except RemoteProtocolError as error:
         with pytest.raises(RemoteProtocolError) as raised:
-            m.decode_run(body, broker_name="b")
+            m.decode_stored_batch(body, broker_name="b")
         assert str(raised.value) == str(error)
         return []
-    found = m.decode_run(body, broker_name="b")
+    found = m.decode_stored_batch(body, broker_name="b")
     assert found == plain
     assert [list(each.properties) for each in found] == [list(each.properties) for each in plain]
     return found

@@ -1,6 +1,6 @@
 """The records of RocketMQ's message trace."""
 
-from cli.commands.message import story
+from cli.commands.message import trace_events
 from dledger.message.trace import (
     FAILED,
     Delivered,
@@ -87,12 +87,15 @@ def test_separators_in_tags_and_keys_become_spaces():
 def test_records_are_merged_into_a_message_timeline():
     other = Delivering(time_ms=5, group="x", request_id="R9", message_id="ID9")
     open_ = Delivering(time_ms=1_700_000_000_020, group="cg", request_id="R2", message_id="ID1")
-    rows = story("ID1", [DELIVERED, other, open_, DELIVERING, PUBLISHED, PUBLISHED])
+    rows = trace_events("ID1", [DELIVERED, other, open_, DELIVERING, PUBLISHED, PUBLISHED])
     assert [(row["what"], row["success"]) for row in rows] == [
         ("sent", True),
         ("consumed", False),
         ("handed out", None),
     ]
     assert (rows[1]["attempt"], rows[1]["took_ms"], rows[1]["group"]) == (2, 7, "cg")
-    assert [row["what"] for row in story("k1", [PUBLISHED, DELIVERED])] == ["sent", "consumed"]
-    assert story("nothing", [PUBLISHED]) == []
+    assert [row["what"] for row in trace_events("k1", [PUBLISHED, DELIVERED])] == [
+        "sent",
+        "consumed",
+    ]
+    assert trace_events("nothing", [PUBLISHED]) == []

@@ -4,15 +4,15 @@ import random
 
 import pytest
 
-from dledger.access.policies import Action, Kind, Need, make_rule
+from dledger.access.policies import Action, Kind, RequiredPermission, make_rule
 from dledger.clock import ManualClock
-from nameserver.authorizer import RIGHTS
+from nameserver.authorizer import REQUIREMENTS
 from nameserver.handlers import NameserverProcessor
-from nameserver.read_access import KnownUser, Readers
+from nameserver.read_access import KnownUser, UserDirectory
 from nameserver.route_table import RouteTable
 
 HERE = "10.0.0.1"
-SEE = Need(Kind.CLUSTER, "*", (Action.GET,))
+SEE = RequiredPermission(Kind.CLUSTER, "*", (Action.GET,))
 TOPICS = sorted(
     ["%DLQ%shop", "%RETRY%shop", "%RETRY%shop-2", "TBW102", "bills", "orders", "orders-x"]
 )
@@ -23,7 +23,7 @@ def user(*rules, secret="s", until_ms=0, is_super=False):
 
 
 def readers(**groups):
-    made = Readers()
+    made = UserDirectory()
     for name, users in groups.items():
         made.registered(name, has_users=True, leads=True)
         if users is not None:
@@ -31,8 +31,8 @@ def readers(**groups):
     return made
 
 
-def ask(made, name="ann", secret="s", source=HERE, now_ms=0):
-    return made.reader(name, source, lambda known: known == secret, now_ms)
+def authenticate(made, name="ann", secret="s", source=HERE, now_ms=0):
+    return made.principal(name, source, lambda known: known == secret, now_ms)
 
 
 class TestTopics:
@@ -50,17 +50,17 @@ class TestTopics:
         ],
     )
     def test_a_topic_list_contains_only_permitted_topics(self, rules, seen):
-        reader = ask(readers(a={"ann": user(*rules)}))
-        assert list(reader.topics("a", TOPICS)) == seen
-        assert [topic for topic in TOPICS if reader.has_right(topic) and topic != "TBW102"] == [
-            topic for topic in seen if topic != "TBW102"
-        ]
+        principal = authenticate(readers(a={"ann": user(*rules)}))
+        assert list(principal.topics("a", TOPICS)) == seen
+        assert [
+            topic for topic in TOPICS if principal.has_permission(topic) and topic != "TBW102"
+        ] == [topic for topic in seen if topic != "TBW102"]
 
     def test_a_denied_topic_is_hidden_unless_another_permission_remains(self):
         denied = make_rule("Topic:orders", ["All"], allow=False)
         partly = make_rule("Topic:orders-x", ["Pub"], allow=False)
         known = KnownUser((("s", 0),), False, (make_rule("Topic:*", ["All"]), denied, partly))
-        assert list(ask(readers(a={"ann": known})).topics("a", TOPICS)) == [
+        assert list(authenticate(readers(a={"ann": known})).topics("a", TOPICS)) == [
             "TBW102",
             "bills",
             "orders-x",
@@ -83,46 +83,46 @@ class TestTopics:
                 for _ in range(chance.randint(0, 6))
             )
             known = KnownUser((("s", 0),), False, rules)
-            reader = ask(readers(a={"ann": known}))
-            assert list(reader.topics("a", names)) == [n for n in names if known.sees(n, HERE)], (
-                rules
-            )
+            principal = authenticate(readers(a={"ann": known}))
+            assert list(principal.topics("a", names)) == [
+                n for n in names if known.sees(n, HERE)
+            ], rules
 
     def test_all_users_can_resolve_the_names_that_clients_need(self):
-        reader = ask(readers(a={"ann": user()}))
+        principal = authenticate(readers(a={"ann": user()}))
         for topic in ("TBW102", "RMQ_SYS_TRACE_TOPIC", "a", "C", "C_REPLY_TOPIC"):
-            assert reader.sees("a", "C", topic)
-            assert not ask(readers(a={"ann": user()}), name="").sees("a", "C", topic)
-        assert not reader.sees("a", "C", "orders")
+            assert principal.sees("a", "C", topic)
+            assert not authenticate(readers(a={"ann": user()}), name="").sees("a", "C", topic)
+        assert not principal.sees("a", "C", "orders")
 
 
 class TestAuthentication:
     def test_a_wrong_or_expired_secret_does_not_authenticate(self):
         made = readers(a={"ann": user(("*", ["All"]), until_ms=1000)})
-        assert ask(made, now_ms=999).is_user
-        assert ask(made, now_ms=999).until_ms == 1000
-        assert not ask(made, now_ms=1000).is_user
-        assert not ask(made, secret="x").is_user
-        assert not ask(made, name="ben").is_user
+        assert authenticate(made, now_ms=999).is_user
+        assert authenticate(made, now_ms=999).until_ms == 1000
+        assert not authenticate(made, now_ms=1000).is_user
+        assert not authenticate(made, secret="x").is_user
+        assert not authenticate(made, name="ben").is_user
 
     def test_a_broker_group_is_hidden_from_a_user_it_deleted(self):
         rule = ("*", ["All"])
-        reader = ask(readers(a={"ann": user(rule)}, b={}))
-        assert reader.sees("a", "C", "orders")
-        assert not reader.sees("b", "C", "orders")
-        assert not reader.may(SEE)  # nameserver data requires the permission in all groups
-        assert ask(readers(a={"ann": user(rule)}, b={"ann": user(rule)})).may(SEE)
+        principal = authenticate(readers(a={"ann": user(rule)}, b={}))
+        assert principal.sees("a", "C", "orders")
+        assert not principal.sees("b", "C", "orders")
+        assert not principal.may(SEE)  # nameserver data requires the permission in all groups
+        assert authenticate(readers(a={"ann": user(rule)}, b={"ann": user(rule)})).may(SEE)
 
     def test_a_broker_group_is_hidden_until_its_users_are_known(self):
-        reader = ask(readers(a=None))
-        assert not reader.sees("a", "C", "TBW102")
-        assert reader.topics("a", TOPICS) == ()
+        principal = authenticate(readers(a=None))
+        assert not principal.sees("a", "C", "TBW102")
+        assert principal.topics("a", TOPICS) == ()
 
     def test_broker_groups_of_old_versions_or_without_users_are_public(self):
-        made = Readers()
+        made = UserDirectory()
         assert made.registered("old", has_users=None, leads=True) is None
         assert made.registered("open", has_users=False, leads=True) is None
-        nobody = ask(made, name="")
+        nobody = authenticate(made, name="")
         assert nobody.is_user
         assert nobody.sees("old", "C", "orders")
         assert nobody.topics("open", TOPICS) == TOPICS
@@ -131,28 +131,28 @@ class TestAuthentication:
     def test_only_the_leader_can_turn_authentication_off(self):
         made = readers(a={"ann": user()})
         made.registered("a", has_users=False, leads=False)
-        assert not ask(made, name="").is_user
+        assert not authenticate(made, name="").is_user
         made.registered("a", has_users=False, leads=True)
-        assert ask(made, name="").is_user
+        assert authenticate(made, name="").is_user
 
 
 class TestUserSync:
     def test_any_replica_seeds_the_users_and_only_the_leader_updates_them(self):
-        made = Readers()
+        made = UserDirectory()
         assert made.registered("a", has_users=True, leads=False) is False
         made.put("a", {"ann": user()}, leads=False)
         assert made.registered("a", has_users=True, leads=False) is True
         made.put("a", {}, leads=False)
-        assert ask(made).is_user
+        assert authenticate(made).is_user
         made.put("a", {}, leads=True)
-        assert not ask(made).is_user
+        assert not authenticate(made).is_user
 
     def test_followers_update_the_users_if_the_leader_is_an_old_version(self):
         made = readers(a={"ann": user()})
         made.registered("a", has_users=None, leads=True)
         assert made.registered("a", has_users=True, leads=False) is False
         made.put("a", {}, leads=False)
-        assert not ask(made).is_user
+        assert not authenticate(made).is_user
 
     def test_users_of_a_removed_broker_group_are_dropped(self):
         made = readers(a={"ann": user()}, b={})
@@ -164,4 +164,4 @@ class TestUserSync:
 
 def test_every_request_declares_a_permission():
     processor = NameserverProcessor(RouteTable(), ManualClock())
-    assert {*processor._handlers} == {*RIGHTS}
+    assert {*processor._handlers} == {*REQUIREMENTS}

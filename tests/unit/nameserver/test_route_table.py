@@ -10,8 +10,8 @@ import pytest
 from dledger.errors import FlowControlError, TopicNotFoundError
 from dledger.model import TopicConfig
 from nameserver.route_records import (
-    ChangesDoNotFitError,
     DataVersion,
+    FullRegistrationRequiredError,
     Registration,
     RouteLimits,
     StaleRegistrationError,
@@ -203,7 +203,7 @@ def changes(since: int, version: int, *topics: str, removed: tuple[str, ...] = (
 
 def test_incremental_registrations_apply_to_the_known_version() -> None:
     table = RouteTable(RouteLimits(topics_max=3))
-    with pytest.raises(ChangesDoNotFitError):
+    with pytest.raises(FullRegistrationRequiredError):
         table.register(changes(1, 2, "A"), 0)
     assert table.groups() == []
     table.register(registration(0, "h:1", 1, topics=("A", "B"), version=1), 0)
@@ -211,14 +211,14 @@ def test_incremental_registrations_apply_to_the_known_version() -> None:
         table.register(changes(1, 2, "C", removed=("A", "never known")), 0)
         assert table.topics() == ["B", "C"]
     assert not table.register(changes(2, 2), 0).topics_changed
-    with pytest.raises(ChangesDoNotFitError):
+    with pytest.raises(FullRegistrationRequiredError):
         table.register(changes(1, 3, "D"), 0)
     with pytest.raises(FlowControlError):
         table.register(changes(2, 3, "D", "E"), 0)
     table.register(changes(2, 3, "B", "C", "D"), 0)
     assert table.topics() == ["B", "C", "D"]
     table.register(registration(0, "h:2", 2, topics=("A",), version=9), 0)
-    with pytest.raises(ChangesDoNotFitError):
+    with pytest.raises(FullRegistrationRequiredError):
         table.register(replace(changes(3, 4, "E"), term=3), 0)
     assert table.topics() == ["A"]
 

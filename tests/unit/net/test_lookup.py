@@ -14,7 +14,7 @@ import pytest
 from dledger.clock import ManualClock
 from dledger.errors import ConnectFailedError
 from dledger.net import dns as lookup
-from dledger.net.dns import FRESH_S, NAMES_MAX, THREADS_MAX, Lookups, connect_to
+from dledger.net.dns import FRESH_S, NAMES_MAX, THREADS_MAX, Resolver, connect_to
 from dledger.remoting.client import ClientConfig, RemotingClient
 from dledger.tls.connector import Dialer
 
@@ -47,14 +47,14 @@ def failure(number):
 async def answered(names, host):
     """Wait until no lookup of `host` is in flight."""
     async with asyncio.timeout(DEADLINE_S):
-        while host in names._under_way:
+        while host in names._in_flight:
             await asyncio.sleep(0.001)
 
 
 @pytest.fixture(autouse=True)
-def _patience(monkeypatch):
+def _long_refresh_timeout(monkeypatch):
     """Always wait for fresh results, even on a slow machine, unless a test overrides."""
-    monkeypatch.setattr(lookup, "PATIENCE_S", DEADLINE_S)
+    monkeypatch.setattr(lookup, "FALLBACK_TIMEOUT_S", DEADLINE_S)
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def clock():
 
 @pytest.fixture
 def names(dns, clock):
-    return Lookups(dns, clock)
+    return Resolver(dns, clock)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "[::1]", "fe80::1%eth0"])
@@ -77,7 +77,7 @@ def test_ip_address_resolves_without_thread_clock_or_suspension(host):
     def never(*_args):
         raise AssertionError
 
-    names = Lookups(never)
+    names = Resolver(never)
     names._clock = None
     finding = names.find(host)
     with pytest.raises(StopIteration) as done:
@@ -110,7 +110,7 @@ async def test_changed_address_is_noticed_after_the_cache_expires(names, dns, cl
 
 
 def test_stale_result_is_used_while_the_refresh_is_slow(names, dns, clock, monkeypatch):
-    monkeypatch.setattr(lookup, "PATIENCE_S", 0.02)
+    monkeypatch.setattr(lookup, "FALLBACK_TIMEOUT_S", 0.02)
 
     async def main():
         dns.answer(["10.0.0.1"])
@@ -154,15 +154,15 @@ async def test_lookups_run_concurrently_on_a_bounded_number_of_threads(names, dn
 
 
 def test_prefetch_resolves_each_name_once_with_a_timeout(names, dns, monkeypatch):
-    monkeypatch.setattr(lookup, "MEET_S", 0.02)
+    monkeypatch.setattr(lookup, "WARM_UP_TIMEOUT_S", 0.02)
 
     async def main():
-        await names.meet(["10.0.0.1:1", "[::1]:1", "none"])
+        await names.warm_up(["10.0.0.1:1", "[::1]:1", "none"])
         assert dns.asked.empty()
-        await names.meet(["silent:1"])
+        await names.warm_up(["silent:1"])
         dns.answer(["10.0.0.1"], failure(socket.EAI_NONAME))
         await answered(names, "silent")
-        await names.meet(["silent:1", "silent:2", "gone:1"])
+        await names.warm_up(["silent:1", "silent:2", "gone:1"])
         assert [dns.asked.get(), dns.asked.get()] == ["silent", "gone"]
         assert dns.asked.empty()
 
@@ -170,7 +170,7 @@ def test_prefetch_resolves_each_name_once_with_a_timeout(names, dns, monkeypatch
 
 
 def test_cache_size_is_bounded():
-    names = Lookups(lambda _host: ["10.0.0.1"])
+    names = Resolver(lambda _host: ["10.0.0.1"])
     for number in range(NAMES_MAX + 10):
         names.find_blocking(f"h{number}")
     assert len(names._answers) == NAMES_MAX
@@ -179,7 +179,7 @@ def test_cache_size_is_bounded():
 def test_invalid_names_raise_os_error():
     for host in ("a..b", "x" * 300, "nowhere.invalid"):
         with pytest.raises(OSError):
-            Lookups().find_blocking(host)
+            Resolver().find_blocking(host)
 
 
 def test_hung_lookup_blocks_neither_exit_nor_fork():
@@ -224,8 +224,8 @@ def listener():
 @pytest.mark.parametrize("first", ["127.0.0.2", "192.0.2.1"])
 def test_next_address_is_tried_if_the_first_fails_or_hangs(listener, monkeypatch, first):
     port = listener.getsockname()[1]
-    monkeypatch.setattr(lookup, "PATIENCE_S", 0.05)
-    monkeypatch.setattr(lookup, "NAMES", Lookups(lambda _host: [first, "127.0.0.1"]))
+    monkeypatch.setattr(lookup, "FALLBACK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(lookup, "NAMES", Resolver(lambda _host: [first, "127.0.0.1"]))
 
     async def main():
         loop = asyncio.get_running_loop()
@@ -246,7 +246,7 @@ def test_next_address_is_tried_if_the_first_fails_or_hangs(listener, monkeypatch
 
 def test_reconnect_finds_a_host_that_has_moved(listener, monkeypatch, dns, clock):
     port = listener.getsockname()[1]
-    monkeypatch.setattr(lookup, "NAMES", Lookups(dns, clock))
+    monkeypatch.setattr(lookup, "NAMES", Resolver(dns, clock))
     dns.answer(["127.0.0.2"], ["127.0.0.1"])
 
     async def main():
@@ -260,11 +260,11 @@ def test_reconnect_finds_a_host_that_has_moved(listener, monkeypatch, dns, clock
 
 
 def test_connect_timeout_reports_a_pending_dns_lookup(monkeypatch, dns):
-    monkeypatch.setattr(lookup, "NAMES", Lookups(dns))
+    monkeypatch.setattr(lookup, "NAMES", Resolver(dns))
 
     async def main():
         client = RemotingClient(ClientConfig(connect_timeout_s=0.05))
-        with pytest.raises(ConnectFailedError, match="no DNS server has said yet where far is"):
+        with pytest.raises(ConnectFailedError, match="no DNS response yet for far"):
             await client.request("far:1", 10)
         await client.close()
         dns.answer(["127.0.0.1"])

@@ -35,7 +35,7 @@ class Slow(OurReplica):
     def applied(self) -> int:
         return self.get("raftLastApplied")
 
-    def hear(self, unapplied: int) -> None:
+    def receive_heartbeat(self, unapplied: int) -> None:
         """Receive a heartbeat that reports the leader's apply backlog."""
         last = self.memory_log.last_index
         message = {
@@ -82,7 +82,7 @@ def test_a_partial_batch_does_not_raise_the_batch_size() -> None:
 
 def test_a_follower_yields_to_a_leader_on_the_same_machine() -> None:
     replica = follower()
-    replica.hear(APPLY_BACKLOG_HIGH)
+    replica.receive_heartbeat(APPLY_BACKLOG_HIGH)
     replica.tick()
     first = replica.applied
     assert 1 < first < 5000
@@ -93,7 +93,7 @@ def test_a_follower_yields_to_a_leader_on_the_same_machine() -> None:
     replica.tick()
     second = replica.applied
     assert first < second < 5000
-    replica.hear(0)  # the leader has cleared its backlog
+    replica.receive_heartbeat(0)  # the leader has cleared its backlog
     for _ in range(5):
         replica.tick()
     assert replica.applied == 5001
@@ -107,7 +107,7 @@ def test_a_follower_does_not_yield_to_a_remote_leader() -> None:
         for member in committed.members
     ]
     replica.membership._stored.committed = msgspec.structs.replace(committed, members=tuple(moved))
-    replica.hear(APPLY_BACKLOG_HIGH)
+    replica.receive_heartbeat(APPLY_BACKLOG_HIGH)
     for _ in range(8):
         replica.tick()
     assert replica.applied == 5001

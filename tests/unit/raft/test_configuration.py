@@ -111,8 +111,8 @@ def test_codecs() -> None:
     changed = THREE.with_learner("d", "h:1", "h:2")
     body = encode_entry(changed)
     assert body[0] < 16
-    assert decode_entry(body, 7, 3) == changed.placed(7, 3)
-    assert decode_configuration(encode_configuration(changed.placed(7, 3))).index == 7
+    assert decode_entry(body, 7, 3) == changed.with_index(7, 3)
+    assert decode_configuration(encode_configuration(changed.with_index(7, 3))).index == 7
     with pytest.raises(RemoteProtocolError):
         decode_configuration(b"\x93nonsense")
     with pytest.raises(InvariantError):
@@ -125,7 +125,7 @@ def test_codecs() -> None:
 def test_a_change_applies_on_append_and_persists_with_its_entry() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
-    changed = THREE.with_learner("d", "h:1", "h:2").placed(4, 1)
+    changed = THREE.with_learner("d", "h:1", "h:2").with_index(4, 1)
     found.append(changed)
     assert found.current == changed
     assert not found.is_settled
@@ -146,14 +146,14 @@ def test_a_change_applies_on_append_and_persists_with_its_entry() -> None:
 def test_truncation_restores_the_previous_configuration() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
-    found.append(THREE.with_learner("d", "h:1", "h:2").placed(4, 1))
+    found.append(THREE.with_learner("d", "h:1", "h:2").with_index(4, 1))
     log.append(4, 1, b"\x04x")
     log.truncate_from(4)
     assert found.truncated(4)
     assert found.current == THREE
     assert not found.truncated(3)
     # The same holds after a crash between the two writes, if another entry took the index.
-    found.append(THREE.with_learner("d", "h:1", "h:2").placed(4, 1))
+    found.append(THREE.with_learner("d", "h:1", "h:2").with_index(4, 1))
     log.append(4, 2, b"\x10x")
     assert membership(log).current == THREE
     # It still holds after compaction has passed that index.
@@ -165,7 +165,7 @@ def test_truncation_restores_the_previous_configuration() -> None:
 def test_a_committed_configuration_survives_compaction() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
-    changed = THREE.with_learner("d", "h:1", "h:2").placed(4, 1)
+    changed = THREE.with_learner("d", "h:1", "h:2").with_index(4, 1)
     found.append(changed)
     for index in (4, 5, 6):
         log.append(index, 1, b"\x10x")
@@ -176,13 +176,13 @@ def test_a_committed_configuration_survives_compaction() -> None:
 def test_a_snapshot_configuration_overrides_older_log_entries() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
-    found.append(THREE.with_learner("x", "h:1", "h:2").placed(3, 1))  # never to be committed
-    later = THREE.without("b").placed(90, 7)
+    found.append(THREE.with_learner("x", "h:1", "h:2").with_index(3, 1))  # never to be committed
+    later = THREE.without("b").with_index(90, 7)
     found.install(later)
     assert found.current == later
     assert membership(log).current == later
     # Older configurations in the replicated log have no effect.
-    found.append(THREE.with_learner("d", "h:1", "h:2").placed(60, 5))
+    found.append(THREE.with_learner("d", "h:1", "h:2").with_index(60, 5))
     assert found.current == later
 
 
@@ -190,14 +190,14 @@ def test_stored_size_does_not_grow_with_the_number_of_changes() -> None:
     """A replica that was offline for a long time receives many changes in one append."""
     log = log_with(0, 1, 1)
     found = membership(log)
-    found.append(THREE.with_learner("d", "h:1", "h:2").placed(4, 1))
+    found.append(THREE.with_learner("d", "h:1", "h:2").with_index(4, 1))
     log.append(4, 1, b"\x04x")
     size = len(log.members or b"")
     for index in range(5, 300):
-        placed = THREE.with_learner("d", "h:1", "h:2").placed(index, 1)
+        with_index = THREE.with_learner("d", "h:1", "h:2").with_index(index, 1)
         before, found_before = found.current, found.committed
-        found.append(placed)
-        assert found.current == placed
+        found.append(with_index)
+        assert found.current == with_index
         assert found.committed == before
         assert found_before.index < before.index
     assert len(log.members or b"") < 2 * size
@@ -208,7 +208,7 @@ def test_stored_size_does_not_grow_with_the_number_of_changes() -> None:
 
 def test_a_removed_replica_stays_a_peer_until_the_change_commits() -> None:
     found = membership(log_with(0, 1, 1))
-    found.append(THREE.without("c").placed(4, 1))
+    found.append(THREE.without("c").with_index(4, 1))
     assert list(found.peers()) == ["b", "c"]
     found.settle(4)
     assert list(found.peers()) == ["b"]
@@ -223,12 +223,12 @@ def test_a_full_disk_changes_nothing() -> None:
 
     log.save_members = full  # type: ignore[method-assign]
     with pytest.raises(DiskFullError):
-        found.append(THREE.without("c").placed(4, 1))
+        found.append(THREE.without("c").with_index(4, 1))
     assert found.current == THREE
     assert found.is_settled
     found.install(THREE)  # already stored
     with pytest.raises(DiskFullError):
-        found.install(THREE.without("c").placed(90, 7))
+        found.install(THREE.without("c").with_index(90, 7))
     assert found.current == THREE
     assert found.committed == THREE
 
@@ -243,7 +243,7 @@ def test_addresses_can_be_edited_until_the_first_membership_change() -> None:
         )
     )
     assert Membership(log, "a", moved, directory_id="x").current == moved
-    membership(log).install(THREE.without("c").placed(4, 1))
+    membership(log).install(THREE.without("c").with_index(4, 1))
     assert Membership(log, "a", moved, directory_id="x").current.index == 4
 
 
@@ -265,7 +265,7 @@ def test_a_peer_with_different_initial_members_is_rejected() -> None:
     with pytest.raises(PeerRefusedError, match="a, b, c, d, e, and this one with a, b, c"):
         found.admit(other)
     found.admit(same)
-    found.install(THREE.without("c").placed(4, 1))
+    found.install(THREE.without("c").with_index(4, 1))
     found.admit(other)  # the peer may have been offline; the log will update it
     assert found.identity.founders == ()
 
@@ -303,9 +303,9 @@ def test_unknown_and_removed_peers_are_rejected() -> None:
     rebuilt = THREE.without("b").with_learner("b", "h:1", "h:2")
     with pytest.raises(PeerRefusedError):
         found.admit(Identity("b", 1, "new"))  # this incarnation is not known yet
-    found.append(THREE.without("b").placed(3, 1))
+    found.append(THREE.without("b").with_index(3, 1))
     found.admit(Identity("b", 0, "directory-b"))  # removal uncommitted: b may lead next
-    found.append(rebuilt.placed(4, 1))
+    found.append(rebuilt.with_index(4, 1))
     found.settle(4)
     found.admit(Identity("b", 1, "new"))
     with pytest.raises(ReplicaRemovedError):
@@ -318,11 +318,11 @@ def test_a_peer_from_a_later_configuration_is_admitted_provisionally() -> None:
     for peer in (Identity("b", 1, "new", "h:4"), Identity("x", 2, "directory-x", "h:6")):
         assert found.admit(peer)
         assert not found.admit(peer)
-        assert found.places()[peer.replica_id][:2] == (peer.incarnation, peer.raft_address)
+        assert found.endpoints()[peer.replica_id][:2] == (peer.incarnation, peer.raft_address)
     assert found.is_settled
     assert found.current == THREE  # provisional peers are not members
     later = THREE.without("b").with_learner("b", "h:3", "h:4").with_learner("x", "h:5", "h:6")
-    found.append(later.without("x").placed(3, 1))
+    found.append(later.without("x").with_index(3, 1))
     assert list(found.peers()) == ["b", "c"]
 
 
@@ -334,7 +334,7 @@ def test_provisional_peers_are_limited_until_the_configuration_arrives() -> None
         found.admit(Identity("one more", 90, "directory", "h:6"))
     assert found.admit(Identity("x0", 91, "another", "h:4"))  # new incarnation
     later = Configuration(members=THREE.members, next_incarnation=99)
-    found.append(later.placed(3, 1))
+    found.append(later.with_index(3, 1))
     assert found.admit(Identity("one more", 99, "directory", "h:6"))
 
 
@@ -366,10 +366,10 @@ def test_fencing_survives_a_restart() -> None:
 def test_peers_below_the_feature_level_are_rejected() -> None:
     log = log_with(0, 1)
     found = membership(log)
-    found.reach(0)
+    found.set_feature_level(0)
     found.admit(Identity("b", 0, "directory-b", level=0))
     assert msgspec.msgpack.decode(log.members or b"")[0] == 1
-    found.reach(1)
+    found.set_feature_level(1)
     with pytest.raises(PeerRefusedError, match="b runs a program that is older"):
         found.admit(Identity("b", 0, "directory-b", level=0))
     found.admit(Identity("b", 0, "directory-b", level=1))

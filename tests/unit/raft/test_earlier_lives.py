@@ -16,7 +16,7 @@ from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual
 
 
-def late_answers(replica: OurReplica, round_: int) -> list[dict[str, Any]]:
+def late_responses(replica: OurReplica, round_: int) -> list[dict[str, Any]]:
     """Return responses in the current term to requests from an earlier term."""
     of_snapshot = {"applied_index": 9, "position": 0, "first_index": 2}
     of_append = {"next_node_idx": 1, "success": False, "reset": False, "session": 0}
@@ -33,9 +33,9 @@ def test_a_response_from_before_a_restart_confirms_no_round(kind: int) -> None:
     replica.lead()
     asked = replica.engine.begin_round()
     for earlier in (0, 1_000_000, asked - 1):
-        replica.receive("b", late_answers(replica, earlier)[kind])
+        replica.receive("b", late_responses(replica, earlier)[kind])
         assert not replica.engine.round_confirmed(asked)
-    replica.receive("b", late_answers(replica, asked)[kind])
+    replica.receive("b", late_responses(replica, asked)[kind])
     assert replica.engine.round_confirmed(asked)
 
 

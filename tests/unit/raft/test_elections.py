@@ -30,11 +30,11 @@ def follower_without_leader() -> OurReplica:
     replica.append("b", 1, (1, 0))
     replica.clock.advance(0.7)
     replica.tick()
-    assert asked(replica, "pre_vote")
+    assert sent_messages(replica, "pre_vote")
     return replica
 
 
-def asked(replica: OurReplica, type_: str) -> list[Message]:
+def sent_messages(replica: OurReplica, type_: str) -> list[Message]:
     return [message for _, message in replica.sent if message["type"] == type_]
 
 
@@ -49,26 +49,26 @@ def test_a_grant_counts_only_while_the_leader_is_silent() -> None:
     replica.append("b", 1, (1, 0))
     grant(replica, "c")
     assert replica.engine.current_term == 1
-    assert not asked(replica, "request_vote")
+    assert not sent_messages(replica, "request_vote")
 
 
 def test_a_grant_counts_only_for_its_own_pre_vote_round() -> None:
     replica = follower_without_leader()
-    [first, _] = asked(replica, "pre_vote")
+    [first, _] = sent_messages(replica, "pre_vote")
     replica.append("b", 1, (1, 0))
     replica.clock.advance(0.7)
     replica.tick()
-    second = asked(replica, "pre_vote")[-1]
+    second = sent_messages(replica, "pre_vote")[-1]
     grant(replica, "c", round=first["round"])
-    assert not asked(replica, "request_vote")
+    assert not sent_messages(replica, "request_vote")
     grant(replica, "c", round=second["round"])
-    assert asked(replica, "request_vote")
+    assert sent_messages(replica, "request_vote")
 
 
 def test_a_grant_without_a_round_from_the_first_release_counts() -> None:
     replica = follower_without_leader()
     grant(replica, "c")
-    assert asked(replica, "request_vote")
+    assert sent_messages(replica, "request_vote")
 
 
 def test_a_pause_in_the_middle_of_a_tick_skips_no_pre_vote() -> None:
@@ -80,8 +80,8 @@ def test_a_pause_in_the_middle_of_a_tick_skips_no_pre_vote() -> None:
     replica.engine._clock = clock
     replica.tick()
     replica.tick()
-    assert asked(replica, "pre_vote")
-    assert not asked(replica, "request_vote")
+    assert sent_messages(replica, "pre_vote")
+    assert not sent_messages(replica, "request_vote")
 
 
 @pytest.mark.parametrize("pause_s", [0.08, 5.0])
@@ -202,7 +202,7 @@ def test_pre_vote_is_not_resent_on_every_tick() -> None:
     replica = follower_without_leader()
     replica.tick()
     replica.tick()
-    assert len(asked(replica, "pre_vote")) == 2, "one for each of the others"
+    assert len(sent_messages(replica, "pre_vote")) == 2, "one for each of the others"
 
 
 def test_a_vote_is_persisted_before_it_is_sent_and_granted_once() -> None:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dledger.raft.config import RaftConfig
-from dledger.raft.node import PUT_OFF_BYTES_MAX, PUT_OFF_COUNT_MAX
+from dledger.raft.node import DEFERRED_APPLY_BYTES_MAX, DEFERRED_APPLY_COUNT_MAX
 from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual
 
@@ -20,7 +20,7 @@ async def started():
     return group, await group.serving_leader()
 
 
-async def answered(leader, body=b"", *, may_wait=True, callback=lambda *_: None):
+async def propose_until_committed(leader, body=b"", *, may_wait=True, callback=lambda *_: None):
     """Propose an entry and return the number of unapplied entries once it commits."""
     heard = asyncio.get_running_loop().create_future()
 
@@ -42,7 +42,10 @@ def test_deferred_entries_are_applied_within_the_delay():
         group, leader = await started()
         errors = []
         for number in range(5):
-            assert await answered(leader, callback=lambda _, e: errors.append(e)) == number + 1
+            assert (
+                await propose_until_committed(leader, callback=lambda _, e: errors.append(e))
+                == number + 1
+            )
             await asyncio.sleep(DELAY_S / 8)
         assert errors == []
         await asyncio.sleep(DELAY_S / 2)
@@ -55,26 +58,26 @@ def test_deferred_entries_are_applied_within_the_delay():
 def test_deferred_entries_are_limited_by_count_and_size():
     async def main():
         group, leader = await started()
-        counts = [await answered(leader) for _ in range(PUT_OFF_COUNT_MAX)]
-        assert counts == [*range(1, PUT_OFF_COUNT_MAX), 0]
-        half = bytes(PUT_OFF_BYTES_MAX // 2)
-        assert [await answered(leader, half) for _ in range(3)] == [1, 0, 1]
+        counts = [await propose_until_committed(leader) for _ in range(DEFERRED_APPLY_COUNT_MAX)]
+        assert counts == [*range(1, DEFERRED_APPLY_COUNT_MAX), 0]
+        half = bytes(DEFERRED_APPLY_BYTES_MAX // 2)
+        assert [await propose_until_committed(leader, half) for _ in range(3)] == [1, 0, 1]
         await group.stop()
 
     run_virtual(main())
 
 
-async def _is_asked(leader):
-    leader.apply_answered()
+async def _force_apply(leader):
+    leader.apply_deferred()
 
 
 @pytest.mark.parametrize(
     "event",
     [
-        _is_asked,
+        _force_apply,
         lambda leader: leader.read_barrier(),
         lambda leader: leader.submit(b"\x10"),
-        lambda leader: answered(leader, may_wait=False),
+        lambda leader: propose_until_committed(leader, may_wait=False),
         lambda leader: leader.transfer_leadership(),
         lambda leader: leader.stop(),
     ],
@@ -84,7 +87,7 @@ def test_deferred_entries_are_applied_immediately_on_demand(event):
     async def main():
         group, leader = await started()
         began = group.loop.time()
-        assert await answered(leader) == 1
+        assert await propose_until_committed(leader) == 1
         index = leader.commit_index
         await event(leader)
         assert leader.applied_index >= index
@@ -118,11 +121,11 @@ def test_applying_from_a_callback_applies_nothing_twice():
         group, leader = await started()
 
         def on_committed():
-            leader.apply_answered()
+            leader.apply_deferred()
             return False
 
-        await answered(leader)
-        leader.propose(b"\x10", lambda *_: leader.apply_answered(), on_committed)
+        await propose_until_committed(leader)
+        leader.propose(b"\x10", lambda *_: leader.apply_deferred(), on_committed)
         await group.converged()
         assert group.fatal == {}
         await group.stop()

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from dledger.raft.group_configuration import Configuration
-from dledger.raft.quorum_monitor import PATIENCE_S, MajorityWatch
+from dledger.raft.quorum_monitor import GRACE_PERIOD_S, QuorumMonitor
 from tests.support.one_replica import group_of
 
 
@@ -23,23 +23,23 @@ class Engine:
     def configuration(self) -> Configuration:
         return group_of("a", "b", "c")
 
-    def unreached_voters(self, _configuration: Configuration) -> list[str]:
+    def unreachable_voters(self, _configuration: Configuration) -> list[str]:
         return ["b", "c"]
 
 
 def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     engine = Engine()
-    watch = MajorityWatch(engine)
+    watch = QuorumMonitor(engine)
     with caplog.at_level(logging.INFO):
-        for now in (100.0, 100.0 + PATIENCE_S / 2):
-            watch.look(now)
+        for now in (100.0, 100.0 + GRACE_PERIOD_S / 2):
+            watch.check(now)
         assert caplog.messages == []
         for more in (1, 2, 3):
-            watch.look(100.0 + more * PATIENCE_S)
+            watch.check(100.0 + more * GRACE_PERIOD_S)
         [said] = caplog.messages
         assert "no majority" in said and "b or c" in said
         engine.leader = "b"
         for _ in range(2):
-            watch.look(100.0 + 4 * PATIENCE_S)
+            watch.check(100.0 + 4 * GRACE_PERIOD_S)
     assert [message for message in caplog.messages if "again" in message] == caplog.messages[1:]
     assert len(caplog.messages) == 2

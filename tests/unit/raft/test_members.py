@@ -513,7 +513,7 @@ def test_a_lagging_replica_accepts_a_leader_it_does_not_know_yet(is_new: bool) -
     run_virtual(main())
 
 
-def meet_the_rebuilt(replica: OurReplica) -> None:
+def admit_rebuilt_peers(replica: OurReplica) -> None:
     """Admit new incarnations of both peers, which the replica's configuration lacks."""
     for incarnation, name in enumerate(("b", "c"), start=1):
         peer = Identity(name, incarnation, f"new-{name}", f"{name}:2")
@@ -525,7 +525,7 @@ def meet_the_rebuilt(replica: OurReplica) -> None:
 def test_rebuilt_peers_still_count_towards_the_quorum_size() -> None:
     """Otherwise a lagging replica would form a majority alone and elect itself."""
     replica = OurReplica()
-    meet_the_rebuilt(replica)
+    admit_rebuilt_peers(replica)
     for _ in range(20):
         replica.clock.advance(1.0)
         replica.tick()
@@ -540,7 +540,7 @@ def test_a_leader_cannot_commit_alone_after_its_peers_are_rebuilt() -> None:
     replica.tick()
     committed = replica.engine.commit_index
     assert committed == replica.memory_log.last_index
-    meet_the_rebuilt(replica)
+    admit_rebuilt_peers(replica)
     assert not replica.engine.round_confirmed(replica.engine.begin_round())
     replica.propose(b"alone")
     replica.tick()
@@ -558,7 +558,7 @@ def test_a_connection_from_a_non_member_is_ignored() -> None:
 
 def test_a_non_voter_does_not_start_elections() -> None:
     replica = OurReplica()
-    replica.membership.append(Configuration(members=group_of("b", "c").members).placed(1, 0))
+    replica.membership.append(Configuration(members=group_of("b", "c").members).with_index(1, 0))
     replica.engine.peers_changed()
     replica.clock.advance(5.0)
     replica.tick()

@@ -28,7 +28,7 @@ class Listener:
         pass
 
 
-class Answers:
+class ProposalResults:
     """Results of numbered proposals."""
 
     def __init__(self, leader: RaftNode, count: int) -> None:
@@ -64,7 +64,7 @@ def test_proposals_complete_once_if_the_disk_fails_in_a_callback() -> None:
                 leader.propose(b"\x10next", lambda _result, _error: None)
 
         leader.propose(b"\x10first", propose_again)
-        answers = Answers(leader, 3)
+        answers = ProposalResults(leader, 3)
         await asyncio.sleep(1)
         assert all(isinstance(error, LeadershipLostError) for error in answers.once())
         assert listener.heard == ["stopped"]
@@ -93,7 +93,7 @@ def test_a_raising_callback_stops_the_replica_after_all_complete(is_cut_off: boo
             raise RuntimeError("callback (test)")
 
         leader.propose(b"\x10first", bad)
-        answers = Answers(leader, 3)
+        answers = ProposalResults(leader, 3)
         await asyncio.sleep(10)
         assert all(isinstance(error, LeadershipLostError) for error in answers.once())
         assert listener.heard == ["stopped"]

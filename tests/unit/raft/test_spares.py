@@ -7,7 +7,7 @@ import pytest
 
 from dledger.errors import ConfigError
 from dledger.raft.config import RaftConfig
-from dledger.raft.replication import HELD_BYTES_MAX
+from dledger.raft.replication import DEFERRED_BYTES_MAX
 from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual
 
@@ -36,7 +36,7 @@ async def busy_group(size=3, *, delay_s=0.0002, **settings):
     return group, leader, appends
 
 
-def holders(group, leader):
+def up_to_date_followers(group, leader):
     """Return the followers that have the whole log."""
     last = group.logs[leader.replica_id].last_index
     others = [name for name in group.ids if name != leader.replica_id]
@@ -48,7 +48,7 @@ def test_followers_outside_the_quorum_get_entries_in_batches(size, needed):
     async def main():
         group, leader, appends = await busy_group(size)
         assert 100 * needed <= appends.total() < 100 * needed + 10 * (size - 1 - needed)
-        assert len(holders(group, leader)) == needed
+        assert len(up_to_date_followers(group, leader)) == needed
         await asyncio.sleep((CONFIG.commit_notice_ms + CONFIG.apply_delay_ms + 5) / 1000)
         assert {each.applied_index for each in group.machines.values()} == {leader.applied_index}
         await group.stop()
@@ -75,7 +75,7 @@ def test_a_deferred_follower_has_bounded_lag_under_load():
 def test_a_stalled_follower_delays_one_commit_by_the_grace_period(size, fault):
     async def main():
         group, leader, _ = await busy_group(size)
-        getattr(group, fault)(holders(group, leader)[0])
+        getattr(group, fault)(up_to_date_followers(group, leader)[0])
         took = []
         for _ in range(50):
             began = group.loop.time()
@@ -101,9 +101,9 @@ def test_no_follower_is_deferred_if_disabled_or_commits_are_slow(settings):
 def test_large_entries_are_not_deferred():
     async def main():
         group, leader, _ = await busy_group()
-        await leader.submit(b"\x10" * HELD_BYTES_MAX)
+        await leader.submit(b"\x10" * DEFERRED_BYTES_MAX)
         await asyncio.sleep(0.001)
-        assert len(holders(group, leader)) == 2
+        assert len(up_to_date_followers(group, leader)) == 2
         await group.stop()
 
     run_virtual(main())
@@ -127,7 +127,7 @@ def test_nearly_full_disks_of_deferred_followers_are_reported_promptly(monkeypat
 def test_acked_entries_survive_failover_with_a_deferred_follower():
     async def main():
         group, leader, _ = await busy_group()
-        [holder] = holders(group, leader)
+        [holder] = up_to_date_followers(group, leader)
         acknowledged = list(group.machines[leader.replica_id].applied)
         group.crash(leader.replica_id, power_loss=True)
         assert (await group.serving_leader()).replica_id == holder
@@ -141,7 +141,7 @@ def test_acked_entries_survive_failover_with_a_deferred_follower():
 def test_transfer_to_a_deferred_follower_is_not_delayed():
     async def main():
         group, leader, _ = await busy_group()
-        [spare] = set(group.ids) - {leader.replica_id, *holders(group, leader)}
+        [spare] = set(group.ids) - {leader.replica_id, *up_to_date_followers(group, leader)}
         began = group.loop.time()
         assert await leader.transfer_leadership(spare) == spare
         assert group.loop.time() - began < PATIENCE_S

@@ -19,7 +19,7 @@ from dledger.errors import (
     ReplicaRemovedError,
     ReplicaReplacedError,
 )
-from dledger.raft.interfaces import Identity, PeerPlace
+from dledger.raft.interfaces import Identity, PeerEndpoint
 from dledger.raft.messages import MessageDecoder, decode_message, encode_message
 from dledger.raft.transport import TcpTransport, TransportConfig
 from tests.support.ports import free_port
@@ -42,7 +42,7 @@ class Receiver:
     def __init__(self) -> None:
         self.identity = Identity("nobody")
         self.known: dict[str, tuple[int, str]] = {}
-        self.refusals: list[tuple[str, DLedgerError]] = []
+        self.rejections: list[tuple[str, DLedgerError]] = []
         self.messages: list[tuple[str, dict[str, Any]]] = []
         self.up: list[str] = []
         self.down: list[tuple[str, bool]] = []
@@ -65,7 +65,7 @@ class Receiver:
         self.reached.append((replica_id, raft_address))
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
-        self.refusals.append((peer_id, error))
+        self.rejections.append((peer_id, error))
 
     def on_peer_up(self, peer_id: str) -> None:
         self.up.append(peer_id)
@@ -96,7 +96,9 @@ async def begin(
     """Start a transport with the other replicas in `ports` as its peers."""
     receiver.identity = Identity(me, incarnation, f"directory-{me}")
     receiver.known = dict.fromkeys(ports, (0, ""))
-    peers = {peer: PeerPlace(0, f"127.0.0.1:{port}") for peer, port in ports.items() if peer != me}
+    peers = {
+        peer: PeerEndpoint(0, f"127.0.0.1:{port}") for peer, port in ports.items() if peer != me
+    }
     await one.start(receiver, peers)
 
 
@@ -220,7 +222,7 @@ def test_an_invalid_address_is_logged_and_retried(caplog: pytest.LogCaptureFixtu
         ports = {"a": free_port(), "b": free_port()}
         a, at_a = transport("a", ports), Receiver()
         at_a.identity = Identity("a", 0, "directory-a")
-        await a.start(at_a, {"b": PeerPlace(0, "nowhere")})
+        await a.start(at_a, {"b": PeerEndpoint(0, "nowhere")})
         await until(lambda: "no connection with replica b" in caplog.text)
         await asyncio.sleep(0)
         assert not a._dialers["b"].done()
@@ -396,11 +398,11 @@ def test_a_removed_or_wiped_replica_is_notified() -> None:
         await begin(a, at_a, "a", ports)
         at_a.known["b"] = (1, "")  # incarnation 0 was removed
         await begin(b, at_b, "b", ports)
-        await until(lambda: at_b.refusals)
-        assert isinstance(at_b.refusals[0][1], ReplicaRemovedError)
+        await until(lambda: at_b.rejections)
+        assert isinstance(at_b.rejections[0][1], ReplicaRemovedError)
         at_a.known["b"] = (0, "another directory")
-        await until(lambda: isinstance(at_b.refusals[-1][1], ReplicaReplacedError))
-        assert "lost its data" in str(at_b.refusals[-1][1])
+        await until(lambda: isinstance(at_b.rejections[-1][1], ReplicaReplacedError))
+        assert "lost its data" in str(at_b.rejections[-1][1])
         # The connection is rejected in both directions.
         assert not at_a.up
         assert not at_b.up
@@ -417,10 +419,10 @@ def test_a_peer_with_an_unexpected_incarnation_is_rejected() -> None:
         at_a, at_b = Receiver(), Receiver()
         await begin(a, at_a, "a", ports)
         await begin(b, at_b, "b", ports, incarnation=1)
-        await until(lambda: at_a.refusals)
-        assert isinstance(at_a.refusals[0][1], PeerRefusedError)
+        await until(lambda: at_a.rejections)
+        assert isinstance(at_a.rejections[0][1], PeerRefusedError)
         assert not at_a.up
-        a.set_peers({"b": PeerPlace(1, f"127.0.0.1:{ports['b']}")})
+        a.set_peers({"b": PeerEndpoint(1, f"127.0.0.1:{ports['b']}")})
         await until(lambda: at_a.up)
         await a.stop()
         await b.stop()
@@ -440,9 +442,9 @@ def test_peers_can_be_removed_and_added_again() -> None:
         assert not a.send("b", HEARTBEAT)
         await until(lambda: at_b.down)
         del at_a.known["b"]
-        await until(lambda: at_b.refusals)
+        await until(lambda: at_b.rejections)
         at_a.known["b"] = (0, "")
-        a.set_peers({"b": PeerPlace(0, f"127.0.0.1:{ports['b']}")})
+        a.set_peers({"b": PeerEndpoint(0, f"127.0.0.1:{ports['b']}")})
         await until(lambda: len(at_a.up) == 2 and len(at_b.up) == 2)
         await a.stop()
         await b.stop()
@@ -459,7 +461,7 @@ def test_a_moved_peer_is_down_until_reached_at_its_new_address() -> None:
         await begin(a, at_a, "a", ports)
         await begin(b, at_b, "b", ports)
         await until(lambda: at_a.up and at_b.up)
-        place = PeerPlace(0, f"127.0.0.1:{moved._config.listen_port}")
+        place = PeerEndpoint(0, f"127.0.0.1:{moved._config.listen_port}")
         a.set_peers({"b": place})
         assert at_a.down == [("b", False)], "told at once: nothing can be sent"
         assert not a.send("b", HEARTBEAT)
@@ -484,14 +486,14 @@ def test_a_connection_to_a_fallback_address_survives_peer_updates() -> None:
         there = f"127.0.0.1:{ports['b']}"
         at_a.identity, at_a.known = Identity("a", 0, "directory-a"), {"b": (0, "")}
         gone = f"127.0.0.1:{free_port()}"
-        await a.start(at_a, {"b": PeerPlace(0, gone, (gone, there))})
+        await a.start(at_a, {"b": PeerEndpoint(0, gone, (gone, there))})
         await begin(b, at_b, "b", ports)
         await until(lambda: at_a.up and at_b.up)
         assert ("b", there) in at_a.reached
         await until(lambda: ("b", there) in at_b.reached)  # b learns its working address
-        a.set_peers({"b": PeerPlace(0, gone, (there,))})  # unrelated change
+        a.set_peers({"b": PeerEndpoint(0, gone, (there,))})  # unrelated change
         assert a.send("b", HEARTBEAT)
-        a.set_peers({"b": PeerPlace(0, there)})
+        a.set_peers({"b": PeerEndpoint(0, there)})
         assert a.send("b", HEARTBEAT)
         assert not at_a.down
         await a.stop()
@@ -505,7 +507,7 @@ def test_a_peer_that_moves_during_admission_is_reported_down() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)
         at_a, at_b = Receiver(), Receiver()
-        nowhere = PeerPlace(0, f"127.0.0.1:{free_port()}")
+        nowhere = PeerEndpoint(0, f"127.0.0.1:{free_port()}")
         admit, admitted = at_a.admit, []
 
         def admit_and_move(peer: Identity) -> None:

@@ -30,7 +30,7 @@ from dledger.remoting.commands import (
     encode_request,
     encode_response,
 )
-from dledger.remoting.errors import error_answer, response_error
+from dledger.remoting.errors import error_to_response, response_error
 
 JSON_REQUEST = bytes.fromhex(
     """
@@ -415,7 +415,7 @@ def test_registration_carries_the_raft_term():
     ],
 )
 def test_error_responses_carry_their_outcome(error, code, outcome):
-    answer, ext, remark = error_answer(error)
+    answer, ext, remark = error_to_response(error)
     assert (answer, ext) == (code, {"dlOutcome": outcome})
     assert "bad" in remark
     response = decode(encode_response(answer, 1, ext, remark))

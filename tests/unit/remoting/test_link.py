@@ -53,7 +53,7 @@ def requests(count: int, size: int = 10) -> bytes:
     return b"".join(encode_request(10, n, {"n": n}, bytes(size)) for n in range(count))
 
 
-async def turns(count: int = 3) -> None:
+async def run_loop_iterations(count: int = 3) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -64,12 +64,12 @@ def test_responses_of_one_loop_iteration_share_one_write(count, size):
         connection, transport = connected(ScriptedHandler(echo), write_high_water_bytes=10_000_000)
         connection.data_received(requests(count, size))
         assert transport.writes == []
-        await turns()
+        await run_loop_iterations()
         [written] = transport.writes
         assert len(list(decode_frames(written))) == count
         connection.data_received(requests(1))
         connection.send_oneway(40)
-        await turns()
+        await run_loop_iterations()
         assert len(transport.writes) == 2
 
     run(main)
@@ -80,7 +80,7 @@ def test_write_batch_size_is_limited():
         connection, transport = connected(ScriptedHandler(echo), write_high_water_bytes=10_000)
         connection.data_received(requests(50, 1000))
         assert 4 <= len(transport.writes) <= 6
-        await turns()
+        await run_loop_iterations()
         assert len(list(decode_frames(b"".join(transport.writes)))) == 50
 
     run(main)
@@ -96,7 +96,7 @@ def test_reading_pauses_until_the_write_buffer_drains():
         assert handler.requests == []
         connection.resume_writing()
         assert transport.reading
-        await turns()
+        await run_loop_iterations()
         assert len(handler.requests) == 3
 
     run(main)
@@ -115,11 +115,11 @@ def test_requests_per_loop_iteration_are_limited():
             assert not transport.reading
             connection.pause_writing()  # backpressure must not lift the limit
             connection.resume_writing()
-            await turns(1)
+            await run_loop_iterations(1)
         assert len(served) > 5
         assert max(b - a for a, b in pairwise(served)) <= 128
         assert [command.opaque for _, command in handler.requests] == list(range(1000))
-        await turns()
+        await run_loop_iterations()
         assert transport.reading
 
     run(main)
@@ -131,11 +131,11 @@ def test_buffered_responses_are_delivered_after_connection_loss():
         asking, transport = ClientConnection(client, "", client._limits), RecordingTransport()
         asking.connection_made(transport)
         asked = [asyncio.ensure_future(asking.request(10, {"n": n})) for n in range(1000)]
-        await turns()
+        await run_loop_iterations()
         answering, wire = connected(ScriptedHandler(echo))
         answering.data_received(b"".join(transport.writes))
         while sum(1 for _ in decode_frames(b"".join(wire.writes))) < 1000:
-            await turns()
+            await run_loop_iterations()
         asking.data_received(b"".join(wire.writes))
         asking.connection_lost(ConnectionResetError())
         answers = await asyncio.gather(*asked)

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from broker.cluster.environment_checks import warn_doubtful
+from broker.cluster.environment_checks import warn_questionable_settings
 from broker.cluster.plan import ClusterPlan, load_plan
 from broker.config import BrokerConfig, load_broker_config
-from cli.cluster.plan_builder import Wanted, make_plan
+from cli.cluster.plan_builder import PlanSpec, make_plan
 from cli.main import run
 from dledger.config import render_toml
 from dledger.errors import ConfigError
@@ -25,7 +25,7 @@ Raw = dict[str, Any]
 
 
 def plan_with(directory: Path, change: Callable[[Raw], object]) -> ClusterPlan:
-    raw = copy.deepcopy(make_plan(Wanted(hosts=HOSTS)))
+    raw = copy.deepcopy(make_plan(PlanSpec(hosts=HOSTS)))
     change(raw)
     path = directory / "dledger.toml"
     path.write_text(render_toml(raw))
@@ -89,13 +89,13 @@ PLANS: list[tuple[Callable[[Raw], object], str]] = [
     ),
     (lambda r: replica(r).update(address="10.0.0.256:10911"), "10.0.0.256.*four numbers"),
     (lambda r: replica(r).update(raft_address="10.0.1:10912"), "10.0.1:.*four numbers"),
-    (lambda r: replica(r).update(address="0.0.0.0:10911"), "where others reach"),
-    (lambda r: replica(r).update(address="localhost:10911"), "localhost.*takes this for itself"),
+    (lambda r: replica(r).update(address="0.0.0.0:10911"), "other hosts can reach, not a wildcard"),
+    (lambda r: replica(r).update(address="localhost:10911"), "localhost.*not a loopback address"),
     (lambda r: r.pop("nameservers"), "nameservers.*at least one"),
     (lambda r: replica(r).update(metrics_port=10912), "metrics_port.*raft_address"),
     (lambda r: replica(r).update(grpc_port=9876), "port 9876 of 10.0.0.1"),
-    (lambda r: r.update(retention_hours=5), "belongs to broker.store.retention_hours"),
-    (lambda r: r.update(store={"retention_hours": 5}), "belongs to broker.store"),
+    (lambda r: r.update(retention_hours=5), "move it to broker.store.retention_hours"),
+    (lambda r: r.update(store={"retention_hours": 5}), "move it to broker.store"),
     (lambda r: r.update(broker={"retention_hours": 5}), "belongs to store.retention_hours"),
     (lambda r: r["groups"][0].update(retention_hours=5), "belongs to store.retention_hours"),
 ]
@@ -140,15 +140,15 @@ def test_suspicious_settings_are_reported(
     relative = broker_with(tmp_path, data_directory="data", nameservers=[], **settled)
     assert relative.limits.forwards_max == 5000
     with caplog.at_level(logging.WARNING):
-        warn_doubtful(relative)
+        warn_questionable_settings(relative)
     assert str(Path("data").absolute()) in caplog.text
     assert "nameservers is empty" in caplog.text
-    assert "their defaults fit: limits.forwards_max\n" in caplog.text
+    assert "their defaults are recommended: limits.forwards_max\n" in caplog.text
     plan_with(tmp_path, lambda raw: raw.update(data_directory="~/data"))
     plan = str(tmp_path / "dledger.toml")
     install = ["service", "install", "--cluster", plan, "--host", HOSTS[0]]
     assert run([*install, "--root", str(tmp_path / "root")]) == 2
-    assert "must be a whole path" in capsys.readouterr().err
+    assert "must be an absolute path" in capsys.readouterr().err
 
 
 def test_variable_missing_an_underscore_is_rejected_with_a_hint(

@@ -21,7 +21,7 @@ def test_lines_are_limited_per_template_and_level():
     later = written(limit, 160, "refused 100%% peer=%d", 6)
     assert later == "refused 100% peer=6"
     assert written(limit, 160, "refused peer=%d", 7) == (
-        "refused peer=7 [3 more of this kind were left out before]"
+        "refused peer=7 [3 similar lines were suppressed]"
     )
     assert written(limit, 161, "refused peer=%d", 8) == "refused peer=8"
 
@@ -30,4 +30,4 @@ def test_a_clock_that_is_set_back_does_not_silence_the_log():
     limit = RepeatedLines(lines_max=1, window_s=60)
     assert written(limit, 1000, "x") == "x"
     assert written(limit, 1001, "x") is None
-    assert written(limit, 10, "x") == "x [1 more of this kind were left out before]"
+    assert written(limit, 10, "x") == "x [1 similar lines were suppressed]"

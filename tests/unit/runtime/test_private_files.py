@@ -15,14 +15,14 @@ from broker.disk.join_marker import Joining, write_joining
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import (
     PUBLIC,
+    chown_to_parent,
     close_to_others,
-    hand_over,
     is_secret,
     make_folder,
-    narrow,
+    make_private,
     open_private,
+    write_atomic,
     write_file,
-    write_whole,
 )
 
 ROOT = Path(dledger.__file__).parent.parent
@@ -60,7 +60,7 @@ class TestNewFiles:
             make_folder(home)
             make_folder(home)
             write_file(home / "file", b"1")
-            write_whole(home / "whole", b"2")
+            write_atomic(home / "whole", b"2")
             with open_private(home / "log", "ab") as file:
                 file.write(b"3")
         assert [mode(path) for path in (home, home.parent)] == [0o700, 0o700]
@@ -72,7 +72,7 @@ class TestNewFiles:
 
     def test_public_file_is_never_writable_by_others(self, tmp_path: Path, mask: int) -> None:
         with umask(mask):
-            write_whole(tmp_path / "ca.pem", b"", PUBLIC)
+            write_atomic(tmp_path / "ca.pem", b"", PUBLIC)
             write_file(tmp_path / "plan", b"", PUBLIC)
         assert mode(tmp_path / "ca.pem") == 0o644
         assert mode(tmp_path / "plan") == 0o644 & ~mask
@@ -113,7 +113,7 @@ class TestExistingFiles:
         (data / "nowhere").symlink_to(tmp_path / "none")
         data.chmod(0o755)
         (data / "log").chmod(0o750)
-        narrow([data, tmp_path / "missing"])
+        make_private([data, tmp_path / "missing"])
         assert [mode(path) for path in (data, data / "log")] == [0o700, 0o700]
         assert (mode(data / "log" / "0"), mode(elsewhere)) == (0o600, 0o666)
 
@@ -127,7 +127,7 @@ class TestExistingFiles:
 
         monkeypatch.setattr(os, "fsync", full)
         with pytest.raises(OSError, match="No space"):
-            write_whole(tmp_path / "file", b"new")
+            write_atomic(tmp_path / "file", b"new")
         assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"old"]
 
 
@@ -137,14 +137,14 @@ class TestFilesCreatedByRoot:
         os.chown(tmp_path, 12_345, 12_346)
         make_folder(tmp_path / "log")
         write_file(tmp_path / "log" / "0", b"")
-        hand_over(tmp_path / "log")
+        chown_to_parent(tmp_path / "log")
         for path in (tmp_path / "log", tmp_path / "log" / "0"):
             assert (path.stat().st_uid, path.stat().st_gid) == (12_345, 12_346)
 
     def test_owner_is_unchanged_in_a_directory_owned_by_root(self, tmp_path: Path) -> None:
         write_file(tmp_path / "join", b"")
         os.chown(tmp_path / "join", 12_345, 12_346)
-        hand_over(tmp_path / "join")
+        chown_to_parent(tmp_path / "join")
         assert (tmp_path / "join").stat().st_uid == 12_345
 
     def test_join_file_belongs_to_the_replicas_user(self, tmp_path: Path) -> None:

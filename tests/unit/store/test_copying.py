@@ -14,7 +14,7 @@ import pytest
 from broker.disk.maintenance_thread import MaintenanceThread
 from broker.disk.snapshot_scheduler import Snapshotter
 from store.state import lmdb_env
-from store.state.lmdb_env import DATA_FILE, CopyOvertakenError, LmdbEnvironment, StateCopy
+from store.state.lmdb_env import DATA_FILE, CopyAbortedError, LmdbEnvironment, StateCopy
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 from tests.support.waiting import DEADLINE_S
@@ -29,7 +29,7 @@ class SlowDisk:
         self.opened = threading.Event()
 
     def open_file(self, path: Path, flags: int) -> int:
-        if path.name != DATA_FILE:
+        if path.name != DATA_FILE or not flags & os.O_TRUNC:
             return os.open(path, flags)
         self.opened.set()
         return self.writing
@@ -55,15 +55,15 @@ def copied(environment: LmdbEnvironment, path: Path) -> list[BaseException | Non
 def test_a_copy_is_aborted_when_writes_exhaust_the_map_headroom(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lmdb_env, "_COPY_ROOM_BYTES", 4 * MIB)
+    monkeypatch.setattr(lmdb_env, "_COPY_HEADROOM_BYTES", 4 * MIB)
     environment = opened(tmp_path)
     put(environment, 0, 5000)
     disk = SlowDisk()
     monkeypatch.setattr(lmdb_env, "open_file", disk.open_file)
-    taking, give_way = threading.Thread(target=disk.take_all), os.dup2
+    taking, abort = threading.Thread(target=disk.take_all), os.dup2
 
     def then_take(*arguments: Any, **more: Any) -> None:
-        give_way(*arguments, **more)
+        abort(*arguments, **more)
         taking.start()
 
     environment.begin_copy()
@@ -78,7 +78,7 @@ def test_a_copy_is_aborted_when_writes_exhaust_the_map_headroom(
             put(environment, 0, 500)  # overwrites use extra space only during a copy
     thread.join(DEADLINE_S)
     taking.join(DEADLINE_S)
-    assert isinstance(outcome[0], CopyOvertakenError)
+    assert isinstance(outcome[0], CopyAbortedError)
     environment.end_copy()
     assert count(environment) == 5000
     environment.close()
@@ -86,15 +86,15 @@ def test_a_copy_is_aborted_when_writes_exhaust_the_map_headroom(
 
 def test_a_copy_aborted_before_it_starts_never_runs(tmp_path: Path) -> None:
     copy = StateCopy()
-    assert copy.give_way()
-    with pytest.raises(CopyOvertakenError):
+    assert copy.abort()
+    with pytest.raises(CopyAbortedError):
         copy.write(tmp_path / "copy", lambda _file: pytest.fail("it begins"))
 
 
 def test_a_finished_copy_does_not_block_writes(tmp_path: Path) -> None:
     copy = StateCopy()
     copy.write(tmp_path / "copy", lambda file: None)
-    assert copy.give_way()
+    assert copy.abort()
 
 
 def test_an_aborted_snapshot_is_retried_with_a_larger_map(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from dledger.net.descriptors import raise_limit
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
 from store.log.group_commit import InlineSyncWorker
-from store.reserved_descriptors import SPARE
+from store.reserved_descriptors import RESERVED_DESCRIPTORS
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 
@@ -45,9 +45,9 @@ def all_taken() -> Iterator[None]:
 
 @pytest.fixture
 def _reserved_descriptors() -> Iterator[None]:
-    SPARE.keep(12)
+    RESERVED_DESCRIPTORS.keep(12)
     yield
-    SPARE.keep(0)
+    RESERVED_DESCRIPTORS.keep(0)
 
 
 @pytest.mark.usefixtures("_reserved_descriptors")

@@ -50,7 +50,7 @@ def test_whole_segments_are_deleted_and_offsets_are_unchanged() -> None:
     log = filled(fs)
     segments = log.segments()
     assert len(segments) >= 4
-    removal = log.release_front(segments[2].base + 10, log.last_index)
+    removal = log.detach_old_segments(segments[2].base + 10, log.last_index)
     assert removal is not None
     removal.run()
     assert (log.first_index, log.offset_min) == (segments[2].first_index, segments[2].base)
@@ -78,15 +78,15 @@ def test_segments_still_needed_are_kept() -> None:
     log = filled(fs)
     segments = log.segments()
     end = log.offset_end
-    assert log.release_front(segments[0].end - 1, log.last_index) is None
-    assert log.release_front(end, segments[0].last_index) is None
-    assert log.release_front(end, 0) is None
+    assert log.detach_old_segments(segments[0].end - 1, log.last_index) is None
+    assert log.detach_old_segments(end, segments[0].last_index) is None
+    assert log.detach_old_segments(end, 0) is None
     # The segment with the given entry is kept, and so is the active segment.
-    removal = log.release_front(end, segments[1].last_index + 1)
+    removal = log.detach_old_segments(end, segments[1].last_index + 1)
     assert removal is not None
     assert removal.segments == segments[:2]
     removal.run()
-    removal = log.release_front(end + 1, log.last_index + 1)
+    removal = log.detach_old_segments(end + 1, log.last_index + 1)
     assert removal is not None
     removal.run()
     assert log.segments() == []
@@ -102,7 +102,7 @@ def test_the_tail_cache_drops_deleted_entries() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     assert log.statistics().tail_cache_count == 400
-    removal = log.release_front(log.offset_end, log.last_index)
+    removal = log.detach_old_segments(log.offset_end, log.last_index)
     assert removal is not None
     assert log.statistics().tail_cache_count == log.last_index - log.first_index + 1
     assert log.term_at(1) is None
@@ -115,7 +115,7 @@ def test_a_power_cut_at_any_point_leaves_no_gap(seed: int) -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     segments = log.segments()
-    removal = log.release_front(segments[3].base, log.last_index)
+    removal = log.detach_old_segments(segments[3].base, log.last_index)
     assert removal is not None
     left = chance.randrange(10)
 
@@ -139,7 +139,7 @@ def test_segments_reappear_after_a_crash_before_their_removal() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     segments = log.segments()
-    assert log.release_front(segments[3].base, log.last_index) is not None
+    assert log.detach_old_segments(segments[3].base, log.last_index) is not None
     log = opened(fs.process_death())
     assert log.first_index == 1
     check(log)
@@ -149,7 +149,7 @@ def test_segments_reappear_after_a_crash_before_their_removal() -> None:
 def test_a_pending_removal_is_harmless_after_a_reset() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
-    removal = log.release_front(log.offset_end, log.last_index)
+    removal = log.detach_old_segments(log.offset_end, log.last_index)
     assert removal is not None
     log.reset_to(encode_record(5_000_000, 900, 9, b"first"))
     removal.run()

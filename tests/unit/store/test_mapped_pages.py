@@ -37,7 +37,7 @@ def test_pages_beyond_the_limit_are_released_and_read_again(tmp_path: Path) -> N
         before = resident()
         assert touch(mapping) == 16 * MIB // mmap.PAGESIZE
         assert resident() > before + 12 * MIB
-        pages.look()
+        pages.release_if_needed()
         assert resident() < before + 4 * MIB
         assert touch(mapping) == 16 * MIB // mmap.PAGESIZE
 
@@ -48,7 +48,7 @@ def test_pages_within_the_limit_stay(tmp_path: Path) -> None:
         pages = MappedPages(path, release_after_bytes=64 * MIB)
         touch(mapping)
         before = resident()
-        pages.look()
+        pages.release_if_needed()
         assert resident() > before - 4 * MIB
 
 
@@ -57,7 +57,7 @@ def test_no_other_mapping_is_touched(tmp_path: Path) -> None:
         pages = MappedPages(tmp_path / "other", release_after_bytes=MIB)
         touch(mapping)
         before = resident()
-        pages.look()
+        pages.release_if_needed()
         assert resident() > before - 4 * MIB
 
 
@@ -67,7 +67,7 @@ def test_a_writable_mapping_is_not_released(tmp_path: Path) -> None:
         pages = MappedPages(path, release_after_bytes=MIB)
         touch(mapping)
         before = resident()
-        pages.look()
+        pages.release_if_needed()
         assert resident() > before - 4 * MIB
 
 

@@ -63,7 +63,7 @@ def damaged(position: int, replacement: bytes) -> SimulatedFileSystem:
     return fs
 
 
-def expect_refusal(fs: SimulatedFileSystem, offset: int) -> CorruptRecordError:
+def expect_corruption(fs: SimulatedFileSystem, offset: int) -> CorruptRecordError:
     with pytest.raises(CorruptRecordError) as caught:
         open_log(LOG, fs)
     assert caught.value.physical_offset == offset
@@ -87,7 +87,7 @@ def test_the_tail_cut_at_every_byte(fill: bytes) -> None:
         fs = damaged(cut, fill * (STARTS[-1] - cut))
         whole = max(place for place in range(len(STARTS)) if STARTS[place] <= cut)
         if whole < SYNCED:
-            expect_refusal(fs, STARTS[whole])
+            expect_corruption(fs, STARTS[whole])
             continue
         log = open_log(LOG, fs)
         assert bodies(log) == BODIES[:whole], cut
@@ -103,7 +103,7 @@ def test_the_file_cut_at_every_byte(tmp_path: Path) -> None:
         fs.truncate(file, cut)
         whole = max(place for place in range(len(STARTS)) if STARTS[place] <= cut)
         if whole < SYNCED:
-            expect_refusal(fs, STARTS[whole])
+            expect_corruption(fs, STARTS[whole])
         else:
             assert bodies(open_log(LOG, fs)) == BODIES[:whole]
 
@@ -116,7 +116,7 @@ def test_every_bit_flipped() -> None:
             fs = half_synced()
             fs.flip_bit(LOG / segment_name(0), position, bit)
             if whole < SYNCED:
-                expect_refusal(fs, STARTS[whole])
+                expect_corruption(fs, STARTS[whole])
             else:
                 assert bodies(open_log(LOG, fs)) == BODIES[:whole]
 
@@ -126,7 +126,7 @@ def test_without_a_mark_a_later_valid_record_means_corruption(whole: int) -> Non
     fs = damaged(STARTS[whole] + 9, b"\xee")
     fs.remove(LOG / MARK_NAME)
     if whole < 4:
-        expect_refusal(fs, STARTS[whole])
+        expect_corruption(fs, STARTS[whole])
     else:
         assert bodies(open_log(LOG, fs)) == BODIES[:4]
 
@@ -200,7 +200,7 @@ def test_segments_after_a_torn_record_are_removed() -> None:
     ],
 )
 def test_the_corruption_reason_is_reported(position: int, data: bytes, reason: Corruption) -> None:
-    assert expect_refusal(damaged(position, data), 0).reason is reason
+    assert expect_corruption(damaged(position, data), 0).reason is reason
 
 
 @pytest.fixture(scope="module")

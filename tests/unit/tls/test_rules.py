@@ -14,11 +14,11 @@ import pytest
 
 from dledger.errors import ConfigError
 from dledger.tls.config import TlsConfig, TlsSection, client_tls
-from dledger.tls.connection_limits import StrangerLimits, Strangers, source_of
-from dledger.tls.contexts import Renewed, client_context, server_context
-from dledger.tls.expiry import ExpiryWatch, days_left, end_of_authorities, end_of_certificate
+from dledger.tls.connection_limits import PendingConnectionLimits, PendingConnections, source_of
+from dledger.tls.contexts import ReloadingContext, client_context, server_context
+from dledger.tls.expiry import ExpiryWatch, ca_expiry, certificate_expiry, days_left
 from dledger.tls.exposure_warning import warn_if_open
-from dledger.tls.hostnames import is_for
+from dledger.tls.hostnames import matches_host
 from tests.support.certificates import EXPIRED_DAYS, Certificates
 
 
@@ -85,12 +85,12 @@ def test_invalid_tls_environment_value_is_rejected():
     ],
 )
 def test_certificate_matches_only_its_subject_alt_names(names, host, holds):
-    assert is_for({"subjectAltName": names}, host) is holds
+    assert matches_host({"subjectAltName": names}, host) is holds
 
 
 def test_missing_certificate_matches_no_host():
-    assert not is_for(None, "mq")
-    assert not is_for({}, "mq")
+    assert not matches_host(None, "mq")
+    assert not matches_host({}, "mq")
 
 
 def test_addresses_of_one_ipv6_host_count_as_one_source():
@@ -99,44 +99,46 @@ def test_addresses_of_one_ipv6_host_count_as_one_source():
 
 
 def test_pending_connections_are_evicted_at_the_limits():
-    strangers: Strangers[int] = Strangers(
-        StrangerLimits(connections_max=4, connections_per_address_max=3)
+    pending_connections: PendingConnections[int] = PendingConnections(
+        PendingConnectionLimits(connections_max=4, connections_per_address_max=3)
     )
-    assert [strangers.came(number, "a") for number in range(3)] == [None] * 3
-    assert strangers.came(3, "a") == 0  # the same address's oldest
-    assert strangers.came(4, "b") is None
-    assert strangers.came(5, "b") == 1  # the oldest of the busiest address
-    strangers.left(1, "a")  # a second removal is harmless
-    strangers.left(2, "a")
-    assert len(strangers) == 3
+    assert [pending_connections.add(number, "a") for number in range(3)] == [None] * 3
+    assert pending_connections.add(3, "a") == 0  # the same address's oldest
+    assert pending_connections.add(4, "b") is None
+    assert pending_connections.add(5, "b") == 1  # the oldest of the busiest address
+    pending_connections.left(1, "a")  # a second removal is harmless
+    pending_connections.left(2, "a")
+    assert len(pending_connections) == 3
 
 
 def test_pending_connection_limits_hold_under_random_churn():
     rng = random.Random(17)
-    limits = StrangerLimits(connections_max=20, connections_per_address_max=6)
-    strangers: Strangers[int] = Strangers(limits)
+    limits = PendingConnectionLimits(connections_max=20, connections_per_address_max=6)
+    pending_connections: PendingConnections[int] = PendingConnections(limits)
     here: dict[int, str] = {}
     for number in range(5000):
         if here and rng.random() < 0.45:
             who = rng.choice(list(here))
-            strangers.left(who, here.pop(who))
+            pending_connections.left(who, here.pop(who))
         else:
             host = f"h{int(rng.expovariate(0.5))}"
-            gone = strangers.came(number, host)
+            gone = pending_connections.add(number, host)
             here[number] = host
             if gone is not None:
                 del here[gone]
-        assert len(strangers) == len(here) <= 20
+        assert len(pending_connections) == len(here) <= 20
         assert max(map(list(here.values()).count, set(here.values())), default=0) <= 6
 
 
 def test_handshakes_are_rate_limited_per_address():
-    strangers: Strangers[int] = Strangers(StrangerLimits(handshakes_per_address_s=10))
-    waits = [strangers.handshake_wait_s("a", 100.0) for _ in range(30)]
+    pending_connections: PendingConnections[int] = PendingConnections(
+        PendingConnectionLimits(handshakes_per_address_s=10)
+    )
+    waits = [pending_connections.handshake_wait_s("a", 100.0) for _ in range(30)]
     assert waits[:10] == [0.0] * 10
     assert waits[-1] == pytest.approx(2.0)
-    assert strangers.handshake_wait_s("b", 100.0) == 0.0
-    assert strangers.handshake_wait_s("a", 103.0) == 0.0
+    assert pending_connections.handshake_wait_s("b", 100.0) == 0.0
+    assert pending_connections.handshake_wait_s("a", 103.0) == 0.0
 
 
 def rewrite(path: Path, content: bytes, at_s: int) -> None:
@@ -148,7 +150,7 @@ def test_changed_certificate_is_reloaded_unless_partially_written(tmp_path, capl
     caplog.set_level(logging.INFO)
     certificates = Certificates(tmp_path)
     path = certificates.file()
-    renewed = Renewed(partial(server_context, path), [path])
+    renewed = ReloadingContext(partial(server_context, path), [path])
     first = renewed.context()
     assert renewed.context() is first
 
@@ -157,7 +159,7 @@ def test_changed_certificate_is_reloaded_unless_partially_written(tmp_path, capl
         rewrite(path, whole[:size], 1000 + number)
         assert renewed.context() is first
     [warning] = [r for r in caplog.records if r.levelno >= logging.WARNING]
-    assert "the old ones stay" in warning.getMessage()
+    assert "keeping the old ones" in warning.getMessage()
     path.unlink()
     assert renewed.context() is first
 
@@ -178,10 +180,10 @@ def test_unusable_file_error_has_the_path_and_reason(tmp_path):
     garbage.write_text("no PEM")
     cases = [
         (partial(server_context, certificate, key), f"{key}.*does not belong to"),
-        (partial(server_context, certificate), "or the key must be named"),
+        (partial(server_context, certificate), "unless the key is set separately"),
         (partial(server_context, tmp_path / "none.pem"), "none.pem.*No such file"),
-        (partial(server_context, garbage), "must hold a certificate"),
-        (partial(client_context, TlsConfig(ca=garbage)), "must hold certificates of authorities"),
+        (partial(server_context, garbage), "must contain a certificate"),
+        (partial(client_context, TlsConfig(ca=garbage)), "must contain CA certificates"),
         (partial(client_context, TlsConfig(ca=tmp_path / "gone")), "gone.*No such file"),
     ]
     for make, text in cases:
@@ -213,12 +215,12 @@ def test_encrypted_key_is_rejected_without_a_prompt(tmp_path):
         ("[::1]", {}, False, None),
         ("0.0.0.0", {}, False, "without a certificate.* and without users"),
         ("::", {"certificate": Path("c")}, False, "on :: without users"),
-        ("mq.example", {}, True, "without a certificate that proves who answers. "),
+        ("mq.example", {}, True, "without a certificate that proves the server's identity. "),
         ("0.0.0.0", {"certificate": Path("c")}, True, None),
     ],
 )
 def test_unprotected_server_logs_one_warning(host, settings, asks, text, caplog):
-    warn_if_open(host, TlsSection(**settings), asks_for_users=asks)
+    warn_if_open(host, TlsSection(**settings), requires_login=asks)
     if text is None:
         assert caplog.messages == []
     else:
@@ -230,34 +232,34 @@ def test_warning_covers_metrics_that_expose_topic_names(caplog):
     with_certificate = TlsSection(certificate=Path("c"))
     for host in ("0.0.0.0", "127.0.0.1"):
         warn_if_open(
-            host, with_certificate, asks_for_users=True, names_without="a token for metrics"
+            host, with_certificate, requires_login=True, missing_for_names="a token for metrics"
         )
     [line] = caplog.messages
-    assert "without a token for metrics: everybody who reaches it learns the names of" in line
+    assert "without a token for metrics: any client that reaches it can list the names of" in line
 
 
 def test_expiring_certificate_logs_a_warning(tmp_path, caplog):
     certificates = Certificates(tmp_path)
     now = time.time()
     lasts = certificates.file("lasts", days=60)
-    assert end_of_certificate(lasts) == pytest.approx(now + 60 * 86_400, abs=60)
-    assert end_of_certificate(certificates.file("over", days=EXPIRED_DAYS)) == 0
-    assert end_of_authorities(certificates.ca) > now + 60 * 86_400
-    ExpiryWatch(certificates.section(lasts)).look()
+    assert certificate_expiry(lasts) == pytest.approx(now + 60 * 86_400, abs=60)
+    assert certificate_expiry(certificates.file("over", days=EXPIRED_DAYS)) == 0
+    assert ca_expiry(certificates.ca) > now + 60 * 86_400
+    ExpiryWatch(certificates.section(lasts)).check()
     assert not caplog.records
     watch = ExpiryWatch(certificates.section(certificates.file("soon", days=13)))
-    watch.look()
-    watch.look()  # no second warning
+    watch.check()
+    watch.check()  # no second warning
     [warning] = [record.getMessage() for record in caplog.records]
-    assert "soon.pem ends in 13 days" in warning
+    assert "soon.pem expires in 13 days" in warning
     assert "dledger cert create --dir" in warning
-    ExpiryWatch(certificates.section(certificates.file("over", days=EXPIRED_DAYS))).look()
-    assert "over.pem has ended" in caplog.records.pop().getMessage()
+    ExpiryWatch(certificates.section(certificates.file("over", days=EXPIRED_DAYS))).check()
+    assert "over.pem has expired" in caplog.records.pop().getMessage()
     assert days_left(certificates.section(lasts)) == 59
     assert days_left(TlsSection()) is None
     section = certificates.section(lasts)
     lasts.write_text("half written")
     assert days_left(section) == 0
-    ExpiryWatch(TlsSection()).look()
-    ExpiryWatch(TlsSection(certificate=tmp_path / "missing.pem")).look()
+    ExpiryWatch(TlsSection()).check()
+    ExpiryWatch(TlsSection(certificate=tmp_path / "missing.pem")).check()
     assert len(caplog.records) == 1

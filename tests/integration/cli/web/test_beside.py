@@ -9,14 +9,14 @@ import pytest
 
 from cli.cluster.supervisor import server_environment
 from cli.main import run
-from cli.web.background import BEFORE_CLUSTER
+from cli.web.background import PORT_OFFSET
 from tests.support.ports import free_port_base
 
 
 def test_the_console_lives_as_long_as_the_cluster(tmp_path):
-    first = free_port_base(BEFORE_CLUSTER + 5)
+    first = free_port_base(PORT_OFFSET + 5)
     data, address = f"--data={tmp_path / 'data'}", f"http://127.0.0.1:{first}/"
-    ports = f"--port-base={first + BEFORE_CLUSTER}"
+    ports = f"--port-base={first + PORT_OFFSET}"
     try:
         command = [sys.executable, "-P", "-m", "cli", "up", "--detach", "--console", data, ports]
         done = subprocess.run(

@@ -9,8 +9,8 @@ import pytest
 from cli.main import run
 from dledger.testing import LocalCluster
 from tests.support.accessibility import AXE, complaints
-from tests.support.browser import browser, looking, served
-from tests.support.console_walk import filled, things, walk
+from tests.support.browser import browser, open_page, served
+from tests.support.console_walk import filled, resource_names, walk
 from tests.support.stuck import CAUSES, Stuck
 from tests.support.walking import CLICKS_MAX, by_key, by_links
 
@@ -47,7 +47,7 @@ def console(cluster):
 
 
 def test_an_empty_cluster(chromium, console):
-    with looking(chromium, console, expected=["status of 404"]) as page:
+    with open_page(chromium, console, expected=["status of 404"]) as page:
         page.goto("/")
         page.get_by_text("Nobody consumes yet").wait_for()
         # Not all disks of this world have room.
@@ -60,14 +60,14 @@ def test_an_empty_cluster(chromium, console):
         page.get_by_text("There is no topic yet").wait_for()  # the brokers' own are not shown
         for path in ("/group?name=none", "/topic?name=none", "/none"):
             assert page.goto(path).status == 404, path
-        nothing = things("none", "none", "0" * 32)
+        nothing = resource_names("none", "none", "0" * 32)
         assert walk(page, nothing, allowed=[404])[0] == []
 
 
 def test_strangers_see_nothing_of_a_cluster_without_users(chromium, cluster):
     with (
         served(cluster.nameserver, needs_users=True) as address,
-        looking(chromium, address) as page,
+        open_page(chromium, address) as page,
     ):
         page.goto("/groups")
         page.get_by_label("User").fill("anybody")
@@ -77,7 +77,7 @@ def test_strangers_see_nothing_of_a_cluster_without_users(chromium, cluster):
 
 
 def test_every_cause_is_at_most_three_clicks_away(chromium, console, cluster, monkeypatch):
-    with Stuck(cluster.nameserver), looking(chromium, console) as page:
+    with Stuck(cluster.nameserver), open_page(chromium, console) as page:
         for key in CAUSES:
             assert by_links(page, key).clicks <= CLICKS_MAX
             assert by_key(page, key).clicks <= CLICKS_MAX
@@ -146,11 +146,11 @@ def check_actions(page, monkeypatch, cluster):
 
 def test_every_page_with_data_and_while_a_leader_is_killed(chromium, console, cluster):
     names = filled(cluster, "letters", "readers", "Dear Ada")
-    with looking(chromium, console) as page:
+    with open_page(chromium, console) as page:
         assert walk(page, names)[0] == []
     with (
-        looking(chromium, console) as page,
-        looking(chromium, console, expected=["status of 502"]) as walking,
+        open_page(chromium, console) as page,
+        open_page(chromium, console, expected=["status of 502"]) as walking,
     ):
         page.goto("/")
         killed = cluster.kill_leader()

@@ -9,14 +9,14 @@ from dledger.access.credentials import make_credentials, write_credentials
 from dledger.client.admin.users import UserRule
 from dledger.testing import LocalCluster
 from tests.support.accessibility import complaints
-from tests.support.browser import browser, looking, served
+from tests.support.browser import browser, open_page, served
 from tests.support.console_walk import (
     HOSTILE_GROUP,
     HOSTILE_TEXT,
     HOSTILE_TOPIC,
     RIGHT,
     filled,
-    things,
+    resource_names,
     walk,
 )
 
@@ -79,7 +79,7 @@ def log_in(page, name, secret):
 def test_users_log_in_and_see_what_they_may(chromium, cluster):
     with (
         served(cluster.nameserver) as address,
-        looking(chromium, address, expected=["status of 403"]) as page,
+        open_page(chromium, address, expected=["status of 403"]) as page,
     ):
         page.goto("/group?name=shop")
         log_in(page, "ann", "not her secret")
@@ -105,7 +105,7 @@ def test_users_log_in_and_see_what_they_may(chromium, cluster):
 
 
 def test_users_groups_and_quotas_are_managed(chromium, cluster):
-    with served(cluster.nameserver) as address, looking(chromium, address) as page:
+    with served(cluster.nameserver) as address, open_page(chromium, address) as page:
 
         def do(link, button, said):
             page.get_by_role("link", name=link, exact=True).click()
@@ -148,8 +148,8 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
         page.goto("/do/role?name=ben")
         page.get_by_label("Task").select_option("producer")
         page.get_by_role("button", name="Show what it will do").click()
-        page.get_by_role("alert").filter(has_text="what the names begin with").wait_for()
-        page.get_by_label("With names").fill("orders")
+        page.get_by_role("alert").filter(has_text="enter a name prefix").wait_for()
+        page.get_by_label("Name prefix").fill("orders")
         page.get_by_role("button", name="Show what it will do").click()
         page.get_by_text("dledger acl grant ben --role producer --prefix orders").wait_for()
         page.get_by_role("button", name="Give the rights").click()
@@ -170,13 +170,13 @@ def test_every_page_with_hostile_names_and_without_rights(chromium, cluster):
     names = filled(cluster, HOSTILE_TOPIC, HOSTILE_GROUP, HOSTILE_TEXT)
     absent = ["status of 400", "status of 404"]
     with served(cluster.nameserver) as address:
-        with looking(chromium, address) as page:
+        with open_page(chromium, address) as page:
             enter(page, "eve")
             assert walk(page, names)[0] == []
-        with looking(chromium, address, expected=absent) as page:
+        with open_page(chromium, address, expected=absent) as page:
             enter(page, "eve")
-            assert walk(page, things(*[HOSTILE_TEXT] * 5), allowed=[400, 404])[0] == []
-        with looking(chromium, address, expected=["status of 403"]) as page:
+            assert walk(page, resource_names(*[HOSTILE_TEXT] * 5), allowed=[400, 404])[0] == []
+        with open_page(chromium, address, expected=["status of 403"]) as page:
             enter(page, "dan")
             wrong, texts = walk(page, names, allowed=[403])
             assert wrong == []

@@ -25,7 +25,7 @@ from jepsen_tests.sim.scenario import Layer, Settings, run_plan
 # Together, the broker seeds cover every client feature and retention.
 SEEDS: list[tuple[Layer, tuple[int, ...]]] = [("raft", (3, 8, 24)), ("broker", (50, 430))]
 SECONDS = 6.0
-ASKING_SEED = 68  # a leader with a full disk queries its peers' free space
+DISK_FULL_SEED = 68  # a leader with a full disk queries its peers' free space
 # The broker calls getpid, but `SimulatedBroker` replaces the value before it is used.
 EXCHANGED = "os.getpid by broker/server.py"
 
@@ -85,7 +85,7 @@ def test_real_free_disk_space_does_not_affect_the_digest(monkeypatch) -> None:
     for free in (10, 900):
         facts = os.statvfs_result((4096, 4096, 1000, free, free, 0, 0, 0, 0, 255))
         monkeypatch.setattr(os, "statvfs", lambda _path, facts=facts: facts)
-        digests.add(run_seed(Job(layer="broker"), ASKING_SEED).digest)
+        digests.add(run_seed(Job(layer="broker"), DISK_FULL_SEED).digest)
     assert asked
     assert len(digests) == 1
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jepsen_tests.sim.control_table import stated
+from jepsen_tests.sim.control_table import recorded_costs
 from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.explorer import Job, run_seed
 from jepsen_tests.sim.plan import Plan, aim, make_plan
@@ -78,19 +78,19 @@ MORE_SEEDS = 100  # code changes alter the behaviour of a seed
 def quick_controls() -> list[str]:
     return [
         name
-        for name, (seeds, cpu_s) in stated().items()
+        for name, (seeds, cpu_s) in recorded_costs().items()
         if cpu_s <= QUICK_S and seeds <= QUICK_SEEDS
     ]
 
 
 def test_the_table_has_every_control() -> None:
-    assert set(stated()) == set(CONTROLS)
+    assert set(recorded_costs()) == set(CONTROLS)
     assert len(quick_controls()) > len(CONTROLS) // 2
 
 
 @pytest.mark.parametrize("name", quick_controls())
 def test_a_planted_fault_is_detected(name: str) -> None:
-    seeds, _ = stated()[name]
+    seeds, _ = recorded_costs()[name]
     layer = CONTROLS[name].layer
     for seed in range(seeds - 1, seeds + MORE_SEEDS):
         if not run_seed(Job(layer=layer, control=name), seed).is_valid:

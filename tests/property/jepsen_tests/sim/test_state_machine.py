@@ -22,7 +22,7 @@ from jepsen_tests.sim.faults import serves
 from jepsen_tests.sim.loop import VirtualLoop
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import RaftClients, RaftServer
-from jepsen_tests.sim.verdict import judge
+from jepsen_tests.sim.verdict import check_history
 from jepsen_tests.sim.world import World
 
 REPLICAS = 5
@@ -188,7 +188,9 @@ class GroupMachine(RuleBasedStateMachine):
         with contextlib.suppress(asyncio.CancelledError):
             self.run(self.observer)
         self.nothing_is_violated()
-        found = judge(world.history, nodes=list(world.hosts), start_s=world.start_s, finished=True)
+        found = check_history(
+            world.history, nodes=list(world.hosts), start_s=world.start_s, finished=True
+        )
         assert not found, found
 
 

@@ -7,16 +7,16 @@ import sys
 import pytest
 
 from cli.diagnosis.checks import Level, Observation
-from cli.diagnosis.collection import Examination
+from cli.diagnosis.collection import ClusterStatus
 from cli.diagnosis.reasons import At, Reason, State
 from cli.errors import ExitCode
 from cli.main import run
 from cli.web import formatting
 from cli.web.actions import SEND
 from cli.web.charts import Sample, charts, round_up
-from cli.web.middleware import Guard
+from cli.web.middleware import SecurityMiddleware
 from cli.web.overview import make_overview
-from cli.web.pages.login import own_path
+from cli.web.pages.login import local_path
 from cli.web.sessions import SESSIONS_MAX, Sessions
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
@@ -39,7 +39,9 @@ def asked(method="GET", scheme="http", **headers):
 
     raw = [(name.encode(), value.encode()) for name, value in headers.items()]
     scope = {"type": "http", "method": method, "headers": raw}
-    asyncio.run(Guard(page, hosts=["localhost", "::1"], scheme=scheme)(scope, None, send))
+    asyncio.run(
+        SecurityMiddleware(page, hosts=["localhost", "::1"], scheme=scheme)(scope, None, send)
+    )
     return sent[0]["status"], {name.decode(): text.decode() for name, text in sent[0]["headers"]}
 
 
@@ -80,7 +82,7 @@ def test_sessions_end():
     sessions = Sessions(lambda: now[0], idle_s=10.0)
     session = sessions.open(None)
     now[0] = 9.0
-    assert sessions.find(session.id, is_person=False) is session
+    assert sessions.find(session.id, is_user_activity=False) is session
     now[0] = 11.0  # what a page asks by itself has kept nobody logged in
     assert sessions.find(session.id) is None
     others = [sessions.open(None) for _ in range(SESSIONS_MAX + 1)]
@@ -101,7 +103,7 @@ def test_sessions_end():
     ],
 )
 def test_after_logging_in_one_stays_here(target, path):
-    assert own_path(target) == path
+    assert local_path(target) == path
 
 
 def test_users_text_stays_text():
@@ -131,7 +133,7 @@ def test_groups_of_several_brokers_are_one_and_the_oldest_comes_first():
         "b": Backlogs(now_ms=100_000, groups=[alone, old]),
     }
     seen = [Observation(group="a", address="x:1", table=None)]
-    examination = Examination(nameservers={"n:1": {"a": {0: "x:1"}}}, replicas=seen)
+    examination = ClusterStatus(nameservers={"n:1": {"a": {0: "x:1"}}}, replicas=seen)
     overview = make_overview(5, examination, parts, {})
     rows = overview.groups
     assert [row.name for row in rows] == ["g", "many", "alone", "fine"]
@@ -187,5 +189,5 @@ def test_a_message_that_is_sent_again_keeps_what_its_producer_gave_it():
 
 
 def test_what_a_form_would_damage_is_not_edited():
-    with pytest.raises(InvalidParameterError, match="is no text"):
+    with pytest.raises(InvalidParameterError, match="is not UTF-8 text"):
         asyncio.run(SEND.defaults(Shelf(b"\xff"), {"id": "x"}))
