@@ -107,7 +107,7 @@ jepsen-full: $(STAMP)
 
 # Longer than the tests do it (about 3 minutes): checkers against brute force, and their speed.
 check-checkers: $(STAMP)
-	$(BIN)/python -m jepsen_tests.checkers.agreement --short 100000 --registers 100000 --long 10000
+	$(BIN)/python -m jepsen_tests.checkers.cross_check --short 100000 --registers 100000 --long 10000
 	$(BIN)/python benchmarks/jepsen_check.py 1000000
 
 # Minutes; writes jepsen_tests/sim/controls.md. The quick ones are part of the tests.

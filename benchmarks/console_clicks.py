@@ -11,8 +11,8 @@ import sys
 
 from dledger.testing import LocalCluster
 from tests.support.browser import browser, open_page, served
-from tests.support.stuck import CAUSES, Stuck
-from tests.support.walking import CLICKS_MAX, by_key, by_links
+from tests.support.console_clicks import CLICKS_MAX, by_key, by_links
+from tests.support.stuck_messages import CAUSES, Stuck
 
 
 def main():

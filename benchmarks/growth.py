@@ -24,10 +24,11 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks import machine
-from benchmarks.growing import page, shapes
-from benchmarks.growing.log_length import log_length
-from benchmarks.growing.results import Experiment, Outcome, Setup, as_json, from_json
-from benchmarks.growing.retention import retention
+from benchmarks.growth_experiments import dimensions
+from benchmarks.growth_experiments import report as page
+from benchmarks.growth_experiments.log_length import log_length
+from benchmarks.growth_experiments.results import Experiment, Outcome, Setup, as_json, from_json
+from benchmarks.growth_experiments.retention import retention
 
 EXPERIMENTS = {
     experiment.name: experiment
@@ -42,14 +43,21 @@ EXPERIMENTS = {
             name="queues",
             about="publishing, start and fail-over with 1 to 10,000 queues",
             minutes=3,
-            run=shapes.queues,
+            run=dimensions.queues,
         ),
         Experiment(
-            name="connections", about="1 to 2,000 connections", minutes=1.5, run=shapes.connections
+            name="connections",
+            about="1 to 2,000 connections",
+            minutes=1.5,
+            run=dimensions.connections,
         ),
-        Experiment(name="replicas", about="1, 3 and 5 replicas", minutes=1, run=shapes.replicas),
-        Experiment(name="size", about="messages of 16 B to 4 MiB", minutes=1.5, run=shapes.sizes),
-        Experiment(name="groups", about="1 to 4 broker groups", minutes=1, run=shapes.groups),
+        Experiment(
+            name="replicas", about="1, 3 and 5 replicas", minutes=1, run=dimensions.replicas
+        ),
+        Experiment(
+            name="size", about="messages of 16 B to 4 MiB", minutes=1.5, run=dimensions.sizes
+        ),
+        Experiment(name="groups", about="1 to 4 broker groups", minutes=1, run=dimensions.groups),
         Experiment(
             name="retention",
             about="segment deletion under load: stalls, disk usage, readers",
@@ -157,7 +165,7 @@ def report(name: str, outcome: Outcome, seconds: float) -> None:
 def draw_all(results: dict[str, Any], directory: Path) -> None:
     """Draw every plot."""
     try:
-        from benchmarks.growing.drawing import draw
+        from benchmarks.growth_experiments.plots import draw
     except ImportError as error:
         raise SystemExit(
             f"error: cannot draw plots: {error}; run pip install -e '.[bench]'"

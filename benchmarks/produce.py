@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from limit import measure as measure_limit
+from disk_ceiling import measure as measure_limit
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 

@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.machine import processor_s
 from broker.append.appender import Appender, AppenderConfig
-from broker.replicated.change_events import MessagesApplied
+from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.commands import encode_put_topic, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
 from broker.replicated.messages_command import EncodedMessage

@@ -21,7 +21,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.checkouts import unpack
-from benchmarks.moving.site import CLIENT, DNS, HOSTS, NAMESERVERS, REPLICAS, Clients, Site
+from benchmarks.netns_cluster.hosts import CLIENT, DNS, HOSTS, NAMESERVERS, REPLICAS, Clients, Site
 from dledger.errors import DLedgerError
 from jepsen_tests.hosts.cleanup import CleanUp
 

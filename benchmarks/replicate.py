@@ -34,7 +34,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from dledger.clock import SystemClock
 from dledger.model import TopicConfig
 from dledger.raft.config import RaftConfig
-from dledger.raft.group_configuration import Configuration, Member
+from dledger.raft.member_configuration import Configuration, Member
 from dledger.raft.node import RaftNode
 from dledger.raft.transport import TcpTransport, TransportConfig
 from store.log.commit_log import CommitLog

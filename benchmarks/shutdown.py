@@ -32,8 +32,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.ending.forks import Child, ForkServer
-from benchmarks.ending.programs import BEGUN
+from benchmarks.shutdown_support.fork_server import Child, ForkServer
+from benchmarks.shutdown_support.programs import BEGUN
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin, Message, Producer, PullConsumer

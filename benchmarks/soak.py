@@ -27,12 +27,12 @@ from typing import IO, Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.soaking import watch
+from benchmarks.soak_support import leak_detection
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger.errors import DLedgerError
 
-SOAKING = Path(__file__).resolve().parent / "soaking"
+SOAKING = Path(__file__).resolve().parent / "soak_support"
 # Keep the tail cache small, so that it fills within a few minutes.
 SETTINGS = {"store": {"tail_cache_bytes": 4 << 20}}
 SAMPLE_INTERVAL_S = 2.0
@@ -47,7 +47,7 @@ class InconclusiveError(Exception):
 
 
 class Clients:
-    """A client process from `benchmarks/soaking` and its latest status line."""
+    """A client process from `benchmarks/soak_support` and its latest status line."""
 
     def __init__(self, program: str, *arguments: str) -> None:
         self.name = program
@@ -91,7 +91,7 @@ class Soak:
         self._cluster = cluster
         self._options = options
         self._random = random.Random(options.seed)
-        self._watch = watch.ResourceMonitor()
+        self._watch = leak_detection.ResourceMonitor()
         self._clients: list[Clients] = []
         self._names = [process.name for process in cluster.plans()]
         self._victims = [replica.id for _, replica in cluster.layout.replicas()][1:]
@@ -106,7 +106,7 @@ class Soak:
         load = Clients(
             "load", self._cluster.nameserver, str(options.rate), str(options.seed), str(folder)
         )
-        crowd = Clients("crowd", str(options.connections), *addresses)
+        crowd = Clients("idle_connections", str(options.connections), *addresses)
         self._clients = [load, crowd]
         try:
             self._until(self._begin + options.minutes * 60)
@@ -127,7 +127,7 @@ class Soak:
             "kills": self.kills,
             "processes": [_described(history) for history in histories],
         }
-        return problems + self._ended() + watch.verdict(histories), figures
+        return problems + self._ended() + leak_detection.verdict(histories), figures
 
     def _until(self, end: float) -> None:
         kill_at = time.monotonic() + self._random.uniform(*BETWEEN_KILLS_S)
@@ -183,10 +183,10 @@ class Soak:
         print(f"[{minutes:2}:{seconds:02}] {text}", file=sys.stderr, flush=True)
 
 
-def _described(history: watch.ProcessHistory) -> dict[str, Any]:
+def _described(history: leak_detection.ProcessHistory) -> dict[str, Any]:
     found: dict[str, Any] = {"name": history.name, "pid": history.pid}
     found["minutes"] = round((history.samples[-1].at_s - history.samples[0].at_s) / 60, 1)
-    for bound, level, growth, allowed in watch.resource_growth(history):
+    for bound, level, growth, allowed in leak_detection.resource_growth(history):
         found[bound.name] = {
             "level": round(level / bound.unit, 1),
             "grown": round(growth / bound.unit, 1),

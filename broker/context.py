@@ -27,7 +27,7 @@ from dledger.errors import (
     InvariantError,
 )
 from dledger.net.addresses import join_address
-from dledger.raft.group_configuration import Member
+from dledger.raft.member_configuration import Member
 from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
 

@@ -7,8 +7,8 @@ from typing import Any, Protocol
 
 from dledger.errors import DLedgerError
 from dledger.model import Role
-from dledger.raft.group_configuration import Configuration
 from dledger.raft.interfaces import Identity, LogEntry, RaftListener
+from dledger.raft.member_configuration import Configuration
 from dledger.raft.membership_changes import MembershipChanges
 
 

@@ -26,10 +26,10 @@ from broker.dispatcher import Dispatcher
 from broker.forwarding import Forwarder, ForwarderLimits
 from broker.grpc.listener import GrpcListener
 from broker.handler_registry import routes_of
-from broker.monitoring.health import Health
 from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
+from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
-from broker.replicated.change_events import AppliedEffects
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.runtime.statistics import Counters

@@ -16,12 +16,12 @@ from broker.append.deduplication import MessageIdDeduplicator
 from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
 from broker.clients.assignment import AssignmentProcessor
-from broker.clients.client_queries import RelayProcessor
 from broker.clients.connection_lists import ConnectionLists
+from broker.clients.consumer_relay import RelayProcessor
 from broker.clients.heartbeats import ClientProcessor
 from broker.clients.queue_locks import LockProcessor
-from broker.clients.remote_consumers import OtherReplicas
 from broker.clients.remote_producers import RemoteProducers
+from broker.clients.replica_fan_out import OtherReplicas
 from broker.cluster.registration import Registrar
 from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
@@ -40,11 +40,11 @@ from broker.monitoring.runtime_info import InfoProcessor
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetProcessor
 from broker.offsets.resets import ResetProcessor
+from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.acks import PopAckProcessor, PopDeadLetterProcessor
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopProcessor
 from broker.pop.leases import PopLeases
-from broker.pop.pending_acks import PendingChanges, PopAcks
 from broker.pull.handler import PullProcessor
 from broker.pull.queries import QueryProcessor
 from broker.replicated.group_clock import GroupClock
@@ -60,8 +60,8 @@ from broker.send.reply import ReplyProcessor
 from broker.send.send_back import SendBackProcessor
 from broker.tasks import Tasks
 from broker.topics.catalog import Catalog
-from broker.topics.changes import TopicChanges
 from broker.topics.group_handlers import GroupProcessor
+from broker.topics.queue_changes import TopicChanges
 from broker.topics.topic_handlers import TopicProcessor
 from broker.transactions.service import TransactionProcessor, TransactionService
 from dledger.clock import Clock

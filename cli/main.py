@@ -33,12 +33,12 @@ from cli.commands.backup import backup, restore
 from cli.commands.bench import bench
 from cli.commands.console import console
 from cli.commands.consume import consume
-from cli.commands.consumer_why import give_up, retry, skip, why
 from cli.commands.demo import demo
 from cli.commands.doctor import doctor
 from cli.commands.message import explain, trace, waiting
 from cli.commands.produce import produce
 from cli.commands.servers import broker_app, nameserver_app
+from cli.commands.stuck_consumers import give_up, retry, skip, why
 from cli.errors import CommandError, ExitCode
 from cli.output import open_outputs, print_line, print_notice
 from cli.runner import finish

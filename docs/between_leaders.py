@@ -1,6 +1,6 @@
 """Source of the table in docs/rocketmq.md on client behaviour while there is no leader.
 
-`make docs` writes the table. tests/integration/broker/test_between_leaders.py checks these rows
+`make docs` writes the table. tests/integration/broker/test_failover_responses.py checks these rows
 against the responses of a real broker group. The clients' reactions were read from their sources:
 rocketmq 5.3, rocketmq-client-go 2.1.2 and rocketmq-clients as of August 2026.
 """

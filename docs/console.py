@@ -8,7 +8,7 @@ from typing import Final
 
 from dledger.testing import LocalCluster
 from tests.support.browser import browser, open_page, served
-from tests.support.stuck import Stuck
+from tests.support.stuck_messages import Stuck
 
 FOLDER: Final = Path(__file__).with_name("console")
 DESK: Final = {"viewport": {"width": 1120, "height": 700}}

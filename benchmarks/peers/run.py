@@ -23,7 +23,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import disk_ceiling, machine
-from benchmarks.peers import goals, references, report
+from benchmarks.peers import baselines, goals, report
 from benchmarks.peers.cases import QUICK, WINDOW, Round, Sizes, print_progress
 from benchmarks.peers.peer import Peer
 from benchmarks.peers.report import Results, Sample
@@ -108,7 +108,7 @@ def measure(
 
 def _add_references(results: Results, *, is_release_first: bool) -> None:
     try:
-        for sample in references.measure(is_release_first=is_release_first):
+        for sample in baselines.measure(is_release_first=is_release_first):
             results.samples.append(sample)
             print_progress(json.dumps(sample._asdict()))
     except Exception as error:  # e.g. a shallow clone; keep the peers' results

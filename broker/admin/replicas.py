@@ -9,7 +9,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode as Code
 from dledger.errors import ConfigError, InvalidParameterError
-from dledger.raft.group_configuration import Configuration
+from dledger.raft.member_configuration import Configuration
 from dledger.remoting.bodies.membership import encode_group_configuration
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (

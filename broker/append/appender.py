@@ -38,8 +38,8 @@ from broker.append.deduplication import (
 )
 from broker.interfaces import RaftView
 from broker.replicated import attached_commands
+from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.attached_commands import AttachedCommand
-from broker.replicated.change_events import MessagesApplied
 from broker.replicated.messages_command import (
     RUN,
     EncodedMessage,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker.access.permissions import GET, SEE, on_cluster, on_group
 from broker.clients.heartbeats import ConsumerNotOnlineError, GroupOfflineError, connections_of
-from broker.clients.remote_consumers import OtherReplicas
+from broker.clients.replica_fan_out import OtherReplicas
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode as Code

@@ -19,7 +19,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, StoreError
 from dledger.raft.engine import Engine
-from dledger.raft.group_configuration import Configuration, Member, bootstrap
+from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.node import RaftNode
 from dledger.raft.transport import TcpTransport, TransportConfig
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember

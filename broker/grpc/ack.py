@@ -13,9 +13,9 @@ from typing import Final
 from broker import names
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
-from broker.grpc.encoding import milliseconds
 from broker.grpc.heartbeats import OK
 from broker.grpc.lease_renewal import LeaseReporter
+from broker.grpc.message_conversion import milliseconds
 from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRejectedError, status_of

@@ -7,7 +7,7 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
-from broker.grpc.encoding import encode_message, milliseconds
+from broker.grpc.message_conversion import encode_message, milliseconds
 from broker.grpc.receive import filter_language, poll_time_s
 from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc

@@ -20,8 +20,8 @@ from broker import names
 from broker.context import BrokerContext
 from broker.filters.tags import SQL, TAG
 from broker.grpc.authorization import MEMBERSHIP, as_request
-from broker.grpc.encoding import encode_message, milliseconds, set_time
 from broker.grpc.lease_renewal import LeaseReporter
+from broker.grpc.message_conversion import encode_message, milliseconds, set_time
 from broker.grpc.remoting_requests import RemotingResponse, Request
 from broker.grpc.routes import RouteHandlers
 from broker.grpc.service import ServiceCall, rpc

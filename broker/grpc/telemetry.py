@@ -24,8 +24,8 @@ from broker.config import parse_levels
 from broker.context import BrokerContext
 from broker.grpc.authorization import CallAuthorizer, join_permission, subscribes
 from broker.grpc.clients import GrpcClient
-from broker.grpc.encoding import encode_message
 from broker.grpc.heartbeats import OK, HeartbeatHandlers
+from broker.grpc.message_conversion import encode_message
 from broker.grpc.resources import group_name, topic_name
 from broker.grpc.statuses import CallRejectedError, status_of
 from broker.grpc.transaction_ids import TransactionId

@@ -23,8 +23,8 @@ from broker.grpc.send import SendHandlers
 from broker.grpc.service import TELEMETRY, GrpcService, Handle, rpc_declarations
 from broker.grpc.telemetry import Telemetry
 from broker.grpc.topic_locations import TopicLocator
-from broker.monitoring.health import Health
 from broker.monitoring.metrics_server import always_ready
+from broker.monitoring.readiness import Health
 from broker.send.grpc_fast_path import GrpcFastPath
 from broker.wiring import Services
 from dledger.errors import InvariantError

@@ -21,7 +21,7 @@ from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
 from dledger.model import Role
-from dledger.raft.group_configuration import Member
+from dledger.raft.member_configuration import Member
 from dledger.remoting.bodies import encode_kv_table
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection

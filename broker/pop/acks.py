@@ -21,9 +21,9 @@ from broker import names
 from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
+from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import INVISIBLE_MAX_MS
-from broker.pop.pending_acks import PendingChanges, PopAcks
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Acked, Change, ChangeVisibility

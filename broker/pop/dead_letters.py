@@ -16,7 +16,7 @@ from broker import names
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
-from broker.pop.pending_acks import PendingChanges, PoppedMessageKey
+from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack

@@ -14,7 +14,7 @@ from struct import Struct
 from typing import Final, Protocol
 
 from broker.replicated import timer_commands
-from broker.replicated.change_events import AppliedEffects
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.command_types import CommandType
 from broker.replicated.digest import after_messages
 from broker.replicated.messages_command import (

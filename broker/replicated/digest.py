@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-from broker.replicated.change_events import AppliedEffects, MessagesApplied
+from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
 from broker.replicated.pop_commands import Popped
 from dledger.checksum import crc32
 from dledger.model import TopicConfig

@@ -30,9 +30,9 @@ from broker.replicated import (
     transaction_table,
     users,
 )
+from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
 from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
 from broker.replicated.bulk_apply import apply_single_messages
-from broker.replicated.change_events import AppliedEffects, MessagesApplied
 from broker.replicated.command_types import RAFT_TYPES_END, CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.digest import after_entry, after_messages

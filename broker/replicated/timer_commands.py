@@ -20,7 +20,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from broker.names import SCHEDULE_TOPIC, TIMER_TOPIC
-from broker.replicated.change_events import AppliedEffects, MessagesApplied
+from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
 from broker.replicated.command_types import CommandType
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import MessagesCommand, Run

@@ -26,8 +26,8 @@ from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes
 from broker.topics.catalog import check_capacity
-from broker.topics.changes import TopicChanges
 from broker.topics.initial_offsets import groups_with_offsets
+from broker.topics.queue_changes import TopicChanges
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import EXT_NO_FORWARD
 from dledger.codes import RequestCode as Code

@@ -21,7 +21,7 @@ from cli.options import (
 from cli.output import print_json, print_line, print_table
 
 if TYPE_CHECKING:
-    from cli.diagnosis.collection import ClusterStatus
+    from cli.diagnosis.cluster_status import ClusterStatus
 
 _SHOWN = {Level.GOOD: "ok", Level.WARNING: "look", Level.PROBLEM: "BAD"}
 
@@ -75,7 +75,7 @@ def _verdict(findings: Sequence[Finding]) -> str:
 
 
 async def _run_checks(nameservers: Sequence[str], planned: Mapping[str, str]) -> ClusterStatus:
-    from cli.diagnosis.collection import collect_status
+    from cli.diagnosis.cluster_status import collect_status
     from dledger.client.credentials import client_credentials
     from dledger.remoting.client import RemotingClient
     from dledger.tls.config import client_tls

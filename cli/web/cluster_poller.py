@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from cli.diagnosis.collection import TIMEOUT_S, collect_status
+from cli.diagnosis.cluster_status import TIMEOUT_S, collect_status
 from cli.web.charts import History, Sample
 from cli.web.overview import Overview, make_overview
 from dledger.client.admin.partial_cluster import PartialAdmin

@@ -10,7 +10,7 @@ from cli.diagnosis.checks import Finding, Level, Observation
 from cli.diagnosis.reasons import LONG_MS, State
 
 if TYPE_CHECKING:
-    from cli.diagnosis.collection import ClusterStatus
+    from cli.diagnosis.cluster_status import ClusterStatus
     from dledger.remoting.bodies.backlogs import Backlogs, GroupBacklog
 
 PERCENT: Final = 100

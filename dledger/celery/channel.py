@@ -17,9 +17,9 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from dledger.celery import shared_queues
 from dledger.celery.delayed_tasks import revoke
-from dledger.celery.naming import Binding, Destination
 from dledger.celery.payload import PRIORITY_MAX, to_message
 from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
+from dledger.celery.routing import Binding, Destination
 from dledger.celery.shared_queues import CLOSE_S, SharedQueue
 from dledger.client.consumer.lease_renewal import Disposition, Lease
 from dledger.errors import ClientClosedError, DLedgerError

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from dledger.celery.cluster_client import ClusterClient
-from dledger.celery.naming import Names
 from dledger.celery.payload import encode_key
+from dledger.celery.routing import Names
 from dledger.errors import DLedgerError, TooLateToRecallError
 from dledger.message import RecallHandle
 

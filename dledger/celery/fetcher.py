@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from dledger.celery.cluster_client import ClusterClient
-from dledger.celery.naming import Binding, expression_of
+from dledger.celery.routing import Binding, expression_of
 from dledger.client.config import SessionConfig, SimpleConsumerConfig
 from dledger.client.consumer.lease_renewal import Disposition, Lease, LeaseManager
 from dledger.client.consumer.pop_requests import is_permanent

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.inbox import Inbox
-from dledger.celery.naming import Binding, expression_of
 from dledger.celery.payload import has_expired, published, to_payload
+from dledger.celery.routing import Binding, expression_of
 from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.retry import backoff_s

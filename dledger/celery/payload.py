@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kombu.utils.json import JSONEncoder, loads
 
-from dledger.celery.naming import Destination, encode
+from dledger.celery.routing import Destination, encode
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 

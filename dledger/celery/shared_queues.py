@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.fetcher import Fetcher, QueueReceiver
-from dledger.celery.naming import Binding, Destination
 from dledger.celery.payload import has_expired, is_early, published, to_message, to_payload
 from dledger.celery.prefetch import BufferedMessage, PrefetchBuffer
+from dledger.celery.routing import Binding, Destination
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.consumer.lease_renewal import Disposition, Lease
 from dledger.codes import ResponseCode

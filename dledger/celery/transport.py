@@ -14,8 +14,8 @@ from dledger.celery.channel import Channel
 from dledger.celery.cluster_client import LINKS, ClusterClient
 from dledger.celery.inbox import Inbox
 from dledger.celery.mailboxes import Mailbox, open_mailbox
-from dledger.celery.naming import Binding, Names, is_for_replies, is_process_private
 from dledger.celery.options import PORT, Cluster, Options, nameservers, read_options, read_tls
+from dledger.celery.routing import Binding, Names, is_for_replies, is_process_private
 from dledger.errors import ClientError, ConfigError, DLedgerError, ReplicationError, RequestError
 from dledger.version import VERSION
 

@@ -4,8 +4,8 @@ pysyncobj provides roles, terms, and the granting and counting of votes. The eng
 rest of the library and never unpickles anything. Section numbers refer to the Raft paper;
 "dissertation" is Diego Ongaro's "Consensus: Bridging Theory and Practice".
 
-Six rules correct defects of pysyncobj 0.3.17. `tests/unit/raft/test_defects.py` reproduces each
-defect on the unmodified library.
+Six rules correct defects of pysyncobj 0.3.17. `tests/unit/raft/test_pysyncobj_defects.py`
+reproduces each defect on the unmodified library.
 
 (a) A success response only raises `match_index` and `next_index` (`_on_success`). The library
     moves `next_index` back and resends the entries in flight.
@@ -60,14 +60,14 @@ from typing import Any, Final
 from dledger.clock import Clock
 from dledger.errors import ChangeRefusedError, DiskFullError, DLedgerError, invariant
 from dledger.raft.config import RaftConfig
-from dledger.raft.group_configuration import (
+from dledger.raft.interfaces import EngineHost, LogStorage
+from dledger.raft.member_configuration import (
     Configuration,
     Member,
     decode_configuration,
     encode_configuration,
     encode_entry,
 )
-from dledger.raft.interfaces import EngineHost, LogStorage
 from dledger.raft.membership import Membership, configurations_in
 from dledger.raft.pysyncobj_adapter import (
     CANDIDATE,

@@ -26,14 +26,14 @@ from dledger.errors import (
     ReplicaReplacedError,
     StoreError,
 )
-from dledger.raft.group_configuration import (
+from dledger.raft.interfaces import Identity, LogStorage, PeerEndpoint
+from dledger.raft.member_configuration import (
     CONFIGURATION_TYPE,
     MEMBERS_MAX,
     Configuration,
     Member,
     decode_entry,
 )
-from dledger.raft.interfaces import Identity, LogStorage, PeerEndpoint
 from dledger.raft.peer_addresses import PeerAddresses
 
 logger = logging.getLogger(__name__)

@@ -18,8 +18,8 @@ from typing import Protocol
 from dledger.clock import Clock
 from dledger.errors import ChangeRefusedError, DLedgerError, InvalidParameterError, NotLeaderError
 from dledger.raft.config import RaftConfig
-from dledger.raft.group_configuration import ADDRESS_BYTES_MAX, Configuration, Member
 from dledger.raft.interfaces import ProposalCallback
+from dledger.raft.member_configuration import ADDRESS_BYTES_MAX, Configuration, Member
 
 logger = logging.getLogger(__name__)
 

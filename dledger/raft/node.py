@@ -38,7 +38,6 @@ from dledger.model import Role
 from dledger.raft.apply_barrier import ApplyBarriers
 from dledger.raft.config import RaftConfig
 from dledger.raft.engine import Engine
-from dledger.raft.group_configuration import Configuration, encode_entry
 from dledger.raft.interfaces import (
     Buffer,
     Identity,
@@ -53,6 +52,7 @@ from dledger.raft.interfaces import (
     StateMachine,
 )
 from dledger.raft.leadership_transfer import LeadershipTransfer
+from dledger.raft.member_configuration import Configuration, encode_entry
 from dledger.raft.membership import Membership
 from dledger.raft.membership_changes import MembershipChanges
 from dledger.raft.pysyncobj_adapter import CANDIDATE, LEADER

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dledger.raft.group_configuration import Configuration, Member
 from dledger.raft.interfaces import Identity
+from dledger.raft.member_configuration import Configuration, Member
 
 
 class _Advertised(NamedTuple):

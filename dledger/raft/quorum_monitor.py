@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from dledger.raft.group_configuration import Configuration
+from dledger.raft.member_configuration import Configuration
 
 logger = logging.getLogger(__name__)
 

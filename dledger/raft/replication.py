@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from dledger.errors import RemoteProtocolError
 from dledger.raft.config import RaftConfig
-from dledger.raft.group_configuration import Configuration
 from dledger.raft.interfaces import LogEntry, LogStorage, SnapshotReader, SnapshotWriter
+from dledger.raft.member_configuration import Configuration
 
 DEFERRED_BYTES_MAX: Final = 64 * 1024  # beyond this, batching saves little
 

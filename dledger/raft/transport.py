@@ -43,8 +43,8 @@ from dledger.raft.interfaces import Identity, PeerEndpoint, TransportReceiver
 from dledger.raft.messages import MessageDecoder, decode_message, encode_message
 from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
-from dledger.tls.connector import Dialer
 from dledger.tls.diagnostics import NO_TLS_YET, Cause, HandshakeError
+from dledger.tls.dialer import Dialer
 from dledger.tls.hostnames import matches_host
 
 logger = logging.getLogger(__name__)

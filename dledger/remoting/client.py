@@ -33,8 +33,8 @@ from dledger.remoting.connection import Body, Link, LinkLimits, PendingRequest, 
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import shielded, start_task
 from dledger.tls.config import TlsConfig
-from dledger.tls.connector import Dialer
 from dledger.tls.diagnostics import NO_CERTIFICATE_YET, TRANSIENT_CAUSES, HandshakeError
+from dledger.tls.dialer import Dialer
 
 logger = logging.getLogger(__name__)
 

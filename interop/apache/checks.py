@@ -1,9 +1,9 @@
 """Checks of the dledger client against any RocketMQ broker, one function per capability.
 
-The same functions run against dledger (tests/integration/client/test_checks.py) and against Apache
-RocketMQ (`python -m interop.apache.run`). A check returns if it passes and raises `Different` to
-describe a known difference. Any other exception is a failure. A check's docstring is its title in
-the result table.
+The same functions run against dledger (tests/integration/client/test_interop_checks.py) and against
+Apache RocketMQ (`python -m interop.apache.run`). A check returns if it passes and raises
+`Different` to describe a known difference. Any other exception is a failure. A check's docstring is
+its title in the result table.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ tolerate anomalies that a fault may have caused, so they are strictest in runs w
 append must write a unique value.
 """
 
-from jepsen_tests.checkers.judge import check, check_file, check_records
+from jepsen_tests.checkers.check import check, check_file, check_records
 from jepsen_tests.checkers.verdict import Outcome, Reason, Verdict, Violation
 
 __all__ = [

@@ -49,13 +49,13 @@ INTEGRATION_TESTS: Final = tuple(
         "broker/test_resets_across_snapshots",
         "broker/test_offset_resets",
         "broker/test_transactions",
-        "broker/test_topics_that_change",
-        "broker/test_replaced_leader",
+        "broker/test_topic_changes",
+        "broker/test_deposed_leader",
         "cluster/test_addresses_change",
         "broker/test_admin",
-        "client/test_beginnings",
+        "client/test_initial_offsets",
         "grpc/test_consumers",
-        "broker/test_levels",
+        "broker/test_feature_levels",
         "access/test_team_isolation",
     )
 )

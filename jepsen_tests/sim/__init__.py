@@ -1,8 +1,8 @@
 """Deterministic simulation: production code on a virtual clock, network and disk.
 
 The seed determines the whole run: `dledger jepsen sim --first SEED --seeds 1 --trace` replays it
-exactly. `tests/property/jepsen_tests/sim/test_repeats.py` verifies this, and `determinism` detects
-any use of a real clock, random source or thread.
+exactly. `tests/property/jepsen_tests/sim/test_determinism.py` verifies this, and `determinism`
+detects any use of a real clock, random source or thread.
 
 The `broker` layer runs complete brokers (with LMDB, snapshots and retention), nameservers and
 clients. The `raft` layer runs only the replicated log, with a stub state machine and stub clients.

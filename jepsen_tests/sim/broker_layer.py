@@ -27,12 +27,12 @@ from jepsen_tests.sim.broker_client import (
     Clients,
 )
 from jepsen_tests.sim.broker_server import state_directory
-from jepsen_tests.sim.features import KINDS
+from jepsen_tests.sim.file_faults import watched
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.loop import HostClock, Process
 from jepsen_tests.sim.retention import DeletionTracker, value_of
 from jepsen_tests.sim.small_limits import small_limits
-from jepsen_tests.sim.state_disk import watched
+from jepsen_tests.sim.workloads import KINDS
 from jepsen_tests.sim.world import LivenessError, World, definite
 from nameserver.server import NameserverConfig, NameserverServer
 

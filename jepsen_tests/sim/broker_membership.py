@@ -6,12 +6,12 @@ import shutil
 
 from broker.cluster.raft_setup import describe
 from broker.disk.join_marker import Joining, write_joining
-from dledger.raft.group_configuration import Configuration
+from dledger.raft.member_configuration import Configuration
 from jepsen_tests.sim.broker_client import PORT
 from jepsen_tests.sim.broker_server import state_directory
+from jepsen_tests.sim.file_faults import unwatched
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.membership import Operator
-from jepsen_tests.sim.state_disk import unwatched
 
 
 class BrokerOperator(Operator):

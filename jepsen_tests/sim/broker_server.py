@@ -41,10 +41,10 @@ from jepsen_tests.sim.broker_client import (
     QUEUES,
     RAFT_PORT,
 )
+from jepsen_tests.sim.file_faults import intercept_writes
 from jepsen_tests.sim.host import Disk, Host, SimulatedSyncWorker
 from jepsen_tests.sim.raft_layer import Listener
 from jepsen_tests.sim.retention import DeletionTracker
-from jepsen_tests.sim.state_disk import intercept_writes
 from jepsen_tests.sim.world import World
 from store.log.commit_log import CommitLog, SegmentDeletion
 from store.state.producer_state import DeduplicationLimits

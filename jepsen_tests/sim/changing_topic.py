@@ -17,7 +17,7 @@ from dledger.errors import DLedgerError
 from dledger.message import Message
 from jepsen_tests.history import Recall, Send, make_value
 from jepsen_tests.sim.broker_client import Client, Clients
-from jepsen_tests.sim.feature import BACKOFF_S, Feature, body_of
+from jepsen_tests.sim.workload import BACKOFF_S, Feature, body_of
 from jepsen_tests.sim.world import LivenessError, definite
 
 CHANGING = "sim-changing"

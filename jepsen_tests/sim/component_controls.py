@@ -14,12 +14,12 @@ from broker.append.appender import Appender
 from broker.delays.delivery import TimerDelivery
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.offsets.commit_batcher import Committed, OffsetCommits
-from broker.pop.pending_acks import PendingChanges, PoppedMessageKey
+from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Ack, Acked, _AckedQueue, _Checked
 from broker.replicated.pop_table import RunKey, offsets_of, pack_bits, run_row, unpack_bits
 from broker.replicated.pop_table import runs_by_time as runs_of
-from broker.topics.changes import TopicChanges
+from broker.topics.queue_changes import TopicChanges
 from broker.transactions.service import TransactionService
 from dledger.errors import DLedgerError
 from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched

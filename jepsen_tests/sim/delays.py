@@ -15,7 +15,7 @@ from dledger.errors import DLedgerError
 from dledger.message import Message
 from jepsen_tests.history import Recall, Send, Value, make_value
 from jepsen_tests.sim.broker_client import Client, Clients
-from jepsen_tests.sim.feature import Feature, body_of
+from jepsen_tests.sim.workload import Feature, body_of
 from jepsen_tests.sim.world import definite
 
 DELAYS = "sim-delays"

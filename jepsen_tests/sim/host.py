@@ -11,9 +11,9 @@ from random import Random
 from typing import Any
 
 from dledger.errors import DiskFullError, DLedgerError
+from jepsen_tests.sim.file_faults import needs_space, no_space_error
 from jepsen_tests.sim.loop import PROCESS, HostClock, Process, VirtualLoop
 from jepsen_tests.sim.network import Network
-from jepsen_tests.sim.state_disk import needs_space, no_space_error
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.log.group_commit import SyncSource, SyncWork, run_work
 

@@ -12,7 +12,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from dledger.errors import DLedgerError
-from dledger.raft.group_configuration import Configuration
+from dledger.raft.member_configuration import Configuration
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.list_snapshots import SnapshotStorage
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dledger.checksum import crc32
-from dledger.raft.group_configuration import CONFIGURATION_TYPE, decode_entry
+from dledger.raft.member_configuration import CONFIGURATION_TYPE, decode_entry
 from jepsen_tests.sim.loop import VirtualLoop
 
 MESSAGES_MAX = 4000  # per sender, receiver and second; normal peaks are a few hundred

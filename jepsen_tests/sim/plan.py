@@ -87,7 +87,7 @@ class Plan:
         body_bytes: Maximum message body size.
         window: In-flight operations per client (broker layer).
         retries: Whether producers retry after an unknown outcome (broker layer).
-        features: Optional workloads (broker layer); see `jepsen_tests.sim.features`.
+        features: Optional workloads (broker layer); see `jepsen_tests.sim.workloads`.
         append_bytes_max: Maximum bytes of entries per Raft append.
         retention_s: Message retention time; 0 means unlimited (broker layer).
         snapshot_s: Interval between state snapshots (broker layer).

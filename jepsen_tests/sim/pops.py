@@ -34,7 +34,7 @@ from dledger.message import Message, Property, ReceivedMessage, decode_receipt
 from dledger.model import GroupConfig
 from jepsen_tests.history import Append, make_value, queue_name
 from jepsen_tests.sim.broker_client import BROKER_NAME, Client, Clients
-from jepsen_tests.sim.feature import BACKOFF_S, Feature, body_of, value_of
+from jepsen_tests.sim.workload import BACKOFF_S, Feature, body_of, value_of
 from jepsen_tests.sim.world import LivenessError, definite
 
 POPS = "sim-pops"

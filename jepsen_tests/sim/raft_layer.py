@@ -14,7 +14,7 @@ from random import Random
 from typing import Any
 
 from dledger.errors import DLedgerError
-from dledger.raft.group_configuration import Configuration, Member, bootstrap
+from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.node import RaftNode
 from dledger.raft.transport import TcpTransport, TransportConfig
 from jepsen_tests.history import Append, Read, make_value

@@ -19,8 +19,8 @@ from dledger.remoting.bodies import decode_offset_table
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from jepsen_tests.sim.broker_client import PORT, TOPIC, Client, Clients
-from jepsen_tests.sim.feature import BACKOFF_S, Feature
 from jepsen_tests.sim.host import Host
+from jepsen_tests.sim.workload import BACKOFF_S, Feature
 from jepsen_tests.sim.world import definite
 from store.state.feature_tables import OFFSET_RESETS
 from store.state.keys import group_prefix

@@ -18,13 +18,13 @@ from jepsen_tests.history import Record
 from jepsen_tests.sim.broker_layer import BrokerClients
 from jepsen_tests.sim.broker_membership import BrokerOperator
 from jepsen_tests.sim.broker_server import BrokerServer
-from jepsen_tests.sim.faults import Nemesis
+from jepsen_tests.sim.history_check import check_history
 from jepsen_tests.sim.loop import SimulationStuckError, VirtualLoop, run_virtual
 from jepsen_tests.sim.membership import Operator
+from jepsen_tests.sim.nemesis import Nemesis
 from jepsen_tests.sim.oracle import Violation
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import RaftClients, RaftServer
-from jepsen_tests.sim.verdict import check_history
 from jepsen_tests.sim.world import (
     CONVERGE_BOUND_S,
     PROGRESS_BOUND_S,

@@ -15,7 +15,7 @@ from typing import Any
 from broker.disk import retention
 from broker.pop import selection
 from broker.pull import handler
-from broker.topics import changes
+from broker.topics import queue_changes
 from store.state import garbage_collection, lmdb_env
 
 # These limits only bound the work done in one step.
@@ -31,8 +31,8 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (garbage_collection, "GARBAGE_REMOVED_MAX", 2),
 )
 _ALWAYS = (
-    (changes, "CHECK_S", 0.4),
-    (changes, "QUIET_S", 0.4),
+    (queue_changes, "CHECK_S", 0.4),
+    (queue_changes, "QUIET_S", 0.4),
     (lmdb_env, "CLEARS_PAGES", True),
     (lmdb_env, "_USES_PER_CHECK", 1 << 30),  # the check reads real memory usage
 )

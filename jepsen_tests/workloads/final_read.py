@@ -7,8 +7,8 @@ import asyncio
 from dledger.errors import DLedgerError
 from jepsen_tests.history import Read, queue_name
 from jepsen_tests.workloads.plan import WorkerPlan
+from jepsen_tests.workloads.raw_client import WireClient
 from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns
-from jepsen_tests.workloads.wire import WireClient
 
 _PULL_COUNT = 2000
 _CATCH_UP_S = 30.0

@@ -14,8 +14,8 @@ from jepsen_tests.history import Append, Read, queue_name
 from jepsen_tests.workloads.bodies import body_of
 from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
+from jepsen_tests.workloads.raw_client import WireClient
 from jepsen_tests.workloads.recorder import Process, Recorder, describe_error, now_ns, status_of
-from jepsen_tests.workloads.wire import WireClient
 
 PULL_COUNT = 32
 _LENGTH_SHARE = 0.35

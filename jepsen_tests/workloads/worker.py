@@ -17,7 +17,6 @@ from pathlib import Path
 from dledger.errors import DLedgerError
 from jepsen_tests.hosts.proxy_dialer import redirect_dialing
 from jepsen_tests.planted_faults.clients import recorder_class
-from jepsen_tests.workloads.changing_topic import run_changing_topic
 from jepsen_tests.workloads.delayed_send import run_delayed_send
 from jepsen_tests.workloads.final_read import run_final_read
 from jepsen_tests.workloads.group_consume import (
@@ -37,6 +36,7 @@ from jepsen_tests.workloads.plan import WorkerPlan, load_plan
 from jepsen_tests.workloads.recorder import Recorder
 from jepsen_tests.workloads.retry_consume import run_retry_consume
 from jepsen_tests.workloads.setup_topic import run_setup
+from jepsen_tests.workloads.topic_change_producer import run_changing_topic
 from jepsen_tests.workloads.topic_config import run_topic_config
 from jepsen_tests.workloads.transactions import run_transact
 

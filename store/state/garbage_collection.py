@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from store.state import keys
 from store.state.lmdb_env import Database, ReadCursor, WriteTransaction
-from store.state.metadata_cache import StateTables, Sweep
+from store.state.memory_tables import StateTables, Sweep
 
 # Maximum rows that one transaction deletes per kind of garbage: well under a millisecond.
 GARBAGE_REMOVED_MAX: Final = 512

@@ -43,7 +43,7 @@ from store.state.lmdb_env import (
     WriteTransaction,
     store_errors,
 )
-from store.state.metadata_cache import StateTables
+from store.state.memory_tables import StateTables
 from store.state.producer_state import (
     PRODUCER_KEY,
     DuplicateStatus,

@@ -24,7 +24,7 @@ from store.state import keys, timer_table
 from store.state.feature_tables import ROW_DATABASES, RowChanges
 from store.state.garbage_collection import CleanupProgress, clean, delete_prefix
 from store.state.lmdb_env import Database, LmdbEnvironment, ReadCursor, WriteTransaction
-from store.state.metadata_cache import StateTables
+from store.state.memory_tables import StateTables
 from store.state.producer_state import (
     DeduplicationLimits,
     ProducerStateChanges,

@@ -8,7 +8,7 @@ from broker.replicated.feature_levels import NEWEST
 from broker.replicated.pop_commands import PopMessages
 from broker.replicated.pop_table import RunKey
 from dledger.model import TopicConfig
-from tests.support.machine import Machine
+from tests.support.state_machine import Machine
 
 UNIT = Struct(">qiq")
 

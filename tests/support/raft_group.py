@@ -10,7 +10,7 @@ from functools import partial
 from dledger.errors import DLedgerError, ReplicationError
 from dledger.raft.config import RaftConfig
 from dledger.raft.engine import Engine
-from dledger.raft.group_configuration import Configuration
+from dledger.raft.member_configuration import Configuration
 from dledger.raft.node import RaftNode
 from tests.support.memory_log import ListMachine, MemoryLog
 from tests.support.memory_snapshots import MemorySnapshots

@@ -24,7 +24,7 @@ from dledger.remoting.commands import Command, encode_ext
 from dledger.remoting.errors import error_to_response
 from store.state.state_store import StateStore
 from tests.support.brokers import TestClient, config_for
-from tests.support.machine import LogEntry
+from tests.support.state_machine import LogEntry
 
 ENTRY = {"id": "a", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import msgspec
 
-from dledger.client.admin.consumer_groups import group_config
+from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.decompression import decode_messages
 from dledger.client.consumer.filters import subscribe

@@ -1,4 +1,7 @@
-"""The asyncio admin client."""
+"""The asyncio admin client.
+
+Check that a topic's route reflects its settings. No I/O.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +12,15 @@ from typing import ClassVar
 import msgspec
 
 from dledger.client.admin.backlogs import Waiting
-from dledger.client.admin.consumer_groups import group_config
 from dledger.client.admin.dead_letters import DeadLetters
+from dledger.client.admin.group_config import group_config
 from dledger.client.admin.inspector import Inspector
 from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.offset_resets import OffsetResets
-from dledger.client.admin.topics import route_has_queues
 from dledger.client.admin.topology import Topology
 from dledger.client.admin.users import Users
 from dledger.client.cluster.fan_out import fan_out
+from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import AdminConfig, nameserver_addresses, one_of
 from dledger.client.consumer.decompression import decode_messages, decompress_body
@@ -25,7 +28,7 @@ from dledger.client.consumer.offsets import Offsets
 from dledger.client.credentials import client_credentials
 from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
 from dledger.clock import Clock, SystemClock
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     DLedgerError,
@@ -77,6 +80,15 @@ from dledger.remoting.headers import (
 from dledger.remoting.nameserver_headers import DeleteTopicInNameserverHeader
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
+
+
+def route_has_queues(route: TopicRoute, group: str, config: TopicConfig) -> bool:
+    """Return whether a route lists all queues that `config` gives the topic in a broker group."""
+    if not config.permission & Permission.READ:
+        return group in route.groups
+    count = sum(queue.broker_name == group for queue in route.subscribe_queues)
+    return count >= config.read_queue_count
+
 
 _QUEUE_COUNT_FIELDS = ("read_queue_count", "write_queue_count")
 _VISIBLE_TIMEOUT_S = 5.0  # how long to wait for a new topic to appear in the nameservers

@@ -19,8 +19,8 @@ from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.heartbeats import Heartbeats, Member
 from dledger.client.cluster.leader_discovery import LeaderFinder
 from dledger.client.cluster.nameservers import Nameservers
+from dledger.client.cluster.pending_replies import PendingReplies, handle_push
 from dledger.client.cluster.replica_monitor import ReplicaMonitor
-from dledger.client.cluster.replies import PendingReplies, handle_push
 from dledger.client.cluster.routes import RouteCache, TopicRoute, topic_route
 from dledger.client.config import SessionConfig
 from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.batches import Batch
+from dledger.client.consumer.batch_collector import Batch
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.handler_validation import FailureLog, check_ran
 from dledger.client.hooks import EVERYWHERE, HandleHook, Incoming, around

@@ -13,7 +13,7 @@ from typing import Any
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses, one_of
 from dledger.client.consumer.auto_ack import AsyncMessageIterator, TaskAcks
-from dledger.client.consumer.batches import BatchCollector, OrderedBatchCollector
+from dledger.client.consumer.batch_collector import BatchCollector, OrderedBatchCollector
 from dledger.client.consumer.coordinator import ConsumerCoordinator
 from dledger.client.consumer.filters import Sql, subscribe_all
 from dledger.client.consumer.handler_runner import HandlerRunner, HookRunner

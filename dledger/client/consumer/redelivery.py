@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from dledger.client.admin.consumer_groups import group_config
+from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.session import ClientSession
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from dledger.client.cluster.replies import PendingReplies
+from dledger.client.cluster.pending_replies import PendingReplies
 from dledger.client.cluster.session import ClientSession
 from dledger.client.results import SendResult
 from dledger.codes import RequestCode

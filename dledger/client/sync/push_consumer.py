@@ -13,7 +13,7 @@ from typing import Any, Never, TypeVar, overload
 
 from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.auto_ack import MessageIterator, ThreadAcks, Unacked
-from dledger.client.consumer.batches import Batch, BatchCollector, OrderedBatchCollector
+from dledger.client.consumer.batch_collector import Batch, BatchCollector, OrderedBatchCollector
 from dledger.client.consumer.delivery_queue import Delivery
 from dledger.client.consumer.handler_runner import WorkSource, check_handled
 from dledger.client.consumer.loop_exit import LoopExit, loop_site

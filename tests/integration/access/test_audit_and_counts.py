@@ -9,7 +9,7 @@ from cli.web.actions import SEND
 from dledger import Message, Producer, ReplayTarget
 from dledger.client.admin.client import AsyncAdmin
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
-from tests.support.rights import cluster_with_users
+from tests.support.users import cluster_with_users
 
 
 @pytest.fixture(scope="module")

@@ -6,8 +6,8 @@ from broker.access import authorizer
 from dledger.codes import RequestCode as Code
 from dledger.grpc import definitions_pb2 as pb
 from tests.integration.grpc.test_access import signed
-from tests.support.declared import every_answer, every_call
 from tests.support.grpc_clients import address_of, connected
+from tests.support.handler_permissions import every_answer, every_call
 from tests.support.isolation import SECRETS, two_teams, walk_calls, walk_requests
 from tests.support.waiting import until
 

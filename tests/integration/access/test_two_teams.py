@@ -30,7 +30,7 @@ from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.remoting.client import RemotingClient
-from tests.support.rights import cluster_with_users
+from tests.support.users import cluster_with_users
 from tests.support.waiting import wait_until
 
 BODY, KEY = b"what only bills may read", "bill-1"

@@ -96,7 +96,7 @@ def measured(
     monkeypatch: pytest.MonkeyPatch, peers: dict[str, Peer | str], rounds: int = 1, kills: int = 1
 ) -> harness.Results:
     monkeypatch.setattr(harness, "load", peers.__getitem__)
-    monkeypatch.setattr(harness.limit, "measure", lambda *_: {"messages_1k_per_s": 1000})
+    monkeypatch.setattr(harness.disk_ceiling, "measure", lambda *_: {"messages_1k_per_s": 1000})
     sizes = harness.dataclasses.replace(
         QUICK,
         rounds=rounds,

@@ -24,7 +24,7 @@ from dledger.remoting.bodies import (
 )
 from dledger.remoting.headers import PullMessageHeader
 from tests.support.brokers import TestClient, single_broker
-from tests.support.foreign import call_as
+from tests.support.foreign_client import call_as
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")

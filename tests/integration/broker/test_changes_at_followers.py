@@ -11,7 +11,7 @@ from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.errors import NotAdmittedError
 from dledger.remoting.client import RemotingClient
-from tests.support.rights import cluster_with_users
+from tests.support.users import cluster_with_users
 
 ALL, NONE = [True] * 3, [False] * 3
 

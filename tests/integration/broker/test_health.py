@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from broker.cluster.peer_status import PeerStatusClient
-from broker.monitoring import health
-from broker.monitoring.health import Health
+from broker.monitoring import readiness
 from broker.monitoring.metrics_server import MetricsServer
+from broker.monitoring.readiness import Health
 from dledger.remoting.client import RemotingClient
 from tests.integration.broker.test_metrics import http
 from tests.support.brokers import TestClient as Client
@@ -40,7 +40,7 @@ class HealthProbe:
 
 
 def test_ready_requires_a_caught_up_voter_with_a_leader(tmp_path, monkeypatch):
-    monkeypatch.setattr(health, "CATCH_UP_S", 0.2)
+    monkeypatch.setattr(readiness, "CATCH_UP_S", 0.2)
 
     async def run():
         async with broker_group(tmp_path) as brokers:

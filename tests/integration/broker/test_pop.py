@@ -18,7 +18,7 @@ from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
 from dledger.remoting.pop_headers import PeekMessageHeader, PollingInfoHeader
 from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
 from tests.support.clocks import FreezableClock
-from tests.support.popping import Popper
+from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")

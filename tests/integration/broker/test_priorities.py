@@ -20,7 +20,7 @@ from dledger.testing import LocalCluster
 from tests.support.brokers import TestClient, single_broker
 from tests.support.grpc_clients import address_of, connected, grpc_group, message
 from tests.support.grpc_consumer import grpc_consumer
-from tests.support.popping import Popper
+from tests.support.pop_client import Popper
 
 PRIORITY = "_SYS_MSG_PRIORITY_"
 

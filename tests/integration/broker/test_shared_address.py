@@ -18,7 +18,7 @@ from dledger.remoting.bodies import (
 )
 from tests.support.brokers import TestClient
 from tests.support.cluster import cluster
-from tests.support.foreign import JAVA_5_3_3, call_as
+from tests.support.foreign_client import JAVA_5_3_3, call_as
 from tests.support.ports import free_port
 from tests.support.waiting import until
 

@@ -187,11 +187,11 @@ def test_repeated_dns_lookups_do_not_leak_file_descriptors(library):
     program = """
 from dledger.runtime.daemon_thread import in_thread
 from dledger.client.sync.background_loop import BackgroundLoop
-from dledger.net.dns import Lookups
+from dledger.net.dns import Resolver
 
 async def work():
     await in_thread(lambda: time.sleep(0.001), "waits")
-    return "127.0.0.1" in await Lookups().find("localhost")
+    return "127.0.0.1" in await Resolver().find("localhost")
 
 loop = BackgroundLoop("test")
 loop.start()

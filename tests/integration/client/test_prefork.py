@@ -27,4 +27,4 @@ def test_messages_from_forked_workers_arrive_exactly_once(kind):
 
 @pytest.mark.parametrize("kind", ["interrupted", "failing"])
 def test_the_embedded_cluster_cleans_up_after_an_abnormal_exit(kind):
-    run("embedded_cluster", "--runs", "1", kind)
+    run("embedded_cluster_leaks", "--runs", "1", kind)

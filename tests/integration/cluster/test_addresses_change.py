@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.test_group import bodies
+from tests.integration.broker.test_broker_group import bodies
 from tests.support.brokers import (
     InspectableBroker,
     TestClient,

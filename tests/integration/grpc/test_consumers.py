@@ -16,7 +16,7 @@ from dledger.grpc.codes import Code, QueryOffsetPolicy
 from dledger.message import iter_stored
 from tests.support.brokers import single_broker
 from tests.support.grpc_consumer import grpc_consumer
-from tests.support.popping import Popper
+from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")

@@ -33,7 +33,7 @@ from dledger.remoting.bodies import (
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from nameserver.server import NameserverConfig, NameserverServer
-from tests.support.foreign import call_as
+from tests.support.foreign_client import call_as
 from tests.support.ports import free_port
 from tests.support.waiting import until
 

@@ -49,7 +49,7 @@ from broker.replicated.transaction_table import (
 )
 from dledger.model import TopicConfig
 from store.state.feature_tables import GROUP_TIME
-from tests.support.machine import LogEntry, Machine
+from tests.support.state_machine import LogEntry, Machine
 
 HALF, REAL = 1, 2
 clients = st.sampled_from(["a", "b"])

@@ -40,7 +40,7 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from dledger.model import TopicConfig
-from tests.support.machine import Machine
+from tests.support.state_machine import Machine
 
 INVISIBLE_MS = 10
 LONGEST_MS = 25

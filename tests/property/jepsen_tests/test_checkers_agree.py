@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from jepsen_tests.checkers.agreement import (
+from jepsen_tests.checkers.cross_check import (
     MaxModel,
     compare_logs,
     compare_registers,

@@ -31,7 +31,7 @@ from dledger.access.signing import is_signed, is_signed_date, sign
 from dledger.codes import RequestCode
 from dledger.errors import ConfigError, InvalidParameterError
 from dledger.remoting.commands import Command
-from tests.support.declared import every_answer
+from tests.support.handler_permissions import every_answer
 
 PUB_ONLY = (Action.PUB,)
 PUB = RequiredPermission(Kind.TOPIC, "orders", PUB_ONLY)

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.growing import page
-from benchmarks.growing.drawing import draw, heading
-from benchmarks.growing.fit import fit
-from benchmarks.growing.results import (
+from benchmarks.growth_experiments import report
+from benchmarks.growth_experiments.fit import fit
+from benchmarks.growth_experiments.plots import draw, heading
+from benchmarks.growth_experiments.results import (
     Check,
     Outcome,
     Plot,
@@ -100,7 +100,7 @@ def test_points_below_fit_from_are_excluded_from_the_fit():
 
 def test_the_page_lists_points_exponents_goals_and_plots():
     outcome = Outcome(plots=[plot()], checks=[Check(name="pause, ms", value=25, goal=20)])
-    text = page.content({"some": {"machine": MACHINE, **as_json(outcome)}})
+    text = report.content({"some": {"machine": MACHINE, **as_json(outcome)}})
     assert "2 x a processor" in text
     row = next(line for line in text.splitlines() if "all of them" in line)
     assert "1: 1,000, 10: 3,162, 100: 10,000" in row
@@ -111,9 +111,9 @@ def test_the_page_lists_points_exponents_goals_and_plots():
 
 def test_long_series_are_downsampled_and_keep_the_last_point():
     points = [Point(x=x, y=x) for x in range(1, 101)]
-    rows = page.exponents({"e": Outcome(plots=[plot(series=[Series(name="s", points=points)])])})
+    rows = report.exponents({"e": Outcome(plots=[plot(series=[Series(name="s", points=points)])])})
     cells = rows[-1].split("|")[3].split(", ")
-    assert len(cells) <= page.POINTS_MAX + 1
+    assert len(cells) <= report.POINTS_MAX + 1
     assert cells[0].strip() == "1: 1" and cells[-1].strip() == "100: 100"
 
 
@@ -128,7 +128,7 @@ def test_long_series_are_downsampled_and_keep_the_last_point():
     ],
 )
 def test_numbers_are_formatted_compactly(value, is_bytes, text):
-    assert page.short(value, is_bytes) == text
+    assert report.short(value, is_bytes) == text
 
 
 def test_a_plot_has_axes_points_and_the_exponent(tmp_path):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.soaking.ledger import Stream
-from benchmarks.soaking.watch import ProcessHistory, Sample, verdict
+from benchmarks.soak_support.leak_detection import ProcessHistory, Sample, verdict
+from benchmarks.soak_support.ledger import Stream
 
 
 def test_every_group_must_receive_each_acknowledged_message() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker.append.appender import Appender, AppenderConfig, EncodedMessage
-from broker.replicated.change_events import MessagesApplied
+from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.messages_command import SendIdentity, decode_messages
 from dledger.clock import ManualClock
 from dledger.errors import (

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.replicated.change_events import AppliedEffects
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import (
     encode_commit_offsets,
     encode_delete_topic,

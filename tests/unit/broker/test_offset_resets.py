@@ -12,7 +12,7 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import PendingResets, ResetOffsets, ResetsFollowed
 from dledger.model import TopicConfig
 from store.state.feature_tables import OFFSET_RESETS
-from tests.support.machine import Machine
+from tests.support.state_machine import Machine
 
 KEY = ("g", 1, 0)
 

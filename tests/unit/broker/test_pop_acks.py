@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from broker.pop.pending_acks import IN_FLIGHT_MAX, PENDING_MESSAGES_MAX, PendingChanges, PopAcks
+from broker.pop.ack_batcher import IN_FLIGHT_MAX, PENDING_MESSAGES_MAX, PendingChanges, PopAcks
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.pop_commands import Ack, Acked

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from store.state.write_batch import DATABASE_NAMES
-from tests.support.machine import Machine
+from tests.support.state_machine import Machine
 
 LOGS = json.loads(
     gzip.decompress((Path(__file__).parents[1] / "testdata/level_1.json.gz").read_bytes())

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
-from broker.replicated.change_events import AppliedEffects, MessagesApplied
+from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
 from broker.replicated.commands import (
     encode_commit_offsets,
     encode_delete_group,

@@ -14,7 +14,7 @@ from broker.delays import delivery
 from broker.delays.delivery import TimerDelivery, TimerInFlightError
 from broker.messages.delays import DelayRules
 from broker.names import TIMER_TOPIC
-from broker.replicated.change_events import AppliedEffects
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.state_machine import BrokerStateMachine

@@ -33,7 +33,7 @@ from broker.replicated.transaction_table import (
 from dledger.errors import InvariantError, MessageRejectedError
 from dledger.message import decode_properties
 from dledger.model import TopicConfig
-from tests.support.machine import Machine
+from tests.support.state_machine import Machine
 
 HALF, REAL = 1, 2
 

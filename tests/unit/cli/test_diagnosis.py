@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from cli.commands import doctor
 from cli.diagnosis.checks import Level, Observation, diagnose, worst
-from cli.diagnosis.collection import ClusterStatus
+from cli.diagnosis.cluster_status import ClusterStatus
 
 NS = "ns:1"
 

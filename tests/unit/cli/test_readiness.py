@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.cluster.peer_status import PeerStatusClient
-from broker.monitoring.health import Health
+from broker.monitoring.readiness import Health
 from cli.cluster import probe, readiness
 from cli.errors import CommandError
 

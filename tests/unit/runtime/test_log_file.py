@@ -14,7 +14,7 @@ from dledger.runtime.logs import bytes_max, log_to_standard_error
 
 SERVER = """
 import logging, os, sys
-from dledger import log_file
+from dledger.runtime import logs as log_file
 log_file.LOG_BYTES_MAX = 1000
 log_file.log_to_standard_error(logging.INFO)
 for number in range(100):

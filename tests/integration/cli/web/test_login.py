@@ -10,7 +10,7 @@ import pytest
 from dledger.testing import LocalCluster
 from nameserver.server import NameserverConfig
 from tests.support.browser import served
-from tests.support.rights import cluster_with_users
+from tests.support.users import cluster_with_users
 
 WRONG = "not-the-secret"
 

@@ -10,9 +10,9 @@ from cli.main import run
 from dledger.testing import LocalCluster
 from tests.support.accessibility import AXE, complaints
 from tests.support.browser import browser, open_page, served
-from tests.support.console_walk import filled, resource_names, walk
-from tests.support.stuck import CAUSES, Stuck
-from tests.support.walking import CLICKS_MAX, by_key, by_links
+from tests.support.console_clicks import CLICKS_MAX, by_key, by_links
+from tests.support.console_crawler import filled, resource_names, walk
+from tests.support.stuck_messages import CAUSES, Stuck
 
 PAGES = (
     "/",

@@ -10,7 +10,7 @@ from dledger.client.admin.users import UserRule
 from dledger.testing import LocalCluster
 from tests.support.accessibility import complaints
 from tests.support.browser import browser, open_page, served
-from tests.support.console_walk import (
+from tests.support.console_crawler import (
     HOSTILE_GROUP,
     HOSTILE_TEXT,
     HOSTILE_TOPIC,

@@ -18,11 +18,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from dledger.errors import DLedgerError
 from jepsen_tests.history import make_value
-from jepsen_tests.sim.faults import serves
+from jepsen_tests.sim.history_check import check_history
 from jepsen_tests.sim.loop import VirtualLoop
+from jepsen_tests.sim.nemesis import serves
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import RaftClients, RaftServer
-from jepsen_tests.sim.verdict import check_history
 from jepsen_tests.sim.world import World
 
 REPLICAS = 5

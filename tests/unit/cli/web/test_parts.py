@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from cli.diagnosis.checks import Level, Observation
-from cli.diagnosis.collection import ClusterStatus
+from cli.diagnosis.cluster_status import ClusterStatus
 from cli.diagnosis.reasons import At, Reason, State
 from cli.errors import ExitCode
 from cli.main import run

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dledger.raft.group_configuration import Configuration, Member, encode_entry
+from dledger.raft.member_configuration import Configuration, Member, encode_entry
 from jepsen_tests.sim.loop import VirtualLoop
 from jepsen_tests.sim.oracle import MESSAGES_MAX, Oracle
 

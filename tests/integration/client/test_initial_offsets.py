@@ -1,0 +1,291 @@
+"""Tests for the initial offsets of consumers with `consume_from="latest"`.
+
+A new consumer group receives every message sent after `start` returns, and no older ones.
+"""
+
+import asyncio
+import time
+
+import pytest
+
+from dledger import (
+    AsyncProducer,
+    AsyncPullConsumer,
+    AsyncPushConsumer,
+    AsyncSimpleConsumer,
+    Message,
+    PushConsumerConfig,
+)
+from dledger.codes import EXT_ONLY, ONLY_FIRST, ONLY_HIGHER, RequestCode, ResponseCode
+from dledger.grpc import definitions_pb2 as pb
+from dledger.grpc.codes import ClientType
+from dledger.testing import AsyncLocalCluster
+from tests.support.brokers import TestClient, single_broker
+from tests.support.grpc_clients import address_of, connected, followers, grpc_group
+from tests.support.pop_client import Popper
+from tests.support.waiting import until
+
+KINDS = ["push", "ordered", "broadcasting", "simple", "pull"]
+
+
+class Reader:
+    """A uniform reading interface over all consumer kinds."""
+
+    def __init__(self, cluster, kind, directory, *, group="g", topic="t"):
+        self.kind = kind
+        self.topic = topic
+        common = {"nameserver": cluster.nameserver, "consume_from": "latest"}
+        if kind == "pull":
+            self.consumer = AsyncPullConsumer(group, **common)
+        elif kind == "simple":
+            self.consumer = AsyncSimpleConsumer(group, subscriptions={topic: "*"}, **common)
+        else:
+            self.consumer = AsyncPushConsumer(
+                group,
+                subscriptions={topic: "*"},
+                ordered=kind == "ordered",
+                message_model="broadcasting" if kind == "broadcasting" else "clustering",
+                config=PushConsumerConfig(offset_directory=str(directory)),
+                **common,
+            )
+
+    async def __aenter__(self):
+        await self.consumer.start()
+        return self
+
+    async def __aexit__(self, *_):
+        await self.consumer.close()
+
+    async def read_later(self, *bodies):
+        """Read until all `bodies` have arrived; keep duplicates and drop other bodies.
+
+        For consumers that derive the initial offset from their start time, which is only accurate
+        to one round trip.
+        """
+        found = []
+        async with asyncio.timeout(100):
+            while not set(bodies) <= set(found):
+                found += await self._some()
+        return sorted(body for body in found if body in bodies)
+
+    async def read(self, count):
+        """Read at least `count` messages and return their sorted bodies."""
+        found = []
+        async with asyncio.timeout(100):
+            while len(found) < count:
+                found += await self._some()
+        return sorted(found)
+
+    async def _some(self):
+        if self.kind == "pull":
+            queues = await self.consumer.queues(self.topic)
+            pulls = [self.consumer.pull(queue, timeout_s=0.1) for queue in queues]
+            return [message.body for some in await asyncio.gather(*pulls) for message in some]
+        if self.kind == "simple":
+            found = await self.consumer.receive(32, wait_s=1)
+            for message in found:
+                await self.consumer.ack(message)
+            return [message.body for message in found]
+        message = await self.consumer.poll(1)
+        return [] if message is None else [message.body]
+
+
+async def send(cluster, *bodies, topic="t"):
+    async with AsyncProducer("p", nameserver=cluster.nameserver) as producer:
+        for body in bodies:
+            await producer.send(Message(topic, body))
+
+
+async def wait_a_moment(seconds=0.01):
+    """Wait so that new messages get a later timestamp than those already sent."""
+    until = time.time() + seconds
+    while time.time() < until:
+        await asyncio.sleep(0.001)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_messages_sent_right_after_start_are_delivered(kind, tmp_path):
+    async def main():
+        async with AsyncLocalCluster(replicas=1) as cluster:
+            await cluster.create_topic("t", queue_count=2)
+            await send(cluster, *[b"old"] * 6)
+            async with AsyncProducer("p", nameserver=cluster.nameserver) as producer:
+                await producer.send(Message("t", b"old"))
+                async with Reader(cluster, kind, tmp_path) as reader:
+                    for number in range(4):
+                        await producer.send(Message("t", b"%d" % number))
+                    bodies = [b"0", b"1", b"2", b"3"]
+                    is_by_time = kind == "pull"
+                    found = reader.read_later(*bodies) if is_by_time else reader.read(4)
+                    assert await found == bodies
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_topic_created_after_start_is_read_from_its_first_message(kind, tmp_path):
+    async def main():
+        async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
+            async with Reader(cluster, kind, tmp_path, topic="later") as reader:
+                # the first send creates the topic
+                await send(cluster, b"0", b"1", b"2", topic="later")
+                if kind == "pull":
+                    assert await reader.read(3) == [b"0", b"1", b"2"]
+                    return
+            # The first consumer read nothing, but stored its initial offsets on the brokers.
+            async with Reader(cluster, kind, tmp_path, topic="later") as reader:
+                if kind == "broadcasting":  # uses its start time if the route is late
+                    await send(cluster, b"3", b"4", b"5", topic="later")
+                    assert await reader.read_later(b"3", b"4", b"5") == [b"3", b"4", b"5"]
+                else:
+                    assert await reader.read(3) == [b"0", b"1", b"2"]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_consumer_started_without_a_leader_receives_later_messages(kind, tmp_path):
+    async def main():
+        async with AsyncLocalCluster(replicas=3) as cluster:
+            await cluster.create_topic("t", queue_count=1)
+            await send(cluster, b"old")
+            away = cluster.cluster.replicas("broker-a")[:2]
+            for replica in away:
+                await cluster.kill(replica)
+            async with Reader(cluster, kind, tmp_path) as reader:
+                await cluster.restart(*away)
+                await cluster.wait_until_serving()
+                await send(cluster, b"new")
+                assert await reader.read(1) == [b"new"]
+
+    asyncio.run(main())
+
+
+def test_a_second_member_uses_the_initial_offsets_of_the_first(tmp_path):
+    """The first member commits the end offset of every queue, assigned or not."""
+
+    async def main():
+        async with AsyncLocalCluster(replicas=1) as cluster:
+            await cluster.create_topic("t", queue_count=4)
+            await send(cluster, *[b"old"] * 8)
+            async with Reader(cluster, "push", tmp_path):
+                pass  # exit without reading
+            await send(cluster, b"0", b"1", b"2", b"3")
+            async with Reader(cluster, "push", tmp_path) as reader:
+                assert await reader.read(4) == [b"0", b"1", b"2", b"3"]
+
+    asyncio.run(main())
+
+
+def test_an_initial_offset_never_overwrites_a_committed_offset(tmp_path):
+    """Members that start together all commit initial offsets; one may be ahead by then."""
+
+    async def main():
+        async with single_broker(tmp_path) as (broker, client):
+            await client.create_topic("t", queues=1)
+            place = {"consumerGroup": "g", "topic": "t", "queueId": "0"}
+            code = RequestCode.UPDATE_CONSUMER_OFFSET
+            answers = await asyncio.gather(
+                client.call(code, {**place, "commitOffset": "3", EXT_ONLY: ONLY_FIRST}),
+                client.call(code, {**place, "commitOffset": "5"}),
+                client.call(code, {**place, "commitOffset": "4", EXT_ONLY: ONLY_FIRST}),
+            )
+            assert [answer.code for answer in answers] == [0, 0, 0]
+            await client.call(code, {**place, "commitOffset": "2", EXT_ONLY: ONLY_FIRST})
+            assert broker.store.consumer_offset("g", "t", 0) == 5
+
+    asyncio.run(main())
+
+
+def test_a_commit_with_only_higher_never_lowers_the_offset(tmp_path):
+    """A delayed commit may arrive after the queue's next owner has made progress."""
+
+    async def main():
+        async with single_broker(tmp_path) as (broker, client):
+            await client.create_topic("t", queues=1)
+            place = {"consumerGroup": "g", "topic": "t", "queueId": "0"}
+            code = RequestCode.UPDATE_CONSUMER_OFFSET
+            for offset, only, after in (
+                (5, {EXT_ONLY: ONLY_HIGHER}, 5),
+                (3, {EXT_ONLY: ONLY_HIGHER}, 5),
+                (3, {}, 3),
+                (4, {EXT_ONLY: ONLY_HIGHER}, 4),
+            ):
+                answer = await client.call(code, {**place, "commitOffset": str(offset), **only})
+                assert answer.code == 0
+                assert broker.store.consumer_offset("g", "t", 0) == after
+
+    asyncio.run(main())
+
+
+def test_the_broker_derives_the_initial_offset_from_the_first_heartbeat(tmp_path):
+    """RocketMQ clients query the offset some time after starting. No queue is recent here."""
+
+    async def main():
+        async with single_broker(tmp_path, young_queue_bytes=0) as (_broker, client):
+            await client.create_topic("t", queues=1)
+            await client.send("t", b"old")
+            await wait_a_moment()
+            await client.heartbeat("c", "pulling", {"t": "*"})
+            await client.heartbeat("c", "popping", {"t": "*"})
+            await client.send("t", b"new")
+            place = {"topic": "t", "queueId": "0"}
+            code = RequestCode.QUERY_CONSUMER_OFFSET
+            answer = await client.call(code, {**place, "consumerGroup": "pulling"})
+            assert answer.ext["offset"] == "1"
+            unknown = await client.call(code, {**place, "consumerGroup": "another"})
+            assert unknown.code == ResponseCode.QUERY_NOT_FOUND
+            popped = await Popper(client, "t", group="popping").pop(init_mode=1)
+            assert [message.body for message, _ in popped] == [b"new"]
+
+    asyncio.run(main())
+
+
+def test_a_grpc_consumer_on_a_follower_starts_at_its_connection_time(tmp_path):
+    async def main():
+        async with grpc_group(tmp_path, young_queue_bytes=0) as (brokers, leader):
+            client = TestClient(leader.address)
+            await client.create_topic("t", queues=1)
+            await client.send("t", b"old")
+            await wait_a_moment()
+            follower = followers(brokers, leader)[0]
+            await until(lambda: follower.store.topic("t"), "the follower knows the topic")
+            group, topic = pb.Resource(name="g"), pb.Resource(name="t")
+            everything = pb.FilterExpression(type=1, expression="*")
+            wanted = pb.SubscriptionEntry(topic=topic, expression=everything)
+            settings = pb.Settings(
+                client_type=ClientType.SIMPLE_CONSUMER,
+                subscription=pb.Subscription(group=group, subscriptions=[wanted]),
+            )
+            async with (
+                connected(address_of(follower)) as consumer,
+                consumer.telemetry(settings),
+            ):
+                await client.send("t", b"new")
+                answers = await consumer.answers(
+                    "ReceiveMessage",
+                    group=group,
+                    message_queue=pb.MessageQueue(topic=topic),
+                    filter_expression=everything,
+                    batch_size=8,
+                    invisible_duration={"seconds": 60},
+                )
+                found = [a.message.body for a in answers if a.WhichOneof("content") == "message"]
+                assert found == [b"new"]
+            await client.close()
+
+    asyncio.run(main())
+
+
+def test_a_later_subscription_starts_at_the_time_of_subscribing(tmp_path):
+    async def main():
+        async with AsyncLocalCluster(replicas=1) as cluster:
+            await cluster.create_topic("t", queue_count=1)
+            await cluster.create_topic("more", queue_count=1)
+            async with Reader(cluster, "simple", tmp_path) as reader:
+                await send(cluster, b"old", topic="more")
+                await reader.consumer.subscribe("more")
+                await send(cluster, b"new", topic="more")
+                assert await reader.read(1) == [b"new"]
+
+    asyncio.run(main())

@@ -1,0 +1,123 @@
+"""Tests for the broker group's replicated clock, which drives retention and expiry."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.commands import encode_put_topic
+from broker.replicated.feature_levels import Level
+from broker.replicated.group_clock import (
+    GroupClock,
+    TimeSeen,
+    clock_ms,
+    complete_since,
+    first_mark,
+    newest_mark,
+)
+from broker.replicated.state_machine import BrokerStateMachine
+from dledger.clock import ManualClock
+from dledger.model import TopicConfig
+from tests.support.state_machine import LogEntry, Machine
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    made = Machine(tmp_path)
+    yield made
+    made.store.close()
+
+
+def test_the_clock_is_monotonic_and_marks_only_new_offsets(machine: Machine) -> None:
+    rows = machine.store.rows
+    assert (clock_ms(rows), newest_mark(rows), first_mark(rows)) == (None, -1, (0, 0))
+    machine.apply(TimeSeen(1000, 50, 0), TimeSeen(900, 50, 0), TimeSeen(950, 70, 0))
+    assert clock_ms(rows) == 1000
+    assert [complete_since(rows, offset) for offset in (0, 50, 51, 70, 71)] == [
+        1000,
+        1000,
+        1000,
+        1000,
+        None,
+    ]
+    machine.apply(TimeSeen(2000, 60, 0), TimeSeen(3000, 90, 0))
+    assert complete_since(rows, 71) == 3000
+    assert first_mark(rows) == (50, 1000)
+    machine.apply(TimeSeen(3000, 90, 70))
+    assert complete_since(rows, 50) == 3000, "marks of what is gone are gone"
+    assert [effects.group_ms for effects in machine.effects] == [1000, 3000, 3000]
+
+
+def test_wall_clock_jumps_do_not_move_the_group_clock(machine: Machine) -> None:
+    wall = ManualClock(wall_ms=5_000_000)
+    clock = GroupClock(machine.store, wall)
+    clock.on_serving(1)
+    assert clock.now_ms() == 5_000_000
+    for jump_ms in (10**9, -(10**9) - 4_000_000):
+        wall._wall_ms += jump_ms
+        wall.advance(1)
+    assert clock.now_ms() == 5_002_000
+    machine.apply(TimeSeen(clock.now_ms(), 0, 0))
+
+    later = GroupClock(machine.store, ManualClock(wall_ms=1))
+    later.on_serving(2)
+    assert later.now_ms() == 5_002_000
+
+
+def test_the_clock_keeps_running_through_an_election(machine: Machine) -> None:
+    wall = ManualClock(wall_ms=1)
+    follower = GroupClock(machine.store, wall)
+    machine.apply(TimeSeen(60_000, 0, 0))
+    follower.applied(60_000)
+    wall.advance(30)
+    follower.on_serving(2)
+    assert follower.now_ms() == 90_000
+    follower.applied(60_000)  # the leader applies its own entry
+    wall.advance(1)
+    assert follower.now_ms() == 91_000
+    follower.on_stopped_serving()
+    follower.applied(95_000)
+    assert follower.now_ms() == 95_000
+    machine.apply(TimeSeen(200_000, 0, 0))
+    machine.store.rows.replaced()  # as when a snapshot is installed
+    assert follower.now_ms() == 200_000
+
+
+def test_entries_applied_after_a_snapshot_use_the_snapshots_clock(machine: Machine) -> None:
+    seen: list[AppliedEffects] = []
+    behind = BrokerStateMachine(machine.store, seen.append)
+    machine.apply(TimeSeen(200_000, 0, 0))  # the snapshot's content
+    machine.store.rows.replaced()
+    topic = encode_put_topic(TopicConfig(name="t"))
+    behind.apply([LogEntry(behind.applied_index + 1, 1, topic)])
+    assert [effects.clock_ms for effects in seen] == [200_000]
+
+
+@pytest.mark.parametrize("wall_ms", [1, 10**15])
+def test_the_clock_starts_at_the_newest_existing_timestamp(machine: Machine, wall_ms: int) -> None:
+    clock = GroupClock(machine.store, ManualClock(wall_ms=wall_ms), lambda: 5_000_000)
+    clock.on_serving(1)
+    assert clock.now_ms() == 5_000_000
+
+
+def test_a_long_time_without_a_leader_is_capped(machine: Machine) -> None:
+    wall = ManualClock(wall_ms=1)
+    follower = GroupClock(machine.store, wall)
+    machine.apply(TimeSeen(60_000, 0, 0))
+    follower.applied(60_000)
+    wall.advance(3 * 86_400)  # two of three machines are down
+    follower.on_serving(2)
+    assert follower.now_ms() == 180_000
+
+
+def test_the_wall_clock_is_used_below_the_required_feature_level(tmp_path: Path) -> None:
+    machine = Machine(tmp_path, Level.SECOND_RELEASE)
+    wall = ManualClock(wall_ms=1000)
+    clock = GroupClock(machine.store, wall)
+    clock.on_serving(1)
+    wall._wall_ms = 9000
+    assert (clock.runs, clock.now_ms()) == (False, 9000)
+    machine.store.close()

@@ -1,0 +1,143 @@
+"""Check that in-memory caches of replicated state survive a snapshot installation.
+
+Applied entries report their changes, but a snapshot replaces the whole state at once. Every broker
+class that can read the state and has mutable attributes must therefore be listed here, with the
+reason why it stays correct after an installation. A new class or attribute fails the test until it
+is reviewed and listed.
+"""
+
+import ast
+import re
+from pathlib import Path
+
+BROKER = Path(__file__).parents[3] / "broker"
+# A class whose constructor takes one of these types can read the state.
+STATE_TYPES = {
+    "AppliedState",
+    "KeyIndex",
+    "RowReader",
+    "State",
+    "StateStore",
+    "Stores",
+}
+
+SELF_INVALIDATING = "forgets by itself: RowReader.on_replaced"
+NOTIFIED = "told by Broker._on_replaced"
+LEADER_ONLY = (
+    "only of use to a leader, who begins anew with each term and is never given a snapshot"
+)
+
+KEPT = {
+    "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
+    "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
+    "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),
+    "disk/snapshot_scheduler.py:Snapshotter": ("its own copies", "_is_checked _took_s"),
+    "cluster/registration.py:Registrar": (
+        NOTIFIED,
+        "_body _tasks _topics_changed_ms _users_version",
+    ),
+    "grpc/topic_locations.py:TopicLocator": (
+        "what others say",
+        "_grpc_addresses _lookups _nameservers _routes",
+    ),
+    "grpc/receive.py:_ReceiveCall": ("one call", None),
+    "grpc/lease_renewal.py:LeaseReporter": ("what consumers hold by their receipts", "_is_running"),
+    "delays/recall.py:RecallProcessor": (LEADER_ONLY, None),
+    "disk/retention.py:UnconsumedTracker": ("one look", None),
+    "monitoring/backlogs.py:Backlogs": ("a stored message keeps its time", "_known"),
+    "disk/segment_age.py:SegmentAges": ("files of the log, for one term", None),
+    "clients/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),
+    "clients/heartbeats.py:ClientProcessor": (
+        "who is connected here",
+        "_changed _connections _fingerprints _previous_leader _released _reminder"
+        " _round_robin _timer",
+    ),
+    "pop/leases.py:PopLeases": (LEADER_ONLY, None),
+    "pop/handler.py:PopProcessor": (LEADER_ONLY, None),
+    "pull/handler.py:PullProcessor": (
+        NOTIFIED,
+        "_grown _replay_to _selected _timer _timer_due_ms",
+    ),
+    "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
+    "replicated/queue_locks.py:LockClock": (LEADER_ONLY, None),
+    "replicated/offset_resets.py:PendingResets": (SELF_INVALIDATING, "_followed _pending"),
+    "replicated/live_settings.py:LiveSettings": ("of this replica alone", "_local"),
+    "replicated/state_machine.py:BrokerStateMachine": (SELF_INVALIDATING, "_clock_ms"),
+    "append/appender.py:Appender": (LEADER_ONLY, None),
+    "send/batcher.py:SendBatcher": (LEADER_ONLY, None),
+    "append/deduplication.py:MessageIdDeduplicator": (LEADER_ONLY, None),
+    "send/remoting_fast_path.py:RemotingFastPath": (
+        "compares the topic with the stored one each time",
+        "_destinations",
+    ),
+    "topics/changes.py:TopicChanges": (LEADER_ONLY, None),
+    "transactions/service.py:TransactionService": (LEADER_ONLY, None),
+}
+_CONTAINERS = {"Counter", "OrderedDict", "defaultdict", "deque", "dict", "list", "set"}
+
+
+def _targets(node):
+    if isinstance(node, ast.Assign):
+        found = node.targets
+    elif isinstance(node, ast.AnnAssign | ast.AugAssign):
+        found = [node.target]
+    else:
+        return []
+    flat = [part for each in found for part in getattr(each, "elts", [each])]
+    return [
+        each.attr
+        for each in flat
+        if isinstance(each, ast.Attribute) and getattr(each.value, "id", "") == "self"
+    ]
+
+
+def _is_container(value):
+    made = ast.unparse(value.func) if isinstance(value, ast.Call) else ""
+    return made in _CONTAINERS or isinstance(value, ast.Dict | ast.List | ast.Set | ast.DictComp)
+
+
+def mutable_attributes(class_):
+    """Return the class's mutable attributes, or None if it cannot read the state."""
+    methods = [
+        each for each in class_.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
+    begin = next((each for each in methods if each.name == "__init__"), None)
+    if begin is None:
+        return None
+    given = [*begin.args.args, *begin.args.kwonlyargs]
+    types = " ".join(ast.unparse(each.annotation) for each in given if each.annotation)
+    names = re.findall(r"\w+", types)
+    if STATE_TYPES.isdisjoint(names) and not any(name.endswith("Context") for name in names):
+        return None
+    return {
+        name
+        for method in methods
+        for node in ast.walk(method)
+        for name in _targets(node)
+        if method is not begin or _is_container(node.value)
+    }
+
+
+def test_every_class_that_caches_state_is_listed():
+    found, sources = {}, {}
+    for path in sorted(BROKER.rglob("*.py")):
+        source = path.read_text()
+        for class_ in ast.parse(source).body:
+            if isinstance(class_, ast.ClassDef) and (names := mutable_attributes(class_)):
+                name = f"{path.relative_to(BROKER)}:{class_.name}"
+                found[name] = names
+                sources[name] = ast.get_source_segment(source, class_)
+    assert found.keys() == KEPT.keys()
+    for name, (why, names) in KEPT.items():
+        if names is not None:
+            assert found[name] == set(names.split()), f"{name} ({why}): does this still hold?"
+        assert (why == SELF_INVALIDATING) == (".on_replaced(" in sources[name]), name
+
+
+def test_the_scan_detects_a_new_caching_class():
+    filled = "class A:\n def __init__(self, rows: RowReader):\n  self._known = {}\n"
+    late = "class B:\n def __init__(self, store: StateStore | None):\n  self._a = None\n"
+    late += " async def load(self):\n  self._a, b = 1, 2\n"
+    blind = "class C:\n def __init__(self, name: str):\n  self._known = {}\n"
+    classes = ast.parse(filled + late + blind).body
+    assert [mutable_attributes(class_) for class_ in classes] == [{"_known"}, {"_a"}, None]

@@ -1,0 +1,45 @@
+"""Raft quorum monitor: a prolonged loss of quorum and the recovery are each logged once."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from dledger.raft.member_configuration import Configuration
+from dledger.raft.quorum_monitor import GRACE_PERIOD_S, QuorumMonitor
+from tests.support.one_replica import group_of
+
+
+class Engine:
+    leader: str | None = None
+
+    def has_leader(self) -> bool:
+        return self.leader is not None
+
+    def raft_leader_id(self) -> str | None:
+        return self.leader
+
+    def configuration(self) -> Configuration:
+        return group_of("a", "b", "c")
+
+    def unreachable_voters(self, _configuration: Configuration) -> list[str]:
+        return ["b", "c"]
+
+
+def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    engine = Engine()
+    watch = QuorumMonitor(engine)
+    with caplog.at_level(logging.INFO):
+        for now in (100.0, 100.0 + GRACE_PERIOD_S / 2):
+            watch.check(now)
+        assert caplog.messages == []
+        for more in (1, 2, 3):
+            watch.check(100.0 + more * GRACE_PERIOD_S)
+        [said] = caplog.messages
+        assert "no majority" in said and "b or c" in said
+        engine.leader = "b"
+        for _ in range(2):
+            watch.check(100.0 + 4 * GRACE_PERIOD_S)
+    assert [message for message in caplog.messages if "again" in message] == caplog.messages[1:]
+    assert len(caplog.messages) == 2
