@@ -82,14 +82,15 @@ finally:
     note_threads()
 """
 _FAILING = """
-from dledger.testing import LocalCluster, hosting
+from dledger.testing import LocalCluster
+from dledger.testing.server_threads import ReplicaHost
 from notes import note_threads
 
 def fail(host):
     raise OSError("the cause")
 
-start = hosting.ReplicaHost.start
-hosting.ReplicaHost.start = lambda h: fail(h) if h.config.replica_id.endswith("2") else start(h)
+start = ReplicaHost.start
+ReplicaHost.start = lambda h: fail(h) if h.config.replica_id.endswith("2") else start(h)
 try:
     LocalCluster().start()
 except OSError as error:

@@ -285,6 +285,8 @@ class Broker:
         services.timers.close()
         services.clients.close()
         await self._stop_listening(self.config.timing.drain_s if is_orderly else 0)
+        if services.context.authorizer is not None:
+            services.context.authorizer.audit.flush()
         await services.raft.stop()
         await self._tasks.close()
         await self._metrics.stop()

@@ -44,6 +44,10 @@ DataOption = Annotated[
         "--data", metavar="DIR", parser=expand_path, help=("Data directory of a local cluster.")
     ),
 ]
+YesOption = Annotated[
+    bool,
+    typer.Option("--yes", help="Skip the confirmation. Empty input, as under cron, implies it."),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
 

@@ -134,8 +134,9 @@ def confirm(prompt: str) -> bool:
     answer = sys.stdin.readline() if sys.stdin is not None else ""
     if not answer.endswith("\n"):
         print_notice("")
-    if not answer:
-        return sys.stdin is None or not sys.stdin.isatty()
+    if not answer and (sys.stdin is None or not sys.stdin.isatty()):
+        print_notice("no input to confirm with: proceeding as with --yes")
+        return True
     return answer.strip().lower() in ("y", "yes")
 
 

@@ -278,5 +278,7 @@ async def connect(
                 server_hostname=plain_host(host) if context else None,
             )
     except (OSError, TimeoutError) as error:
-        raise ConnectFailedError(f"cannot connect to {address}: {error or 'timed out'}") from error
+        raise ConnectFailedError(
+            f"cannot connect to {address}: {str(error) or 'timed out'}"
+        ) from error
     return connection

@@ -143,7 +143,7 @@ class Authorizer:
         self._own = credentials
         self._clock = clock
         self._access = access
-        self._audit = Audit(clock)
+        self.audit = Audit(clock)
         self._users = UserDirectory()
         self._is_deciding = False
 
@@ -316,14 +316,14 @@ class Authorizer:
         self._deny(principal.name, connection, command, why)
 
     def _allowed(self, name: str, connection: Connection, command: Command, text: str) -> None:
-        self._audit.allowed(name, connection.peer_host, RequestCode(command.code).name, [text])
+        self.audit.allowed(name, connection.peer_host, RequestCode(command.code).name, [text])
 
     def _deny(
         self, name: str, connection: Connection, command: Command, why: str, text: str = ""
     ) -> None:
         passes = self._access == "report" and not REQUIREMENTS[command.code].is_closed
         request_name = RequestCode(command.code).name
-        self._audit.refused(name, connection.peer_host, request_name, why, passes=passes)
+        self.audit.refused(name, connection.peer_host, request_name, why, passes=passes)
         if not passes:
             raise PermissionDeniedError(
                 text or f"{request_name} is refused for user {shown_name(name)}: {why}"

@@ -91,6 +91,7 @@ class NameserverServer:
                 raise ConfigError("data_directory", value, rule) from error
             key_values = KeyValueFile(config.data_directory / "key-values.json")
         clock = clock or SystemClock()
+        self._authorizer = _authorizer(config, clock)
         self.processor = NameserverProcessor(
             RouteTable(RouteLimits(expiry_ms=int(config.expiry_seconds * 1000))),
             clock,
@@ -100,7 +101,7 @@ class NameserverServer:
                 "listenPort": str(config.port),
                 "brokerExpirySeconds": f"{config.expiry_seconds:g}",
             },
-            authorizer=_authorizer(config, clock),
+            authorizer=self._authorizer,
         )
         acceptor = Acceptor(
             config.tls,
@@ -145,6 +146,8 @@ class NameserverServer:
                 await self._expiry
             self._expiry = None
         await self._server.stop(drain_s)
+        if self._authorizer is not None:
+            self._authorizer.audit.flush()
 
     async def _expire(self) -> None:
         interval = min(_EXPIRY_CHECK_S, self._config.expiry_seconds / 4)

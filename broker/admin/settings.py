@@ -6,6 +6,7 @@ import logging
 
 from msgspec.structs import replace
 
+from broker.access.authorizer import principal_of
 from broker.access.permissions import GET, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -67,9 +68,10 @@ class SettingsProcessor:
             self._context.config = self._live.current()
             if "log_level" in changes:
                 logging.getLogger().setLevel(self._context.config.log_level)
-        logger.info(
-            "settings changed: %s", " ".join(f"{name}={value}" for name, value in changes.items())
-        )
+        text = " ".join(f"{name}={value}" for name, value in changes.items())
+        logger.info("settings changed: %s", text)
+        if self._context.authorizer is not None:
+            self._context.authorizer.audit.changed(*principal_of(command), f"set {text}")
         connection.reply(command)
 
     async def _change_template(self) -> None:

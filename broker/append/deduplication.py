@@ -312,7 +312,7 @@ class Attempt:
 
 
 class Timers(Protocol):
-    """The part of `store.state.timer_table.TimerTable` used for deduplication."""
+    """The part of `store.state.timer_table.TimerReader` used for deduplication."""
 
     def find(self, unique_key: bytes) -> list[Timer]:
         """Return the timers of the messages with a unique key."""

@@ -125,7 +125,7 @@ class QueryProcessor:
         ],
     )
     async def find(self, connection: Connection, command: Command) -> None:
-        """Respond with the newest messages in any topic that have a key or unique key.
+        """Respond with messages of any topic that have a key or unique key, up to a limit.
 
         FIND_MESSAGES is a dledger extension.
         """

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
+from tomlkit.items import Table
 
 from broker.cluster.plan import ClusterPlan
 from cli.errors import CommandError
@@ -74,6 +75,9 @@ def _set(table: MutableMapping[str, Any], name: str, value: object) -> None:
             table[parent] = {}
         table = table[parent]
     if value is not None:
+        if isinstance(table, Table) and table.is_super_table():
+            # The table gets a header now, which would repeat the comment of its first subtable.
+            table.trivia.comment = table.trivia.comment_ws = ""
         table[key] = value
     elif key in table:
         del table[key]

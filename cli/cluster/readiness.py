@@ -57,7 +57,7 @@ def _reason(table: dict[str, str], wanted: int | None) -> str:
     if not table:
         return "does not answer yet"
     if table.get("raftMember") != "voter":
-        return "does not vote yet: it is catching up"
+        return "not a voter yet: still catching up"
     if wanted is None or not table.get("raftLeader"):
         return "its broker group has no leader"
     behind = wanted - int(table.get("appliedIndex", 0))

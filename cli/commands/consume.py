@@ -143,7 +143,8 @@ def consume(
 
     Members of a consumer group share the queues. With --queue the command reads that queue even if
     it is assigned to another member. It stops after --count messages, after --timeout seconds
-    without a message, or on Ctrl-C, and commits the messages it has printed.
+    without a message, or on Ctrl-C, and commits the messages it has printed. A message written to
+    a pipe is committed even if the reader discards it: use --count instead of `| head`.
     """
     starts = {"earliest": ConsumeFrom.EARLIEST, "latest": ConsumeFrom.LATEST}
     if start not in starts:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from cli.errors import CommandError
-from cli.options import JsonOption, NameserverOption
+from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
 
@@ -214,7 +214,7 @@ def clone(
 @app.command("delete")
 def delete(
     group: Annotated[str, typer.Option("--group", help="Consumer group.")],
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: YesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:

@@ -9,7 +9,7 @@ import typer
 from broker.names import is_system_topic
 from cli.cluster.extend import extend
 from cli.errors import UsageError
-from cli.options import JsonOption, NameserverOption
+from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from dledger.client.cluster.routes import parse_order
@@ -198,7 +198,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
 @app.command("delete")
 def delete(
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: YesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:

@@ -20,6 +20,7 @@ from cli.web.cluster_poller import Cluster, ClusterPoller
 from cli.web.sessions import Session, Sessions
 from dledger.errors import (
     BrokerResponseError,
+    ConnectFailedError,
     DLedgerError,
     GroupNotFoundError,
     InvalidParameterError,
@@ -128,7 +129,7 @@ class Console:
         """
         async with self._log_ins:
             if not await self._requires_login():  # the cluster would accept any credentials
-                raise NotAdmittedError("this cluster has no users yet, or cannot be reached")
+                raise ConnectFailedError("this cluster has no users yet, or cannot be reached")
             await self._sweep()
             viewer = ClusterPoller(self.cluster, credentials)
             try:

@@ -1,7 +1,7 @@
 """Audit log of denied requests, administrative requests and permission changes.
 
 Records go to the logger `dledger.audit`, which a server writes to a separate file. Repeated
-identical denials are logged once a minute, with a count.
+identical denials are suppressed for a minute and then logged as one line with their count.
 
 Administrative operations on messages and offsets use the same request codes as producers and
 consumers, so the admin client names the `Operation` in an extension field. The name grants no
@@ -10,9 +10,11 @@ permission, and brokers that do not know the field ignore it.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
-import math
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from enum import StrEnum
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -52,27 +54,31 @@ _TEXT_MAX: Final = 300
 _NAME_MAX: Final = 64
 
 
+@dataclass(slots=True)
+class _Window:
+    """The period after a throttled line in which identical lines are only counted."""
+
+    level: int
+    line: str  # the latest occurrence
+    ends_s: float
+    suppressed: int = 0
+
+
 class Audit:
     """Writer of audit records. They never contain secrets or message contents."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # By kind of line: when it was last written, and how many were suppressed since.
-        self._repeats: dict[tuple[str, ...], tuple[float, int]] = {}
+        self._windows: dict[str, _Window] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     def refused(self, user: str, source: str, request: str, why: str, *, passes: bool) -> None:
         """Record a denial. `passes` means that the request was only reported, not blocked."""
-        left_out = self._throttle((user, source, request, why))
-        if left_out is None:
-            return
-        logger.warning(
-            "%s: user=%s from=%s request=%s reason=%s%s",
-            "would be refused" if passes else "refused",
-            shown_name(user),
-            _word(source),
-            _word(request),
-            _shown(why, _TEXT_MAX),
-            f" repeated={left_out}" if left_out else "",
+        kind = "would be refused" if passes else "refused"
+        self._write_throttled(
+            logging.WARNING,
+            f"{kind}: user={shown_name(user)} from={_word(source)} request={_word(request)} "
+            f"reason={_shown(why, _TEXT_MAX)}",
         )
 
     def allowed(
@@ -90,34 +96,53 @@ class Audit:
         """
         text = _shown("; ".join(map(str, needs)), _TEXT_MAX)
         fields = {"request": request, **(details or {})}
-        if fields.get("operation") == Operation.REPLAY:
-            left_out = self._throttle((user, source, request, Operation.REPLAY, text))
-            if left_out is None:
-                return
-            if left_out:
-                fields["repeated"] = str(left_out)
         named = " ".join(f"{name}={_word(value)}" for name, value in fields.items())
-        self._record("allowed", user, source, f"{named} needs={text}")
+        line = _line("allowed", user, source, f"{named} needs={text}")
+        if fields.get("operation") == Operation.REPLAY:
+            self._write_throttled(logging.INFO, line, key=_line("replay", user, source, text))
+        else:
+            logger.info("%s", line)
 
     def changed(self, user: str, source: str, what: str) -> None:
-        """Record a committed change to users or permissions."""
-        self._record("changed", user, source, _shown(what, _TEXT_MAX))
+        """Record a committed change to users, permissions or settings."""
+        logger.info("%s", _line("changed", user, source, _shown(what, _TEXT_MAX)))
 
-    def _throttle(self, key: tuple[str, ...]) -> int | None:
-        """Return None to suppress a line, otherwise the number suppressed since the last one."""
+    def flush(self) -> None:
+        """Write the counts of all suppressed lines. Call this when the server stops."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        for window in self._windows.values():
+            if window.suppressed:
+                # As in every line, `repeated` counts the occurrences besides the line itself.
+                _write(window.level, window.line, window.suppressed - 1)
+                window.suppressed = 0
+
+    def _write_throttled(self, level: int, line: str, *, key: str = "") -> None:
+        """Write a line unless one with the same key, by default its text, was written recently."""
+        key = key or line
         now_s = self._clock.monotonic()
-        since_s, left_out = self._repeats.get(key, (-math.inf, 0))
-        if now_s - since_s < SILENCE_S:
-            self._repeats[key] = (since_s, left_out + 1)
-            return None
-        if key not in self._repeats and len(self._repeats) >= _REPEATS_MAX:
-            self._repeats.clear()
-        self._repeats[key] = (now_s, 0)
-        return left_out
+        window = self._windows.get(key)
+        if window is not None and now_s < window.ends_s:
+            window.line = line
+            window.suppressed += 1
+            if self._timer is None:
+                with contextlib.suppress(RuntimeError):  # no event loop is running
+                    self._timer = asyncio.get_running_loop().call_later(SILENCE_S, self.flush)
+            return
+        if window is None and len(self._windows) >= _REPEATS_MAX:
+            self.flush()
+            self._windows.clear()
+        self._windows[key] = _Window(level, line, now_s + SILENCE_S)
+        _write(level, line, window.suppressed if window else 0)
 
-    @staticmethod
-    def _record(kind: str, user: str, source: str, text: str) -> None:
-        logger.info("%s: user=%s from=%s %s", kind, _word(user), _word(source), text)
+
+def _line(kind: str, user: str, source: str, text: str) -> str:
+    return f"{kind}: user={_word(user)} from={_word(source)} {text}"
+
+
+def _write(level: int, line: str, repeated: int) -> None:
+    logger.log(level, "%s%s", line, f" repeated={repeated}" if repeated else "")
 
 
 def log_audit(directory: Path, bytes_max: int) -> None:

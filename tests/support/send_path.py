@@ -174,7 +174,7 @@ class Side:
 
     def _take(self, send: SendProcessor, connection: Any, frames: Any) -> bool:
         before = len(frames)
-        took = send.short.take(connection, frames)
+        took = send.fast_path.take(connection, frames)
         self.taken += before - len(frames)
         return took
 

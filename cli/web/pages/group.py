@@ -122,11 +122,12 @@ def _age(row: QueueRow) -> int:
 def _members(standing: GroupStanding) -> list[dict[str, object]]:
     """Return the online members and the number of assigned queues that each reports."""
     members: dict[str, dict[str, object]] = {}
+    seen_ms: dict[str, int] = {}
     for backlog in standing.backlogs.found.values():
         for member in backlog.members:
             held = standing.held.get(member.client_id)
-            known = members.get(member.client_id)
-            if known is None or str(known["seen_ms"]) < str(member.last_seen_ms):
+            if member.last_seen_ms > seen_ms.get(member.client_id, -1):
+                seen_ms[member.client_id] = member.last_seen_ms
                 members[member.client_id] = {
                     "id": member.client_id,
                     "address": member.address,

@@ -8,7 +8,7 @@ from starlette.responses import RedirectResponse, Response
 from cli.web.context import Console, form
 from cli.web.sessions import Session
 from dledger.access.credentials import Credentials
-from dledger.errors import DLedgerError
+from dledger.errors import ConfigError, DLedgerError, NotAdmittedError
 
 
 async def log_in(console: Console, request: Request) -> Response:
@@ -22,8 +22,10 @@ async def log_in(console: Console, request: Request) -> Response:
         credentials = Credentials(access_key=name, secret_key=fields.get("secret", ""))
         session = await console.log_in(credentials)
     except (DLedgerError, TimeoutError) as error:
+        is_denied = isinstance(error, NotAdmittedError | ConfigError)
+        failure = "The name or the secret is wrong." if is_denied else str(error)
         return console.render(
-            "login.html", request, None, target=target, name=name, failure=str(error)
+            "login.html", request, None, target=target, name=name, failure=failure
         )
     response = RedirectResponse(local_path(target), status_code=303)
     console.set_cookie(response, session)

@@ -383,7 +383,7 @@ class AssignedQueues:
     async def restart_at(self, window: ProcessQueue, offset: int) -> None:
         """Drop a window whose offset was reset or is out of range, and commit `offset`."""
         logger.warning(
-            "offset out of range queue=%s offset=%s continued_at=%s",
+            "offset was reset or is out of range queue=%s offset=%s continued_at=%s",
             window.queue,
             window.next_offset,
             offset,

@@ -135,7 +135,7 @@ def test_a_truncated_log_survives_a_restart_and_a_power_loss(tmp_path):
             await fill(client, 150)
             await until(lambda: broker.log.offset_min > 500_000, "old segments are gone")
             config = broker.config
-            digest, applied = broker.store.digest(), broker.store.applied_index
+            applied = broker.store.applied_index
         # After a clean shutdown, the state is kept.
         broker = InspectableBroker(config)
         await broker.start()
@@ -157,7 +157,6 @@ def test_a_truncated_log_survives_a_restart_and_a_power_loss(tmp_path):
         client = TestClient(broker.address)
         answer = await client.pull("t", 149)
         assert next(iter(iter_stored(answer.body))).body[:6] == b"000149"
-        assert digest
         await client.close()
         await broker.stop()
 

@@ -16,7 +16,7 @@ from dledger.client.producer.producer import AsyncProducer
 from dledger.client.sync.push_consumer import PushConsumer
 from dledger.errors import ConfigError, InvalidParameterError
 from dledger.message import Message, ReceivedMessage, Rejection
-from dledger.model import ConsumeFrom, MessageModel, MessageQueue
+from dledger.model import ConsumeFrom, MessageModel
 from tests.support.fake_cluster import FakeCluster
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -305,4 +305,3 @@ def test_the_blocking_consumer_accepts_the_broadcasting_model(tmp_path: Path) ->
         config=config,
     )
     assert consumer._inner.reader._message_model is BROADCAST
-    assert MessageQueue("t", "b", 0)

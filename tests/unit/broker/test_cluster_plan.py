@@ -212,7 +212,10 @@ def test_config_set_edits_the_plan_in_place(
     command = ["config", "set", "--cluster", str(path)]
     assert run([*command, "store.retention_hours=7d", "digest_entries=50"]) == 0
     changed = path.read_text()
-    assert changed.startswith(text.partition("retention_hours")[0])
+    expected = text.replace("= 100  #", '= "7d"  #').replace(
+        "[broker.store]", "[broker]\ndigest_entries = 50\n\n[broker.store]"
+    )
+    assert changed == expected
     plan = load_plan(path)
     configs = [plan.config(each) for each in plan.replicas()]
     assert {(c.store.retention_hours, c.store.flush, c.digest_entries) for c in configs} == {

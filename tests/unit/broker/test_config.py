@@ -99,7 +99,7 @@ def test_port_zero_is_advertised_as_bound():
         ({"default_queue_count": 100_000}, "default_queue_count"),
         ({"data_directory": ""}, "data_directory"),
         ({"data_directory": "$HOME/data"}, r"data_directory.*variables such as"),
-        ({"metrics_port": 8081, "grpc_port": 8081}, "metrics_port.*grpc_port already"),
+        ({"metrics_port": 8081, "grpc_port": 8081}, "metrics_port.*already used by grpc_port"),
         ({"replicas": [{**replica(), "address": "10.0.0.256:1"}]}, r"replicas\[0\]\.address"),
         ({"nameservers": ["Host:1", " host:1 "]}, "must not contain duplicates"),
         ({"retention_hours": 3}, r"belongs to store\.retention_hours"),

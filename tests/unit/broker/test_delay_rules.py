@@ -31,7 +31,7 @@ def plan(**properties: str):
 def test_the_default_table_has_rocketmqs_18_levels() -> None:
     levels = parse_levels(DEFAULT_LEVELS)
     assert len(levels) == 18
-    assert levels[0], levels[2] == (1000, 10_000)
+    assert (levels[0], levels[2]) == (1000, 10_000)
     assert levels[-1] == 7_200_000
 
 
@@ -50,7 +50,7 @@ def test_a_delay_level_selects_a_queue_of_the_schedule_topic(
     parking = plan(DELAY=level, TIMER_DELAY_MS="5", a="b")
     assert parking[:3] == ("SCHEDULE_TOPIC_XXXX", queue_id, NOW + 1 + delay_ms)
     named = decode_properties(parking.properties.encode())
-    assert named["REAL_TOPIC"], named["REAL_QID"] == ("t", "3")
+    assert (named["REAL_TOPIC"], named["REAL_QID"]) == ("t", "3")
     assert named["a"] == "b"
     assert "TIMER_DELAY_MS" not in named
 

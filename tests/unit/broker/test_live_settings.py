@@ -65,7 +65,7 @@ def test_an_invalid_stored_value_is_ignored():
         ({"default_queue_count": "0"}, "default_queue_count"),
         ({"default_queue_count": "many"}, "default_queue_count"),
         ({"log_level": "LOUD"}, "log_level"),
-        ({"log_level": "INFO", "auto_create_topics": "true"}, "apart"),
+        ({"log_level": "INFO", "auto_create_topics": "true"}, "do not mix"),
         ({}, "at least one"),
         ({"log_level": ""}, "characters"),
     ],

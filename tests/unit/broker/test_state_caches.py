@@ -49,8 +49,10 @@ KEPT = {
     "clients/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),
     "clients/heartbeats.py:ClientProcessor": (
         "who is connected here",
-        "_changed _connections _fingerprints _previous_leader _released _reminder"
-        " _round_robin _timer",
+        (
+            "_changed _connections _fingerprints _previous_leader _released _reminder"
+            " _round_robin _timer"
+        ),
     ),
     "pop/leases.py:PopLeases": (LEADER_ONLY, None),
     "pop/handler.py:PopProcessor": (LEADER_ONLY, None),
@@ -70,7 +72,7 @@ KEPT = {
         "compares the topic with the stored one each time",
         "_destinations",
     ),
-    "topics/changes.py:TopicChanges": (LEADER_ONLY, None),
+    "topics/queue_changes.py:TopicChanges": (LEADER_ONLY, None),
     "transactions/service.py:TransactionService": (LEADER_ONLY, None),
 }
 _CONTAINERS = {"Counter", "OrderedDict", "defaultdict", "deque", "dict", "list", "set"}

@@ -218,7 +218,7 @@ def test_no_acked_entry_is_lost_with_snapshots_under_partitions(seed: int) -> No
         await group.put(b"alive", timeout_s=15.0)
         await group.converged(20.0)
         check(group, acknowledged)
-        assert sum(snapshots.installed for snapshots in group.snapshots.values()) >= 0
+        assert sum(snapshots.installed for snapshots in group.snapshots.values()) > 0
         await group.stop()
 
     run_virtual(main())

@@ -87,7 +87,6 @@ def test_a_late_snapshot_response_confirms_no_read(
         monkeypatch.setattr(Engine, "_echoed_round", lambda _self, message: message["round"])
     elif older == "leader":
         monkeypatch.setattr(engine, "ROUNDS_PER_TERM", 0)
-        monkeypatch.setattr(engine, "ROUNDS_PER_TERM", 0)
 
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)

@@ -364,11 +364,11 @@ def test_unknown_header_type():
 HEADERS = sorted(
     {
         value
-        for module in (h, nh, admin_headers, pop_headers, admin_headers)
+        for module in (h, nh, admin_headers, pop_headers)
         for value in vars(module).values()
         if isinstance(value, type)
         and issubclass(value, msgspec.Struct)
-        and value is not msgspec.Struct
+        and value.__module__ == module.__name__
     },
     key=lambda type_: type_.__name__,
 )
