@@ -30,7 +30,7 @@ from benchmarks.machine import processor_s
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger.access.credentials import make_credentials, write_credentials
-from dledger.bench import Figures, Load, prepare, read_backlog, send, send_in_turn
+from dledger.bench import Figures, Load, prepare, read_backlog, send, send_sequentially
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.users import UserRule
 from dledger.client.credentials import (
@@ -112,7 +112,7 @@ def main() -> None:
     )
     cases: list[tuple[Measure, Load]] = [
         (send, load),
-        (send_in_turn, replace(load, messages=max(1, options.messages // 200))),
+        (send_sequentially, replace(load, messages=max(1, options.messages // 200))),
         (read_backlog, load),
     ]
     found: dict[tuple[str, str], list[dict[str, Any]]] = {}

@@ -89,14 +89,14 @@ class BrokerContext:
     counters: Counters = field(default_factory=Counters)
     shared_host: Callable[[], bytes] = bytes
 
-    def require(self, command: Command, *needs: RequiredPermission) -> None:
+    def require(self, command: Command, *required: RequiredPermission) -> None:
         """Check permissions that the handler could determine only from the request's contents.
 
         Raises:
             PermissionDeniedError: The request's principal lacks one of the permissions.
         """
         if self.authorizer is not None:
-            self.authorizer.require(command, *needs)
+            self.authorizer.require(command, *required)
 
     def may(self, command: Command, need: RequiredPermission) -> bool:
         """Return whether the request's principal has a permission."""

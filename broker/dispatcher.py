@@ -62,7 +62,7 @@ class Dispatcher:
             return
         if self._authorizer is not None and command.code != RequestCode.AUTHENTICATE:
             try:
-                self._authorizer.check(connection, command, route.needs)
+                self._authorizer.check(connection, command, route.requires)
             except DLedgerError as error:
                 connection.reply_error(command, error)
                 return
@@ -111,7 +111,7 @@ class Dispatcher:
     def _fail(
         self, connection: Connection, command: Command, error: Exception, handled_by: HandledBy
     ) -> None:
-        if command.answered:
+        if command.has_response:
             logger.error("request failed after responding: code=%d", command.code, exc_info=error)
         elif isinstance(error, NotLeaderError) or (
             handled_by is HandledBy.HERE_THEN_LEADER

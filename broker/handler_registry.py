@@ -34,7 +34,7 @@ class Route(NamedTuple):
 
     handled_by: HandledBy
     handle: Handle
-    needs: Sequence[Requirement]
+    requires: Sequence[Requirement]
 
 
 class HandlerInfo(NamedTuple):
@@ -42,7 +42,7 @@ class HandlerInfo(NamedTuple):
 
     Attributes:
         name: The method's name.
-        codes, handled_by, needs: The arguments given to `handles`.
+        codes, handled_by, requires: The arguments given to `handles`.
         is_coroutine: Whether the method is a coroutine function.
         about: The method's docstring.
     """
@@ -50,7 +50,7 @@ class HandlerInfo(NamedTuple):
     name: str
     codes: tuple[RequestCode, ...]
     handled_by: HandledBy
-    needs: tuple[Requirement, ...]
+    requires: tuple[Requirement, ...]
     is_coroutine: bool
     about: str
 
@@ -74,11 +74,11 @@ def respond(
 
 
 def handles(
-    *codes: RequestCode, at: HandledBy, needs: Sequence[Requirement]
+    *codes: RequestCode, at: HandledBy, requires: Sequence[Requirement]
 ) -> Callable[[Method], Method]:
     """Mark a method as the handler of the given request codes.
 
-    `at` selects the replicas that may handle the request, and `needs` declares the required
+    `at` selects the replicas that may handle the request, and `requires` declares the required
     permissions.
 
     The method takes the connection and the command. It responds through `connection.reply`, either
@@ -87,7 +87,7 @@ def handles(
     """
 
     def mark(method: Method) -> Method:
-        setattr(method, _MARK, (codes, at, tuple(needs)))
+        setattr(method, _MARK, (codes, at, tuple(requires)))
         return method
 
     return mark
@@ -111,7 +111,7 @@ def routes_of(
                 handle = getattr(processor, method.name)
                 if method.is_coroutine:
                     handle = background(handle, method.handled_by)
-                routes[int(code)] = Route(method.handled_by, handle, method.needs)
+                routes[int(code)] = Route(method.handled_by, handle, method.requires)
     return routes
 
 
@@ -122,9 +122,9 @@ def handlers_of(type_: type) -> list[HandlerInfo]:
     for name, method in inspect.getmembers_static(type_, inspect.isfunction):
         marks = (getattr(vars(base).get(name), _MARK, None) for base in type_.__mro__)
         if (mark := next(filter(None, marks), None)) is not None:
-            codes, handled_by, needs = mark
+            codes, handled_by, requires = mark
             is_coroutine = inspect.iscoroutinefunction(method)
             found.append(
-                HandlerInfo(name, codes, handled_by, needs, is_coroutine, method.__doc__ or "")
+                HandlerInfo(name, codes, handled_by, requires, is_coroutine, method.__doc__ or "")
             )
     return found

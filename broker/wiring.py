@@ -95,7 +95,7 @@ class Services:
     live: LiveSettings
     topics: TopicChanges
     commits: OffsetCommits
-    intake: MessageEncoder
+    encoder: MessageEncoder
     timers: TimerDelivery
     transactions: TransactionService
     lock_clock: LockClock
@@ -171,7 +171,7 @@ def make_context(
         request_bytes_max=min(
             REQUEST_BYTES_MAX, config.raft.entry_bytes_max, limits.pending_bytes_max
         ),
-        lanes=config.idempotence,
+        deduplication=config.idempotence,
     )
     group_clock = GroupClock(stores.store, clock, partial(newest_stamp, stores.log))
     raft.add_listener(group_clock)  # first, because other listeners read the clock
@@ -229,7 +229,7 @@ def make_services(
     context.config = live.current()
     reader = MessageReader(store, stores.log)
     store_host = pack_store_host(context.host, context.port)
-    intake = MessageEncoder(
+    encoder = MessageEncoder(
         cluster_name=config.cluster_name, store_host=store_host, new_unique_key=unique_keys
     )
     resets = ResetProcessor(context, catalog, reader, commits)
@@ -239,7 +239,7 @@ def make_services(
     timers = TimerDelivery(
         store, raft, context.appender, context.clock, gate=context.gate, on_fatal=context.on_fatal
     )
-    transactions = TransactionService(context, catalog, intake, producers, store_host=store_host)
+    transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
     topics = TopicChanges(context, client)
     pops, pop_acks, holds, pop_dead_letters = _make_pop_handlers(
@@ -250,7 +250,7 @@ def make_services(
     sends = SendProcessor(
         context,
         catalog,
-        intake,
+        encoder,
         delays,
         transactions,
         lock_clock,
@@ -301,7 +301,7 @@ def make_services(
         live=live,
         topics=topics,
         commits=commits,
-        intake=intake,
+        encoder=encoder,
         timers=timers,
         transactions=transactions,
         lock_clock=lock_clock,

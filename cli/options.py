@@ -147,7 +147,7 @@ def selected_layout(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayou
     variable = os.environ.get(NAMESERVER_VARIABLE, "").strip()
     if layout is None or data != DEFAULT_DATA or not variable:
         return layout
-    own = {place.address for place in layout.nameservers}
+    own = {entry.address for entry in layout.nameservers}
     return layout if own & set(nameserver_addresses(variable)) else None
 
 

@@ -59,7 +59,7 @@ def run_admin(
 
     async def run() -> T:
         async with PartialAdmin(nameserver=nameservers(nameserver)) as admin:
-            missing = await admin.look()
+            missing = await admin.find_unavailable()
             try:
                 found = await operation(admin)
             except DLedgerError:

@@ -74,10 +74,10 @@ def build_config(cls: type[T], values: Mapping[str, object]) -> T:
     try:
         return typing.cast("T", _build(cls, values, ""))
     except _UnknownError as error:
-        place = find_key(cls, error.name)
-        if place is None or place == error.field:
+        key_path = find_key(cls, error.name)
+        if key_path is None or key_path == error.field:
             raise
-        rule = f"is unknown here; it belongs to {place}"
+        rule = f"is unknown here; it belongs to {key_path}"
         raise ConfigError(error.field, error.value, rule) from error
 
 
@@ -249,8 +249,8 @@ def find_key(cls: type[Any], name: str, at: str = "") -> str | None:
     if at and name in hints:
         return _join(at, name)
     inner = [(field, kind) for field, kind in hints.items() if dataclasses.is_dataclass(kind)]
-    places = (find_key(typing.cast("type[Any]", kind), name, _join(at, f)) for f, kind in inner)
-    return next((place for place in places if place is not None), None)
+    paths = (find_key(typing.cast("type[Any]", kind), name, _join(at, f)) for f, kind in inner)
+    return next((key_path for key_path in paths if key_path is not None), None)
 
 
 def _build(cls: type[Any], values: object, at: str) -> object:

@@ -389,7 +389,7 @@ class PartlyDoneError(ClientError):
     """
 
     def __init__(self, done: Sequence[str], failures: Mapping[str, DLedgerError]) -> None:
-        reasons = "; ".join(f"not in {place}: {error}" for place, error in failures.items())
+        reasons = "; ".join(f"not in {target}: {error}" for target, error in failures.items())
         super().__init__(f"done in {', '.join(done)}, but {reasons}")
         self.done = tuple(done)
         self.failures = dict(failures)

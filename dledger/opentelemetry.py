@@ -328,9 +328,9 @@ def _describe_message(message: Message | ReceivedMessage) -> _Attributes:
         kind = "transaction"
     attributes["messaging.rocketmq.message.type"] = kind
     if isinstance(message, ReceivedMessage):
-        place = split_address(message.store_host)
-        if place is not None:
-            attributes["server.address"], attributes["server.port"] = place
+        host_port = split_address(message.store_host)
+        if host_port is not None:
+            attributes["server.address"], attributes["server.port"] = host_port
     return attributes
 
 

@@ -37,13 +37,13 @@ def table() -> str:
     answers = every_answer()
     rows: dict[str, tuple[list[str], list[str]]] = {}
     for code, answer in sorted(answers.items()):
-        text = "; ".join(touch.text for touch in answer.needs)
+        text = "; ".join(touch.text for touch in answer.requires)
         rows.setdefault(text, ([], []))[0].append(f"{code.name} ({code:d})")
     for name, call in sorted(every_call().items()):
         texts = []
-        for touch in call.needs:
+        for touch in call.requires:
             same = answers.get(RequestCode[touch.text[3:]]) if touch.text[:3] == "as " else None
-            texts += [touch.text] if same is None else [each.text for each in same.needs]
+            texts += [touch.text] if same is None else [each.text for each in same.requires]
         rows.setdefault("; ".join(texts), ([], []))[1].append(name)
     rows.setdefault(NEEDS, ([], []))[1].append(TELEMETRY)
     lines = ["| Requires | Requests | Calls of 5.x clients |", "|---|---|---|"]

@@ -229,10 +229,10 @@ class Authorizer:
         is_old = login.version != readers.version or 0 < held.until_ms <= now_ms
         if is_old:
 
-            def has_answered(secret: str) -> bool:
+            def matches_secret(secret: str) -> bool:
                 return verify_login(secret, login.nonce, login.signature)
 
-            login.principal = held = readers.principal(login.name, source, has_answered, now_ms)
+            login.principal = held = readers.principal(login.name, source, matches_secret, now_ms)
             login.version = readers.version
         return held
 

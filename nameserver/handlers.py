@@ -171,7 +171,7 @@ class NameserverProcessor:
             return
         try:
             if self._authorizer is not None:
-                command.asker = self._authorizer.check(connection, command)
+                command.principal = self._authorizer.check(connection, command)
             ext, body = handler(connection, command)
         except UndecidedError:
             raise
@@ -219,7 +219,7 @@ class NameserverProcessor:
                 ha_address=header.ha_server_address,
                 term=header.term,
                 shared_address=header.shared_address,
-                life=header.life,
+                incarnation=header.incarnation,
                 number=header.number,
                 connection_id=connection.id,
                 expiry_ms=header.heartbeat_timeout_ms,
@@ -253,7 +253,7 @@ class NameserverProcessor:
     def _unregister(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.UnregisterBrokerHeader)
         if self._routes.unregister(
-            header.broker_name, header.broker_id, header.broker_address, header.life
+            header.broker_name, header.broker_id, header.broker_address, header.incarnation
         ):
             self._forget_users()
             logger.info(
@@ -273,12 +273,12 @@ class NameserverProcessor:
 
     def _query_data_version(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.QueryDataVersionHeader)
-        asked = to_version(bodies.decode_data_version(command.body or b"{}"))
+        requested = to_version(bodies.decode_data_version(command.body or b"{}"))
         known = self._routes.data_version(header.broker_name, header.broker_address)
         self._routes.heartbeat(
             header.broker_name, header.broker_address, connection.id, self._now_ms()
         )
-        ext = to_ext(headers.QueryDataVersionResponse(changed=known != asked))
+        ext = to_ext(headers.QueryDataVersionResponse(changed=known != requested))
         if known is None:
             return ext, b""
         return ext, bodies.encode_data_version(

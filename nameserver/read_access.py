@@ -142,7 +142,7 @@ UNRESTRICTED: Final = Principal()
 
 def principal_of(command: Command) -> Principal:
     """Return a request's principal, or an unrestricted principal if none was set."""
-    return command.asker if isinstance(command.asker, Principal) else UNRESTRICTED
+    return command.principal if isinstance(command.principal, Principal) else UNRESTRICTED
 
 
 class UserDirectory:

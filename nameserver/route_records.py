@@ -73,7 +73,7 @@ class Registration:
         broker_id: 0 for the leader, otherwise the follower's number + 1.
         term: The Raft term in which the replica took this role, or 0 if it sends none.
         shared_address: An address that moves from leader to leader, or "".
-        life: The replica's incarnation, which changes on every start, or 0 if it sends none.
+        incarnation: The replica's incarnation, which changes on every start, or 0 if it sends none.
         number: The sequence number of this registration within the incarnation.
         connection_id: The request's connection. The replica is removed when it closes.
         expiry_ms: The expiry that the broker requests, or `None`.
@@ -90,7 +90,7 @@ class Registration:
     ha_address: str = ""
     term: int = 0
     shared_address: str = ""
-    life: int = 0
+    incarnation: int = 0
     number: int = 0
     connection_id: int
     expiry_ms: int | None = None
@@ -146,7 +146,7 @@ class MemberRow:
     address: str
     ha_address: str
     term: int
-    life: int
+    incarnation: int
     number: int
     connection_id: int
     seen_ms: int

@@ -116,13 +116,15 @@ class RouteTable:
             leader_ha_address=leader.ha_address if leader else "",
         )
 
-    def unregister(self, broker_name: str, broker_id: int, address: str, life: int = 0) -> bool:
+    def unregister(
+        self, broker_name: str, broker_id: int, address: str, incarnation: int = 0
+    ) -> bool:
         """Remove a replica. Return False if no registration matches the arguments."""
         group = self._groups.get(broker_name)
         member = group.members.get(broker_id) if group else None
         if group is None or member is None or member.address != address:
             return False
-        if life and life != member.life:
+        if incarnation and incarnation != member.incarnation:
             return False  # the request is from an earlier incarnation
         self._remove(group, member)
         return True
@@ -296,7 +298,7 @@ class RouteTable:
             address=registration.address,
             ha_address=registration.ha_address,
             term=registration.term,
-            life=registration.life,
+            incarnation=registration.incarnation,
             number=registration.number,
             connection_id=registration.connection_id,
             seen_ms=now_ms,
@@ -306,7 +308,11 @@ class RouteTable:
 
     def _check_order(self, group: GroupRow | None, registration: Registration) -> None:
         known = group.by_address(registration.address) if group else None
-        if known and known.life == registration.life and registration.number < known.number:
+        if (
+            known
+            and known.incarnation == registration.incarnation
+            and registration.number < known.number
+        ):
             raise SupersededRegistrationError(
                 f"{registration.broker_name}: {registration.address} has registered again since"
             )

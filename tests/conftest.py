@@ -44,7 +44,7 @@ def no_celery_clients_left():
         importlib.import_module("kombu.pools").reset()
         sys.modules[
             "dledger.celery.cluster_client"
-        ].LINKS.close()  # includes clients that wait for results
+        ].CLUSTER_CLIENTS.close()  # includes clients that wait for results
 
 
 @pytest.fixture

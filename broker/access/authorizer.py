@@ -101,10 +101,10 @@ class CachedUser:
             is_allowed = self._remember(topic, source, needed)
         return is_allowed
 
-    def _remember(self, asked: RequiredPermission | str, source: str, is_allowed: bool) -> bool:
+    def _remember(self, key: RequiredPermission | str, source: str, is_allowed: bool) -> bool:
         if len(self.decisions) >= _DECISIONS_MAX:
             self.decisions.clear()
-        self.decisions[asked, source] = is_allowed
+        self.decisions[key, source] = is_allowed
         return is_allowed
 
 
@@ -337,35 +337,37 @@ class Authorizer:
             PermissionDeniedError: The principal lacks a required permission.
             RequestError: The request is malformed.
         """
-        command.asker = asker = self._principal(connection, command)
+        command.principal = principal = self._principal(connection, command)
         operation = _operation(command)
         changes = bool(operation) or any(requirement.changes for requirement in requirements)
-        if asker.user is self._own and not changes:
+        if principal.user is self._own and not changes:
             return
         what = name_of(command.code)
-        if asker.user is not self._own and any(
+        if principal.user is not self._own and any(
             requirement.servers_only for requirement in requirements
         ):
-            self._deny(asker.name, asker.source, what, _SERVERS_ONLY, denied=True)
-        needs = needs_of(requirements, command)
-        self._decide(asker, what, needs)
+            self._deny(principal.name, principal.source, what, _SERVERS_ONLY, denied=True)
+        required = needs_of(requirements, command)
+        self._decide(principal, what, required)
         is_handed_on = EXT_FORWARDED in command.ext and self.is_server(connection)
         if changes and not is_handed_on:  # the replica that forwarded it has audited it
-            self.audit.allowed(asker.name, asker.source, what, needs, operation)
+            self.audit.allowed(principal.name, principal.source, what, required, operation)
 
-    def require(self, command: Command, *needs: RequiredPermission) -> None:
+    def require(self, command: Command, *required: RequiredPermission) -> None:
         """Check further permissions that a handler determined from a request's contents.
 
         Raises:
             PermissionDeniedError: The principal lacks one of the permissions.
         """
-        asker, what = _checked(command), name_of(command.code)
-        self._decide(asker, what, needs, names=command.ext.values())
+        principal, what = _checked(command), name_of(command.code)
+        self._decide(principal, what, required, names=command.ext.values())
 
     def may(self, command: Command, need: RequiredPermission) -> bool:
         """Return whether a request's principal has a permission, without auditing a denial."""
-        asker = _checked(command)
-        return self._report_only or (asker.user is not None and asker.user.may(need, asker.source))
+        principal = _checked(command)
+        return self._report_only or (
+            principal.user is not None and principal.user.may(need, principal.source)
+        )
 
     def require_grantable(
         self, command: Command, granted: Iterable[Rule], *, is_super: bool
@@ -393,7 +395,7 @@ class Authorizer:
             self._deny(user.name, _checked(command).source, what, why, denied=True)
 
     def check_needs(
-        self, connection: Connection, what: str, needs: Iterable[RequiredPermission]
+        self, connection: Connection, what: str, required: Iterable[RequiredPermission]
     ) -> None:
         """Check the permissions of a connection's user for an operation that has no `Command`.
 
@@ -404,7 +406,7 @@ class Authorizer:
         user = self._logged_in_user(connection)
         if user is None:
             self._deny("", connection.peer_host, what, _NO_USER)
-        self._decide(Principal(user, connection.peer_host), what, needs)
+        self._decide(Principal(user, connection.peer_host), what, required)
 
     # --- members ------------------------------------------------------------------------------
 
@@ -430,14 +432,14 @@ class Authorizer:
         Raises:
             PermissionDeniedError: There is no such topic.
         """
-        replier, (asked, asked_source) = self._users.get(name), self._member(connection)
-        if replier is not None and replier is asked:
+        replier, (member, member_source) = self._users.get(name), self._member(connection)
+        if replier is not None and replier is member:
             return
         is_possible = (
             replier is not None
-            and asked is not None
+            and member is not None
             and any(
-                asked.may(of_topic(topic, PUB), asked_source)
+                member.may(of_topic(topic, PUB), member_source)
                 and replier.may(of_topic(topic, SUB), source)
                 for topic in topics
             )
@@ -456,22 +458,24 @@ class Authorizer:
 
     def _decide(
         self,
-        asker: Principal,
+        principal: Principal,
         what: str,
-        needs: Iterable[RequiredPermission],
+        required: Iterable[RequiredPermission],
         names: Collection[str] | None = None,
     ) -> None:
         """Check permissions. If `names` is given, the error reveals no other resource names."""
-        if asker.user is None:
+        if principal.user is None:
             return  # report-only mode: the failed authentication is already audited
-        for need in needs:
-            if not asker.user.may(need, asker.source):
+        for need in required:
+            if not principal.user.may(need, principal.source):
                 is_named = need.kind in (Kind.TOPIC, Kind.GROUP)
-                is_told = names is None or not is_named or need.name in names
-                lacks = need if is_told else f"{' or '.join(need.actions)} on the message's topic"
-                text = f"user {shown_name(asker.name)} needs {lacks} for {what}"
+                may_disclose = names is None or not is_named or need.name in names
+                lacks = (
+                    need if may_disclose else f"{' or '.join(need.actions)} on the message's topic"
+                )
+                text = f"user {shown_name(principal.name)} needs {lacks} for {what}"
                 why = f"it needs {need}"
-                self._deny(asker.name, asker.source, what, why, text=text, denied=True)
+                self._deny(principal.name, principal.source, what, why, text=text, denied=True)
 
     def _deny(
         self,
@@ -521,16 +525,16 @@ def _operation(command: Command) -> dict[str, str]:
 
 
 def _checked(command: Command) -> Principal:
-    asker = command.asker
-    if not isinstance(asker, Principal):
+    principal = command.principal
+    if not isinstance(principal, Principal):
         raise UnknownUserError(f"{name_of(command.code)} was not checked")
-    return asker
+    return principal
 
 
 def principal_of(command: Command) -> tuple[str, str]:
     """Return a request's user name and source address; both empty without access control."""
-    asker = command.asker
-    return (asker.name, asker.source) if isinstance(asker, Principal) else ("", "")
+    principal = command.principal
+    return (principal.name, principal.source) if isinstance(principal, Principal) else ("", "")
 
 
 def on_behalf_of(command: Command) -> dict[str, object]:
@@ -538,10 +542,10 @@ def on_behalf_of(command: Command) -> dict[str, object]:
 
     An anonymous request gets an empty name. Without one it would count as the forwarding server's.
     """
-    asker = command.asker
-    if not isinstance(asker, Principal):
+    principal = command.principal
+    if not isinstance(principal, Principal):
         return {}
-    return {EXT_PRINCIPAL: asker.name, EXT_PRINCIPAL_HOST: asker.source}
+    return {EXT_PRINCIPAL: principal.name, EXT_PRINCIPAL_HOST: principal.source}
 
 
 def make_authorizer(config: AccessSection, rows: RowReader, clock: Clock) -> Authorizer | None:

@@ -2,7 +2,7 @@
 
 Each handler lists its requirements:
 
-    @handles(Code.PULL_MESSAGE, at=HandledBy.HERE, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.PULL_MESSAGE, at=HandledBy.HERE, requires=[on_group(SUB), on_topic(SUB)])
 
 The declarations drive the check of each request, the table in docs/security.md and
 tests/integration/access/test_team_isolation.py. If a request accesses a resource without naming it,
@@ -65,13 +65,13 @@ class Requirement(NamedTuple):
     """One permission requirement of a request.
 
     Attributes:
-        needs: Returns the permissions that a given request requires.
+        requires: Returns the permissions that a given request requires.
         text: A description for the documentation.
         changes: Whether the request is an administrative change, which is audited.
         servers_only: Whether only the cluster's own servers may send the request.
     """
 
-    needs: Callable[[Command], Iterable[RequiredPermission]]
+    requires: Callable[[Command], Iterable[RequiredPermission]]
     text: str
     changes: bool = False
     servers_only: bool = False
@@ -93,10 +93,10 @@ def on_topic(actions: Actions, field: str = "topic") -> Requirement:
 def published() -> Requirement:
     """Require Pub on the target topic of a send. Any user may send to the trace topic."""
 
-    def needs(command: Command) -> Iterable[RequiredPermission]:
+    def requires(command: Command) -> Iterable[RequiredPermission]:
         return needs_to_send(command.ext.get(_TOPIC_OF_SENDS.get(command.code, "b"), ""))
 
-    return Requirement(needs, f"{_names(PUB)} on the topic")
+    return Requirement(requires, f"{_names(PUB)} on the topic")
 
 
 def on_group(
@@ -108,7 +108,7 @@ def on_group(
     clients use to find the leader, is exempt. So are reads under the tools' groups.
     """
 
-    def needs(command: Command) -> Iterable[RequiredPermission]:
+    def requires(command: Command) -> Iterable[RequiredPermission]:
         name = command.ext.get(field, "")
         if name == PROBE_GROUP and actions == SEE:
             return ()
@@ -117,18 +117,18 @@ def on_group(
         return [_named(Kind.GROUP, name, actions)] if name or not is_optional else ()
 
     text = f"{_names(actions)} on the group" + ", if one is named" * is_optional
-    return Requirement(needs, text, _change(actions))
+    return Requirement(requires, text, _change(actions))
 
 
 def on_group_or_cluster(field: str) -> Requirement:
     """Require visibility of the named consumer group, or of the cluster if none is named."""
 
-    def needs(command: Command) -> Iterable[RequiredPermission]:
+    def requires(command: Command) -> Iterable[RequiredPermission]:
         name = command.ext.get(field, "")
         return [RequiredPermission(Kind.GROUP, name, SEE) if name else SEE_ALL]
 
     return Requirement(
-        needs, f"{_names(SEE)} on the group; without one {_names(GET)} on the cluster"
+        requires, f"{_names(SEE)} on the group; without one {_names(GET)} on the cluster"
     )
 
 
@@ -148,10 +148,10 @@ def on_user(actions: Actions, field: str = "username") -> Requirement:
 
 
 def listed(
-    needs: Callable[[bytes], Iterable[RequiredPermission]], text: str, *, changes: bool = False
+    requires: Callable[[bytes], Iterable[RequiredPermission]], text: str, *, changes: bool = False
 ) -> Requirement:
-    """Require the permissions that `needs` derives from the request body."""
-    return Requirement(lambda command: needs(bytes(command.body)), text, changes)
+    """Require the permissions that `requires` derives from the request body."""
+    return Requirement(lambda command: requires(bytes(command.body)), text, changes)
 
 
 def checks(text: str, *, changes: bool = False) -> Requirement:
@@ -170,7 +170,7 @@ def needs_of(requirements: Sequence[Requirement], command: Command) -> list[Requ
         InvalidParameterError: The header fields cannot be decoded.
         MalformedBodyError: The body does not match the request code.
     """
-    return [need for requirement in requirements for need in requirement.needs(command)]
+    return [need for requirement in requirements for need in requirement.requires(command)]
 
 
 def of_topic(name: str, actions: Actions) -> RequiredPermission:
@@ -202,8 +202,8 @@ def needs_to_end(name: str, opener: str, user: str) -> Sequence[RequiredPermissi
 
     A check contains the message, so any user other than the opener also needs Sub on the topic.
     """
-    needs = (of_topic(name, PUB), of_topic(name, SUB))
-    return needs if opener and opener != user else needs[:1]
+    required = (of_topic(name, PUB), of_topic(name, SUB))
+    return required if opener and opener != user else required[:1]
 
 
 def name_of(code: int) -> str:
@@ -234,8 +234,8 @@ def _consumers(body: bytes) -> Iterable[RequiredPermission]:
 
 
 def _subscription(body: bytes) -> Iterable[RequiredPermission]:
-    said = parse_lenient_json(body) if body else None
-    fields = said if isinstance(said, dict) else {}
+    parsed = parse_lenient_json(body) if body else None
+    fields = parsed if isinstance(parsed, dict) else {}
     wanted = fields.get("subscriptionData")
     topic = wanted.get("topic") if isinstance(wanted, dict) else None
     return [_member_of(str(fields.get("group") or "")), of_topic(str(topic or ""), SUB)]

@@ -28,7 +28,7 @@ class ReplicaProcessor:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @handles(Code.TRANSFER_LEADER, at=HandledBy.LEADER, needs=[on_cluster(UPDATE)])
+    @handles(Code.TRANSFER_LEADER, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def transfer_leader(self, connection: Connection, command: Command) -> None:
         """Transfer leadership to another replica."""
         target = command.header(TransferLeaderHeader).replica_id or None
@@ -39,7 +39,7 @@ class ReplicaProcessor:
         response = TransferLeaderResponse(replica_id=leader or "")
         connection.reply(command, 0, to_ext(response))
 
-    @handles(Code.ADD_REPLICA, at=HandledBy.LEADER, needs=[on_cluster(UPDATE)])
+    @handles(Code.ADD_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def add(self, connection: Connection, command: Command) -> None:
         """Add a replica as a learner. It becomes a voter when it has caught up."""
         header = command.header(AddReplicaHeader)
@@ -52,14 +52,14 @@ class ReplicaProcessor:
         changed = await changes.add(header.replica_id, header.address, header.raft_address)
         self._respond(connection, command, changed)
 
-    @handles(Code.REMOVE_REPLICA, at=HandledBy.LEADER, needs=[on_cluster(UPDATE)])
+    @handles(Code.REMOVE_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def remove(self, connection: Connection, command: Command) -> None:
         """Remove a replica permanently. A leader transfers leadership before its removal."""
         header = command.header(RemoveReplicaHeader)
         changed = await self._context.raft.changes.remove(header.replica_id)
         self._respond(connection, command, changed)
 
-    @handles(Code.GET_REPLICAS, at=HandledBy.LEADER, needs=[ANY_USER])
+    @handles(Code.GET_REPLICAS, at=HandledBy.LEADER, requires=[ANY_USER])
     async def configuration(self, connection: Connection, command: Command) -> None:
         """Respond with the confirmed membership of the broker group."""
         found, is_settled = await self._context.raft.changes.outcome()

@@ -32,7 +32,7 @@ class SettingsProcessor:
         self._context = context
         self._live = live
 
-    @handles(Code.GET_BROKER_CONFIG, at=HandledBy.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_BROKER_CONFIG, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def show(self, connection: Connection, command: Command) -> None:
         """Respond with the effective settings in the Java properties format."""
         lines = sorted(f"{name}={value}" for name, value in flatten_config(self._context.config))
@@ -40,7 +40,7 @@ class SettingsProcessor:
         version = encode_data_version(DataVersion()).decode()
         connection.reply(command, 0, {"version": version}, body=text.encode())
 
-    @handles(Code.UPDATE_BROKER_CONFIG, at=HandledBy.HERE, needs=[on_cluster(UPDATE)])
+    @handles(Code.UPDATE_BROKER_CONFIG, at=HandledBy.HERE, requires=[on_cluster(UPDATE)])
     async def update(self, connection: Connection, command: Command) -> None:
         """Change the live settings given in the Java properties format.
 

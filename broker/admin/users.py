@@ -70,7 +70,7 @@ class AccessProcessor:
     @handles(
         Code.AUTHENTICATE,
         at=HandledBy.HERE,
-        needs=[checks("nothing: this is the login")],
+        requires=[checks("nothing: this is the login")],
     )
     def log_in(self, connection: Connection, command: Command) -> None:
         """Log a connection in. Without access control, the response is empty.
@@ -83,7 +83,7 @@ class AccessProcessor:
 
     # --- users --------------------------------------------------------------------------------
 
-    @handles(Code.AUTH_CREATE_USER, at=HandledBy.LEADER, needs=[on_user(CREATE)])
+    @handles(Code.AUTH_CREATE_USER, at=HandledBy.LEADER, requires=[on_user(CREATE)])
     async def create_user(self, connection: Connection, command: Command) -> None:
         """Create a user. Succeed without a change if an identical user exists.
 
@@ -113,7 +113,7 @@ class AccessProcessor:
     @handles(
         Code.AUTH_UPDATE_USER,
         at=HandledBy.LEADER,
-        needs=[on_user(UPDATE), checks("every permission that the user has")],
+        requires=[on_user(UPDATE), checks("every permission that the user has")],
     )
     async def update_user(self, connection: Connection, command: Command) -> None:
         """Update the given fields of a user. The old secret stays valid for `graceMs`.
@@ -142,7 +142,7 @@ class AccessProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @handles(Code.AUTH_DELETE_USER, at=HandledBy.LEADER, needs=[on_user(DELETE)])
+    @handles(Code.AUTH_DELETE_USER, at=HandledBy.LEADER, requires=[on_user(DELETE)])
     async def delete_user(self, connection: Connection, command: Command) -> None:
         """Delete a user and the user's rules.
 
@@ -167,7 +167,7 @@ class AccessProcessor:
     @handles(
         Code.AUTH_GET_USER,
         at=HandledBy.LEADER,
-        needs=[checks("Get on the user, except for oneself")],
+        requires=[checks("Get on the user, except for oneself")],
     )
     def get_user(self, connection: Connection, command: Command) -> None:
         """Respond with one user, or with an empty body if the user does not exist."""
@@ -180,7 +180,7 @@ class AccessProcessor:
     @handles(
         Code.AUTH_LIST_USER,
         at=HandledBy.LEADER,
-        needs=[checks("any user; lists the users that the user may see")],
+        requires=[checks("any user; lists the users that the user may see")],
     )
     def list_users(self, connection: Connection, command: Command) -> None:
         """List the visible users whose names contain `filter`."""
@@ -199,7 +199,7 @@ class AccessProcessor:
         Code.AUTH_CREATE_ACL,
         Code.AUTH_UPDATE_ACL,
         at=HandledBy.LEADER,
-        needs=[checks("Update on the user, and every permission granted", changes=True)],
+        requires=[checks("Update on the user, and every permission granted", changes=True)],
     )
     async def put_rules(self, connection: Connection, command: Command) -> None:
         """Add rules to a user, replacing existing rules on the same resources.
@@ -239,7 +239,7 @@ class AccessProcessor:
     @handles(
         Code.AUTH_DELETE_ACL,
         at=HandledBy.LEADER,
-        needs=[checks("Update on the user, and every permission granted", changes=True)],
+        requires=[checks("Update on the user, and every permission granted", changes=True)],
     )
     async def delete_rules(self, connection: Connection, command: Command) -> None:
         """Delete a user's rules on one resource, or all of the user's rules.
@@ -267,7 +267,7 @@ class AccessProcessor:
     @handles(
         Code.AUTH_GET_ACL,
         at=HandledBy.LEADER,
-        needs=[checks("Get on the user, except for oneself")],
+        requires=[checks("Get on the user, except for oneself")],
     )
     def get_rules(self, connection: Connection, command: Command) -> None:
         """Respond with a user's rules, or with an empty body if there are none."""
@@ -281,7 +281,7 @@ class AccessProcessor:
     @handles(
         Code.AUTH_LIST_ACL,
         at=HandledBy.LEADER,
-        needs=[checks("any user; lists the users that the user may see")],
+        requires=[checks("any user; lists the users that the user may see")],
     )
     def list_rules(self, connection: Connection, command: Command) -> None:
         """List the visible rules that match `subjectFilter` and `resourceFilter`."""

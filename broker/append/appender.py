@@ -85,18 +85,18 @@ class AppenderConfig:
             rejected.
         commands_in_flight_max: Most entries in flight. At the limit, messages keep accumulating, so
             entries grow when the disk or network is slow.
-        lanes: Limits of the producer state used for deduplication.
+        deduplication: Limits of the producer state used for deduplication.
     """
 
     command_bytes_max: int = 128 * 1024
     request_bytes_max: int = 6 * 1024 * 1024
     pending_bytes_max: int = 48 * 1024 * 1024
     commands_in_flight_max: int = 64
-    lanes: DeduplicationLimits = DeduplicationLimits()  # noqa: RUF009 - frozen
+    deduplication: DeduplicationLimits = DeduplicationLimits()  # noqa: RUF009 - frozen
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
-            if name != "lanes" and value <= 0:
+            if name != "deduplication" and value <= 0:
                 raise ConfigError(f"appender.{name}", value, "must be greater than 0")
         if self.request_bytes_max > self.pending_bytes_max:
             raise ConfigError(
@@ -401,7 +401,7 @@ class Appender:
             or batch.size_bytes + size > self._config.command_bytes_max
             or not batch.takes(attached)
         ):
-            batch = _PendingBatch(self, self._config.lanes)
+            batch = _PendingBatch(self, self._config.deduplication)
             self._waiting.append(batch)
             self._pending_bytes += batch.size_bytes
         return batch
@@ -439,7 +439,7 @@ class Appender:
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
-        batch = _PendingBatch(self, self._config.lanes, prefix, callback)
+        batch = _PendingBatch(self, self._config.deduplication, prefix, callback)
         for topic, queue_id, messages in items:
             part = Part(topic.topic_id, messages)
             batch.add(AppendRequest(part, topic, queue_id, _nothing), None)

@@ -331,7 +331,7 @@ class KeyIndex(Protocol):
         """Return the physical offsets of the messages with a key, newest first."""
         ...
 
-    def highest_unique_key(self, topic_id: int, beginning: str, length: int) -> str:
+    def highest_unique_key(self, topic_id: int, prefix: str, length: int) -> str:
         """Return the highest unique key with a prefix and length, or "" if there is none."""
         ...
 

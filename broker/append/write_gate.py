@@ -93,7 +93,7 @@ class WriteGate:
 async def transfer_leadership_when_full(
     raft: RaftView,
     may_lead: Callable[[], bool],
-    has_room: Callable[[str], Awaitable[bool]],
+    has_disk_space: Callable[[str], Awaitable[bool]],
     interval_s: float,
 ) -> None:
     """Transfer leadership whenever this replica leads with too little space. Runs forever.
@@ -103,21 +103,23 @@ async def transfer_leadership_when_full(
     Args:
         raft: This replica's Raft node.
         may_lead: Returns whether this replica has enough space to lead.
-        has_room: Asks another replica whether it has enough space.
+        has_disk_space: Asks another replica whether it has enough space.
         interval_s: The time between checks.
     """
     while True:
         await asyncio.sleep(interval_s)
         if raft.is_serving and not may_lead():
-            await _transfer_leadership(raft, has_room)
+            await _transfer_leadership(raft, has_disk_space)
 
 
-async def _transfer_leadership(raft: RaftView, has_room: Callable[[str], Awaitable[bool]]) -> None:
+async def _transfer_leadership(
+    raft: RaftView, has_disk_space: Callable[[str], Awaitable[bool]]
+) -> None:
     progress = raft.peer_progress()
     connected = [peer for peer, theirs in progress.items() if theirs["connected"]]
     # Try the most up-to-date follower first, because it can take over soonest.
     for peer in sorted(connected, key=lambda peer: -progress[peer]["match_index"]):
-        if not await has_room(peer) or not raft.is_serving:
+        if not await has_disk_space(peer) or not raft.is_serving:
             continue
         logger.warning("the disk is full: transferring leadership to %s", peer)
         try:

@@ -76,7 +76,7 @@ class AssignmentProcessor:
         # By topic, oldest first: the monotonic time of the route query, and the queues.
         self._routes: OrderedDict[str, tuple[float, tuple[MessageQueue, ...]]] = OrderedDict()
 
-    @handles(Code.QUERY_ASSIGNMENT, at=HandledBy.LEADER, needs=[ASSIGNMENT_IN_BODY])
+    @handles(Code.QUERY_ASSIGNMENT, at=HandledBy.LEADER, requires=[ASSIGNMENT_IN_BODY])
     async def query(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer's queues and its request mode (pull or pop).
 
@@ -102,7 +102,7 @@ class AssignmentProcessor:
                 shared = share(queues, members, body.client_id, body.strategy, mode)
         connection.reply(command, body=encode_assignments(shared, mode.mode))
 
-    @handles(Code.SET_MESSAGE_REQUEST_MODE, at=HandledBy.LEADER, needs=[MODE_IN_BODY])
+    @handles(Code.SET_MESSAGE_REQUEST_MODE, at=HandledBy.LEADER, requires=[MODE_IN_BODY])
     async def set_mode(self, connection: Connection, command: Command) -> None:
         """Set whether a consumer group pulls or pops a topic.
 

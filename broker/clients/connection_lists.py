@@ -28,7 +28,7 @@ class ConnectionLists:
         self._context = context
         self._others = others
 
-    @handles(Code.GET_CONSUMER_CONNECTION_LIST, at=HandledBy.HERE, needs=[on_group(SEE)])
+    @handles(Code.GET_CONSUMER_CONNECTION_LIST, at=HandledBy.HERE, requires=[on_group(SEE)])
     async def consumers(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer group's members and subscriptions.
 
@@ -41,7 +41,7 @@ class ConnectionLists:
             raise ConsumerNotOnlineError(f"the consumer group[{name}] not online")
         connection.reply(command, body=encode_connection_list(found))
 
-    @handles(Code.GET_PRODUCER_CONNECTION_LIST, at=HandledBy.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_PRODUCER_CONNECTION_LIST, at=HandledBy.HERE, requires=[on_cluster(GET)])
     async def producers(self, connection: Connection, command: Command) -> None:
         """Respond with a producer group's members.
 

@@ -73,7 +73,7 @@ class RelayProcessor:
         self._clients = clients
         self._others = others
 
-    @handles(Code.GET_CONSUMER_RUNNING_INFO, at=HandledBy.HERE, needs=[on_group(SEE)])
+    @handles(Code.GET_CONSUMER_RUNNING_INFO, at=HandledBy.HERE, requires=[on_group(SEE)])
     async def running_info(self, connection: Connection, command: Command) -> None:
         """Relay a consumer's running info unchanged.
 
@@ -87,7 +87,7 @@ class RelayProcessor:
     @handles(
         Code.CONSUME_MESSAGE_DIRECTLY,
         at=HandledBy.HERE,
-        needs=[on_group(SUB), checks("Sub on the message's own topic")],
+        requires=[on_group(SUB), checks("Sub on the message's own topic")],
     )
     async def consume_directly(self, connection: Connection, command: Command) -> None:
         """Deliver one stored message to one consumer and relay the result.
@@ -115,7 +115,7 @@ class RelayProcessor:
     @handles(
         Code.INVOKE_BROKER_TO_GET_CONSUMER_STATUS,
         at=HandledBy.HERE,
-        needs=[on_group(SEE, "group"), on_topic(SEE)],
+        requires=[on_group(SEE, "group"), on_topic(SEE)],
     )
     async def consumer_status(self, connection: Connection, command: Command) -> None:
         """Respond with each consumer's local offsets in the queues of a topic.

@@ -107,7 +107,7 @@ class ClientProcessor:
         self._reminder: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    @handles(Code.HEART_BEAT, at=HandledBy.HERE, needs=[CONSUMERS_IN_BODY])
+    @handles(Code.HEART_BEAT, at=HandledBy.HERE, requires=[CONSUMERS_IN_BODY])
     def heartbeat(self, connection: Connection, command: Command) -> None:
         """Register the client in its producer and consumer groups.
 
@@ -164,7 +164,7 @@ class ClientProcessor:
         if rejection is not None:
             raise rejection
 
-    @handles(Code.UNREGISTER_CLIENT, at=HandledBy.HERE, needs=[ANY_USER])
+    @handles(Code.UNREGISTER_CLIENT, at=HandledBy.HERE, requires=[ANY_USER])
     def unregister(self, connection: Connection, command: Command) -> None:
         """Remove a client from a producer group, a consumer group or both."""
         header = command.header(UnregisterClientHeader)
@@ -178,7 +178,7 @@ class ClientProcessor:
             self._notify_later(header.consumer_group)
         connection.reply(command)
 
-    @handles(Code.GET_CONSUMER_LIST_BY_GROUP, at=HandledBy.LEADER, needs=[on_group(SEE)])
+    @handles(Code.GET_CONSUMER_LIST_BY_GROUP, at=HandledBy.LEADER, requires=[on_group(SEE)])
     def consumer_list(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer group's client IDs, optionally for one topic. Leader only.
 
@@ -193,7 +193,7 @@ class ClientProcessor:
             raise GroupOfflineError(f"no consumer for this group, {header.consumer_group}")
         connection.reply(command, body=encode_consumer_ids(ids))
 
-    @handles(Code.CHECK_CLIENT_CONFIG, at=HandledBy.HERE, needs=[SUBSCRIPTION_IN_BODY])
+    @handles(Code.CHECK_CLIENT_CONFIG, at=HandledBy.HERE, requires=[SUBSCRIPTION_IN_BODY])
     def check_config(self, connection: Connection, command: Command) -> None:
         """Check that the broker can serve a subscription.
 

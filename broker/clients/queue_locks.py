@@ -25,7 +25,7 @@ class LockProcessor:
         self._context = context
         self._clock = clock
 
-    @handles(Code.LOCK_BATCH_MQ, at=HandledBy.LEADER, needs=[LOCKS_IN_BODY])
+    @handles(Code.LOCK_BATCH_MQ, at=HandledBy.LEADER, requires=[LOCKS_IN_BODY])
     async def lock(self, connection: Connection, command: Command) -> None:
         """Acquire or renew a client's queue locks and respond with the granted queues.
 
@@ -50,7 +50,7 @@ class LockProcessor:
         held = [MessageQueue(topic, name, queue_id) for topic, queue_id in granted]
         connection.reply(command, body=encode_locked_queues(held))
 
-    @handles(Code.UNLOCK_BATCH_MQ, at=HandledBy.LEADER, needs=[LOCKS_IN_BODY])
+    @handles(Code.UNLOCK_BATCH_MQ, at=HandledBy.LEADER, requires=[LOCKS_IN_BODY])
     async def unlock(self, connection: Connection, command: Command) -> None:
         """Release a client's locks on the given queues. Other clients' locks are unaffected."""
         body, wanted = self._wanted(command)

@@ -35,7 +35,7 @@ class RemoteProducers:
         self._clients = clients
         self._remoting = remoting
 
-    @handles(Code.PASS_TO_PRODUCER, at=HandledBy.HERE, needs=[SERVERS])
+    @handles(Code.PASS_TO_PRODUCER, at=HandledBy.HERE, requires=[SERVERS])
     async def relay(self, connection: Connection, command: Command) -> None:
         """Relay the leader's request to a producer connected to this replica.
 

@@ -246,7 +246,7 @@ class Registrar:
             term=self._context.raft.term,
             shared_address=self._shared_address.bound_address,
             has_users=self._context.authorizer is not None,
-            life=self._context.boot_ms,
+            incarnation=self._context.boot_ms,
             number=next(self._numbers),
         )
         target.known = None
@@ -311,7 +311,7 @@ class Registrar:
             broker_address=self._context.address,
             cluster_name=self._context.config.cluster_name,
             broker_id=self._broker_id(),
-            life=self._context.boot_ms,
+            incarnation=self._context.boot_ms,
         )
         try:
             code = RequestCode.UNREGISTER_BROKER

@@ -103,12 +103,12 @@ class Delays:
         return RecallHandle(topic, self._broker_name, parking.deliver_ms, unique_key).encode()
 
 
-def parked(intake: EncodedRequest, parking: Parking) -> EncodedRequest:
+def parked(encoded: EncodedRequest, parking: Parking) -> EncodedRequest:
     """Return a message in parked form: the due time as its tag hash, and no indexed keys."""
     message = msgspec.structs.replace(
-        intake.single, tag_hash=parking.deliver_ms, unique_key=b"", keys=()
+        encoded.single, tag_hash=parking.deliver_ms, unique_key=b"", keys=()
     )
-    return EncodedRequest([message], intake.unique_key)
+    return EncodedRequest([message], encoded.unique_key)
 
 
 def _identity(identity: SendIdentity, topic_id: int, queue_id: int, name: str = "") -> SendIdentity:

@@ -59,7 +59,7 @@ class RecallProcessor:
         # The term in which each recall got a successful response, oldest first.
         self._responded: dict[_Name, int] = {}
 
-    @handles(Code.RECALL_MESSAGE, at=HandledBy.LEADER, needs=[on_topic(PUB)])
+    @handles(Code.RECALL_MESSAGE, at=HandledBy.LEADER, requires=[on_topic(PUB)])
     async def recall(self, connection: Connection, command: Command) -> None:
         """Recall a delayed message and respond once it can no longer be delivered.
 

@@ -328,16 +328,16 @@ class Retention:
             # Freeing space takes priority, as it does over unconsumed messages.
             logger.warning("open transactions may lose their messages: %s", error)
         old = by_age(bytes_max=0, bytes_short=0, index_max=applied, now_ms=now_ms)
-        is_for_room = boundary > (old or 0) and bytes_short > 0
+        is_for_space = boundary > (old or 0) and bytes_short > 0
         unread = UnconsumedTracker(self._context)
         await unread.load_offsets()
         count = await self._trim_queues(boundary, unread)
-        why = "the disk is nearly full" if is_for_room else "retention"
+        why = "the disk is nearly full" if is_for_space else "retention"
         unread.report(why)
         # TRIM_LOG must follow every TRIM_QUEUES, so that no queue points into a deleted segment. If
         # leadership is lost in between, the next leader finishes the job.
         await self._context.raft.submit(commands.encode_trim_log(boundary))
-        level = logging.WARNING if is_for_room else logging.INFO
+        level = logging.WARNING if is_for_space else logging.INFO
         logger.log(
             level, "old messages dropped: offset_min=%d queues=%d reason=%s", boundary, count, why
         )

@@ -42,7 +42,7 @@ class AckHandlers:
         "AckMessage",
         pb.AckMessageRequest,
         pb.AckMessageResponse,
-        needs=[as_request(RequestCode.ACK_MESSAGE)],
+        requires=[as_request(RequestCode.ACK_MESSAGE)],
     )
     def acknowledge(self, call: ServiceCall, request: pb.AckMessageRequest) -> None:
         """Acknowledge messages. Each entry of the response has its own status."""
@@ -101,7 +101,7 @@ class AckHandlers:
         "ChangeInvisibleDuration",
         pb.ChangeInvisibleDurationRequest,
         pb.ChangeInvisibleDurationResponse,
-        needs=[as_request(RequestCode.CHANGE_MESSAGE_INVISIBLETIME)],
+        requires=[as_request(RequestCode.CHANGE_MESSAGE_INVISIBLETIME)],
     )
     def change(self, call: ServiceCall, request: pb.ChangeInvisibleDurationRequest) -> None:
         """Change a message's invisibility time and respond with its new receipt handle."""
@@ -148,7 +148,7 @@ class AckHandlers:
         "ForwardMessageToDeadLetterQueue",
         pb.ForwardMessageToDeadLetterQueueRequest,
         pb.ForwardMessageToDeadLetterQueueResponse,
-        needs=[as_request(RequestCode.BURY_POPPED)],
+        requires=[as_request(RequestCode.BURY_POPPED)],
     )
     def dead_letter(
         self, call: ServiceCall, request: pb.ForwardMessageToDeadLetterQueueRequest

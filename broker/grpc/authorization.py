@@ -66,13 +66,13 @@ class CallAuthorizer:
             self._authorizer.verify_signed_date(connection, *signed)
             client.context[_SIGNED] = signed
 
-    def check(self, client: GrpcClient, action: str, *needs: RequiredPermission) -> None:
+    def check(self, client: GrpcClient, action: str, *required: RequiredPermission) -> None:
         """Check that the client's user has the required permissions.
 
         Raises:
             PermissionDeniedError: A permission is missing.
         """
-        self._authorizer.check_needs(cast("Connection", client), action, needs)
+        self._authorizer.check_needs(cast("Connection", client), action, required)
 
 
 def subscribes(topic: str) -> RequiredPermission:
@@ -89,11 +89,11 @@ class CallRequirement(NamedTuple):
     """A declaration of the permissions that a call requires.
 
     Attributes:
-        needs: Returns the required permissions for a decoded request.
+        requires: Returns the required permissions for a decoded request.
         text: Description for the documentation.
     """
 
-    needs: Callable[[Any], Iterable[RequiredPermission]]
+    requires: Callable[[Any], Iterable[RequiredPermission]]
     text: str
 
 

@@ -108,12 +108,12 @@ class GrpcClient:
         body: Body = b"",
     ) -> None:
         """Pass a response to the call that issued the request."""
-        if command.answered:
+        if command.has_response:
             logger.error(
                 "duplicate response to a request: code=%d client=%s", command.code, self.client_id
             )
             return
-        command.answered = True
+        command.has_response = True
         command.respond(code, ext, remark, body)
 
     def reply_error(

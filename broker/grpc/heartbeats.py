@@ -52,7 +52,7 @@ class HeartbeatHandlers:
         self._table = table
         self._renewal = renewal
 
-    @rpc("Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse, needs=[GROUP_IF_NAMED])
+    @rpc("Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse, requires=[GROUP_IF_NAMED])
     def heartbeat(self, call: ServiceCall, request: pb.HeartbeatRequest) -> None:
         """Record a heartbeat. A call without a client id is only a connectivity probe."""
         client = call.client
@@ -71,7 +71,7 @@ class HeartbeatHandlers:
         "NotifyClientTermination",
         pb.NotifyClientTerminationRequest,
         pb.NotifyClientTerminationResponse,
-        needs=[GROUP_IF_NAMED],
+        requires=[GROUP_IF_NAMED],
     )
     def terminate(self, call: ServiceCall, request: pb.NotifyClientTerminationRequest) -> None:
         """Unregister a client."""
@@ -83,7 +83,7 @@ class HeartbeatHandlers:
         "SyncLiteSubscription",
         pb.SyncLiteSubscriptionRequest,
         pb.SyncLiteSubscriptionResponse,
-        needs=[ANY_USER],
+        requires=[ANY_USER],
     )
     def subscribe_lite(self, call: ServiceCall, request: pb.SyncLiteSubscriptionRequest) -> None:
         """Reject the call: lite topics are not supported."""

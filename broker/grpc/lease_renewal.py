@@ -61,7 +61,7 @@ class _InTransit(NamedTuple):
     """Messages in transit to a consumer."""
 
     delivered_s: float
-    answer: RespondedCall
+    call: RespondedCall
     runs: Sequence[LeasedRun]
 
 
@@ -127,12 +127,12 @@ class LiveConsumers:
         consumer.seen_s = now_s
 
     def record_delivered(
-        self, client_id: str, answer: RespondedCall, runs: Sequence[LeasedRun], now_s: float
+        self, client_id: str, call: RespondedCall, runs: Sequence[LeasedRun], now_s: float
     ) -> None:
         """Record messages that were written to a consumer."""
         consumer = self._consumers.get(client_id)
         if consumer is not None and consumer.lost_s is None:
-            consumer.in_transit.append(_InTransit(now_s, answer, runs))
+            consumer.in_transit.append(_InTransit(now_s, call, runs))
 
     def record_undelivered(self, runs: Sequence[LeasedRun], client_id: str = "") -> None:
         """Record popped messages that did not reach their consumer."""
@@ -199,7 +199,7 @@ class LiveConsumers:
             if not runs:
                 continue
             in_transit.append(each._replace(runs=runs))
-            if not each.answer.unwritten_bytes and len(arrived) < RUNS_PER_COMMAND_MAX:
+            if not each.call.unwritten_bytes and len(arrived) < RUNS_PER_COMMAND_MAX:
                 arrived.extend(runs)
         consumer.in_transit = in_transit
         return arrived
@@ -238,10 +238,10 @@ class LeaseReporter:
         self._begin()
 
     def record_delivered(
-        self, client_id: str, answer: RespondedCall, runs: Sequence[LeasedRun]
+        self, client_id: str, call: RespondedCall, runs: Sequence[LeasedRun]
     ) -> None:
         """Record messages written to a consumer whose leases the broker renews."""
-        self._consumers.record_delivered(client_id, answer, runs, self._now_s())
+        self._consumers.record_delivered(client_id, call, runs, self._now_s())
 
     def record_undelivered(self, runs: Sequence[LeasedRun], client_id: str = "") -> None:
         """Schedule early redelivery of messages that did not reach their consumer."""
@@ -300,15 +300,15 @@ class LeaseReporter:
         address = self._context.address_of(leader_id) if is_elsewhere else None
         if address is None:
             raise NotLeaderError(leader_id, raft.term)
-        answer = await self._client.request(
+        call = await self._client.request(
             address,
             Code.KEEP_POPPED,
             {EXT_NO_FORWARD: "1"},
             encode_report(report),
             REPORT_TIMEOUT_S,
         )
-        if answer.code != ResponseCode.SUCCESS:
-            raise LeadershipLostError(answer.remark)
+        if call.code != ResponseCode.SUCCESS:
+            raise LeadershipLostError(call.remark)
 
     def _has_leases(self, client_id: str) -> bool:
         return bool(runs_of_holder(self._context.store.rows, holder_of(client_id), limit=1))

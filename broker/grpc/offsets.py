@@ -40,7 +40,7 @@ class OffsetHandlers:
         "PullMessage",
         pb.PullMessageRequest,
         pb.PullMessageResponse,
-        needs=[as_request(RequestCode.PULL_MESSAGE)],
+        requires=[as_request(RequestCode.PULL_MESSAGE)],
     )
     async def pull(self, call: ServiceCall, request: pb.PullMessageRequest) -> None:
         """Stream a queue's messages from an offset, then the next offset. No lease is taken."""
@@ -87,7 +87,7 @@ class OffsetHandlers:
         "UpdateOffset",
         pb.UpdateOffsetRequest,
         pb.UpdateOffsetResponse,
-        needs=[as_request(RequestCode.UPDATE_CONSUMER_OFFSET)],
+        requires=[as_request(RequestCode.UPDATE_CONSUMER_OFFSET)],
     )
     async def update(self, call: ServiceCall, request: pb.UpdateOffsetRequest) -> None:
         """Commit a consumer group's offset for a queue."""
@@ -109,7 +109,7 @@ class OffsetHandlers:
         "GetOffset",
         pb.GetOffsetRequest,
         pb.GetOffsetResponse,
-        needs=[as_request(RequestCode.QUERY_CONSUMER_OFFSET)],
+        requires=[as_request(RequestCode.QUERY_CONSUMER_OFFSET)],
     )
     async def get(self, call: ServiceCall, request: pb.GetOffsetRequest) -> None:
         """Respond with a consumer group's committed offset for a queue."""
@@ -130,7 +130,7 @@ class OffsetHandlers:
         "QueryOffset",
         pb.QueryOffsetRequest,
         pb.QueryOffsetResponse,
-        needs=[as_request(RequestCode.GET_MAX_OFFSET)],
+        requires=[as_request(RequestCode.GET_MAX_OFFSET)],
     )
     async def query(self, call: ServiceCall, request: pb.QueryOffsetRequest) -> None:
         """Respond with a queue's first offset, end offset, or offset at a timestamp."""

@@ -28,7 +28,7 @@ from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRejectedError
 from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS, PopProcessor
 from broker.pop.request_state import ANY_QUEUE
-from broker.pull.latest_offset import came_ms
+from broker.pull.latest_offset import first_seen_ms
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
 from dledger.codes import EXT_OUTCOME, OUTCOME_UNKNOWN, RequestCode, ResponseCode
@@ -76,7 +76,10 @@ class ReceiveHandlers:
         self._routes = routes
 
     @rpc(
-        "QueryAssignment", pb.QueryAssignmentRequest, pb.QueryAssignmentResponse, needs=[MEMBERSHIP]
+        "QueryAssignment",
+        pb.QueryAssignmentRequest,
+        pb.QueryAssignmentResponse,
+        requires=[MEMBERSHIP],
     )
     async def assign(self, call: ServiceCall, request: pb.QueryAssignmentRequest) -> None:
         """Respond with the queues that a push consumer polls. All members get the same list."""
@@ -104,7 +107,7 @@ class ReceiveHandlers:
         "ReceiveMessage",
         pb.ReceiveMessageRequest,
         pb.ReceiveMessageResponse,
-        needs=[as_request(RequestCode.POP_MESSAGE)],
+        requires=[as_request(RequestCode.POP_MESSAGE)],
     )
     async def receive(self, call: ServiceCall, request: pb.ReceiveMessageRequest) -> None:
         """Pop messages, waiting for them if necessary.
@@ -197,7 +200,7 @@ class ReceiveHandlers:
             expression=request.filter_expression.expression,
             order=is_ordered,
             attempt_id=request.attempt_id if is_ordered else "",
-            came_ms=came_ms(self._context, group, topic) or 0,
+            first_seen_ms=first_seen_ms(self._context, group, topic) or 0,
         )
 
     def _is_ordered(self, name: str) -> bool:
@@ -246,7 +249,7 @@ class _ReceiveCall:
         self._renewal = renewal
         self._auto_renew = auto_renew
         self._request: Request | None = None
-        self._answered: asyncio.Future[RemotingResponse | None] | None = None
+        self._response: asyncio.Future[RemotingResponse | None] | None = None
         self._delivered: list[LeasedRun] = []
         call.call.on_closed = self._closed
 
@@ -254,7 +257,7 @@ class _ReceiveCall:
         """Pop once. Return None if the client has cancelled the call."""
         if self.is_closed:
             return None
-        future = self._answered = asyncio.get_running_loop().create_future()
+        future = self._response = asyncio.get_running_loop().create_future()
 
         def done(popped: RemotingResponse) -> None:
             if not future.done():
@@ -291,8 +294,8 @@ class _ReceiveCall:
         if self._delivered:  # the call closed before the whole response was sent
             self._renewal.record_undelivered(self._delivered, self._call.client.client_id)
             self._delivered = []
-        if self._answered is not None and not self._answered.done():
-            self._answered.set_result(None)
+        if self._response is not None and not self._response.done():
+            self._response.set_result(None)
             if self._request is not None:
                 self._pops.withdraw(cast("Connection", self._call.client), self._request)
 

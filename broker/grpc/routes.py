@@ -136,7 +136,7 @@ class RouteHandlers:
         self._catalog = catalog
         self._groups = groups
 
-    @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, needs=[TOPIC_IN_USE])
+    @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, requires=[TOPIC_IN_USE])
     async def query(self, call: ServiceCall, request: pb.QueryRouteRequest) -> None:
         """Respond with the topic's available queues."""
         queues = await self.queues(call, request.topic, request.endpoints)

@@ -160,7 +160,7 @@ class SendHandlers:
         SEND_MESSAGE,
         pb.SendMessageRequest,
         pb.SendMessageResponse,
-        needs=[as_request(RequestCode.SEND_MESSAGE_V2)],
+        requires=[as_request(RequestCode.SEND_MESSAGE_V2)],
     )
     def send(self, call: ServiceCall, request: pb.SendMessageRequest) -> None:
         """Store messages and respond when each is committed or rejected.
@@ -264,7 +264,7 @@ class SendHandlers:
         "EndTransaction",
         pb.EndTransactionRequest,
         pb.EndTransactionResponse,
-        needs=[as_request(RequestCode.END_TRANSACTION)],
+        requires=[as_request(RequestCode.END_TRANSACTION)],
     )
     async def end_transaction(self, call: ServiceCall, request: pb.EndTransactionRequest) -> None:
         """Commit or roll back a transaction. An UNSPECIFIED resolution changes nothing."""
@@ -299,7 +299,7 @@ class SendHandlers:
         "RecallMessage",
         pb.RecallMessageRequest,
         pb.RecallMessageResponse,
-        needs=[as_request(RequestCode.RECALL_MESSAGE)],
+        requires=[as_request(RequestCode.RECALL_MESSAGE)],
     )
     async def recall(self, call: ServiceCall, request: pb.RecallMessageRequest) -> None:
         """Recall a delayed message from the broker group that stores it."""

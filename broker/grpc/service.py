@@ -60,11 +60,11 @@ _MARK = "_rpc"
 
 
 def rpc(
-    name: str, request: type[Message], response: Response, *, needs: Sequence[CallRequirement]
+    name: str, request: type[Message], response: Response, *, requires: Sequence[CallRequirement]
 ) -> Callable[[Method], Method]:
     """Mark a method as the handler of the gRPC method `name`.
 
-    `needs` declares the permissions that the call requires.
+    `requires` declares the permissions that the call requires.
 
     The handler receives the `ServiceCall` and the decoded request, and may be a coroutine function.
     It responds through the call, immediately or from a callback. If it raises a `DLedgerError`, the
@@ -72,7 +72,7 @@ def rpc(
     """
 
     def mark(method: Method) -> Method:
-        setattr(method, _MARK, (name, request, response, tuple(needs)))
+        setattr(method, _MARK, (name, request, response, tuple(requires)))
         return method
 
     return mark
@@ -102,14 +102,14 @@ class ServiceCall:
         self._handle = handle
         self._access = access
 
-    def check(self, *needs: RequiredPermission) -> None:
+    def check(self, *required: RequiredPermission) -> None:
         """Authorize an action that does not go through a remoting request.
 
         Raises:
             PermissionDeniedError: The user lacks a required permission.
         """
-        if self._access is not None and needs:
-            self._access.check(self.client, self.call.method, *needs)
+        if self._access is not None and required:
+            self._access.check(self.client, self.call.method, *required)
 
     def reply(self, response: Message) -> None:
         """Respond with one message."""
@@ -151,7 +151,7 @@ class ServiceCall:
             done: Called once with the response or rejection, possibly before this returns.
 
         Returns:
-            The request. Its `answered` flag is set once it has a response.
+            The request. Its `has_response` flag is set once it has a response.
         """
         if code in _RETRYABLE_CODES:
             done = self._with_retry(code, fields, body, done)
@@ -260,7 +260,7 @@ class GrpcService:
         self._clients = clients
         self._access = access
         self._handle = handle
-        self._apply_answered = apply_deferred
+        self._apply_deferred = apply_deferred
         self._tasks = tasks
         self._on_fatal = on_fatal
         self._rpcs = _rpcs_of(handler_objects)
@@ -283,14 +283,14 @@ class GrpcService:
             return
         service_call = ServiceCall(call, client, method.response, self._handle, self._access)
         try:
-            for requirement in method.needs:
-                service_call.check(*requirement.needs(request))
+            for requirement in method.requires:
+                service_call.check(*requirement.requires(request))
         except DLedgerError as error:
             service_call.fail(error)
             return
         # The same read barrier as in `Dispatcher.handle`: handlers also read the store directly.
         if call.method != SEND_MESSAGE:
-            self._apply_answered()
+            self._apply_deferred()
         if method.is_coroutine:
             name = f"grpc-{call.method}-{client.id}"
             self._tasks.spawn(self._run(handler, service_call, request), name)
@@ -349,7 +349,7 @@ class RpcDeclaration(NamedTuple):
 
     Attributes:
         attribute: The Python method name.
-        name, request, response, needs: As passed to `rpc`.
+        name, request, response, requires: As passed to `rpc`.
         is_coroutine: Whether the handler is a coroutine function.
         about: The handler's docstring.
     """
@@ -358,7 +358,7 @@ class RpcDeclaration(NamedTuple):
     name: str
     request: type[Message]
     response: Response
-    needs: tuple[CallRequirement, ...]
+    requires: tuple[CallRequirement, ...]
     is_coroutine: bool
     about: str
 
@@ -368,11 +368,11 @@ def rpc_declarations(type_: type) -> list[RpcDeclaration]:
     found = []
     for attribute, method in inspect.getmembers_static(type_, inspect.isfunction):
         if hasattr(method, _MARK):
-            name, request, response, needs = getattr(method, _MARK)
+            name, request, response, requires = getattr(method, _MARK)
             is_coroutine = inspect.iscoroutinefunction(method)
             about = method.__doc__ or ""
             found.append(
-                RpcDeclaration(attribute, name, request, response, needs, is_coroutine, about)
+                RpcDeclaration(attribute, name, request, response, requires, is_coroutine, about)
             )
     return found
 

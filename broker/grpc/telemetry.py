@@ -240,9 +240,9 @@ class Telemetry:
                 text = "invalid settings: expected publishing or subscription"
                 raise CallRejectedError(Code.BAD_REQUEST, text)
 
-    def _check(self, client: GrpcClient, *needs: RequiredPermission) -> None:
+    def _check(self, client: GrpcClient, *required: RequiredPermission) -> None:
         if self._access is not None:
-            self._access.check(client, "Telemetry", *needs)
+            self._access.check(client, "Telemetry", *required)
 
     def ended(self, client: GrpcClient) -> None:
         """Record that a client's stream has ended."""

@@ -60,7 +60,7 @@ def make_service(
     handler_objects = (
         routes,
         membership,
-        SendHandlers(context, GrpcFastPath(context, services.intake, message_ids), groups),
+        SendHandlers(context, GrpcFastPath(context, services.encoder, message_ids), groups),
         ReceiveHandlers(context, services.pops, renewal, routes),
         AckHandlers(context, renewal),
         OffsetHandlers(context),

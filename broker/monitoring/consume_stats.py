@@ -44,7 +44,7 @@ class StatisticsProcessor:
     @handles(
         Code.GET_CONSUME_STATS,
         at=HandledBy.LEADER,
-        needs=[on_group(SEE), checks("Pub, Sub or Get on the topics")],
+        requires=[on_group(SEE), checks("Pub, Sub or Get on the topics")],
     )
     def consume_stats(self, connection: Connection, command: Command) -> None:
         """Report a consumer group's lag in each queue and its consumption rate.
@@ -60,7 +60,7 @@ class StatisticsProcessor:
         stats = self._stats(header.consumer_group, topics, stored)
         connection.reply(command, body=encode_consume_stats(stats))
 
-    @handles(Code.GET_BROKER_CONSUME_STATS, at=HandledBy.LEADER, needs=[on_cluster(GET)])
+    @handles(Code.GET_BROKER_CONSUME_STATS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
     def all_consume_stats(self, connection: Connection, command: Command) -> None:
         """Report the lag and rate of every consumer group, with one record per topic."""
         store = self._context.store
@@ -76,7 +76,7 @@ class StatisticsProcessor:
         body = encode_broker_consume_stats(self._context.address, groups)
         connection.reply(command, body=body)
 
-    @handles(Code.VIEW_BROKER_STATS_DATA, at=HandledBy.HERE, needs=[on_cluster(GET)])
+    @handles(Code.VIEW_BROKER_STATS_DATA, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def view(self, connection: Connection, command: Command) -> None:
         """Report one statistic for the last minute, hour and day.
 

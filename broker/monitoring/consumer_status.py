@@ -72,7 +72,7 @@ class ConsumerStatusProcessor:
     @handles(
         Code.GET_BACKLOGS,
         at=HandledBy.LEADER,
-        needs=[
+        requires=[
             checks("Sub or Get on any group, or Get on the cluster; lists what the user may see")
         ],
     )
@@ -110,7 +110,7 @@ class ConsumerStatusProcessor:
     @handles(
         Code.GET_BACKLOG,
         at=HandledBy.LEADER,
-        needs=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
+        requires=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
     )
     def backlog(self, connection: Connection, command: Command) -> None:
         """Report one consumer group's members, and its offset and leases in each queue."""

@@ -62,7 +62,7 @@ class InspectionProcessor:
         self._context = context
         self._reader = reader
 
-    @handles(Code.GET_ALL_CONSUMER_OFFSET, at=HandledBy.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_ALL_CONSUMER_OFFSET, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def all_offsets(self, connection: Connection, command: Command) -> None:
         """Report the committed offsets of all consumer groups."""
         store = self._context.store
@@ -75,7 +75,7 @@ class InspectionProcessor:
     @handles(
         Code.QUERY_CONSUME_TIME_SPAN,
         at=HandledBy.HERE,
-        needs=[on_group(SEE, "group"), on_topic(SEE)],
+        requires=[on_group(SEE, "group"), on_topic(SEE)],
     )
     def time_spans(self, connection: Connection, command: Command) -> None:
         """Report the store times of each queue's oldest, newest and last consumed message."""
@@ -107,7 +107,7 @@ class InspectionProcessor:
     @handles(
         Code.QUERY_CONSUME_QUEUE,
         at=HandledBy.HERE,
-        needs=[on_topic(SEE), on_group(SEE, is_optional=True)],
+        requires=[on_topic(SEE), on_group(SEE, is_optional=True)],
     )
     def consume_queue(self, connection: Connection, command: Command) -> None:
         """Report ConsumeQueue entries and whether each matches a group's tag filter."""
@@ -130,7 +130,7 @@ class InspectionProcessor:
         body = encode_consume_queue(rows, offset_min=low, offset_max=high, subscription=wanted)
         connection.reply(command, body=body)
 
-    @handles(Code.GET_ALL_PRODUCER_INFO, at=HandledBy.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_ALL_PRODUCER_INFO, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def producers(self, connection: Connection, command: Command) -> None:
         """List the producers connected to this replica, by producer group."""
         clients = self._context.clients
@@ -141,7 +141,7 @@ class InspectionProcessor:
         body = encode_producers(groups, self._context.clock.wall_ms())
         connection.reply(command, body=body)
 
-    @handles(Code.QUERY_TOPICS_BY_CONSUMER, at=HandledBy.HERE, needs=[on_group(SEE, "group")])
+    @handles(Code.QUERY_TOPICS_BY_CONSUMER, at=HandledBy.HERE, requires=[on_group(SEE, "group")])
     def topics_of_group(self, connection: Connection, command: Command) -> None:
         """List the topics that a consumer group subscribes to or has offsets in."""
         group = command.header(QueryTopicsOfGroupHeader).group
@@ -155,7 +155,7 @@ class InspectionProcessor:
     @handles(
         Code.QUERY_SUBSCRIPTION_BY_CONSUMER,
         at=HandledBy.HERE,
-        needs=[on_group(SEE, "group"), on_topic(SEE)],
+        requires=[on_group(SEE, "group"), on_topic(SEE)],
     )
     def subscription(self, connection: Connection, command: Command) -> None:
         """Report an online consumer group's subscription to a topic."""
@@ -166,7 +166,9 @@ class InspectionProcessor:
         connection.reply(command, body=body)
 
     @handles(
-        Code.GET_SUBSCRIPTION_DIFFERENCES, at=HandledBy.HERE, needs=[on_group_or_cluster("group")]
+        Code.GET_SUBSCRIPTION_DIFFERENCES,
+        at=HandledBy.HERE,
+        requires=[on_group_or_cluster("group")],
     )
     def differences(self, connection: Connection, command: Command) -> None:
         """List the consumer groups whose members have different subscriptions."""
@@ -187,7 +189,7 @@ class InspectionProcessor:
     @handles(
         Code.LOCATE_MESSAGE,
         at=HandledBy.HERE,
-        needs=[checks("Sub or Get on the message's own topic")],
+        requires=[checks("Sub or Get on the message's own topic")],
     )
     def locate(self, connection: Connection, command: Command) -> None:
         """Report the Raft index, term and state of the message at a physical offset.

@@ -43,7 +43,7 @@ class PendingMessagesProcessor:
     @handles(
         Code.LIST_TIMERS,
         at=HandledBy.LEADER,
-        needs=[checks("Sub or Get on the topic; without one lists those that the user may see")],
+        requires=[checks("Sub or Get on the topic; without one lists those that the user may see")],
     )
     async def timers(self, connection: Connection, command: Command) -> None:
         """List delayed messages in order of delivery time.
@@ -91,11 +91,11 @@ class PendingMessagesProcessor:
     @handles(
         Code.LIST_HALVES,
         at=HandledBy.LEADER,
-        needs=[
+        requires=[
             checks("any user; lists those that the user may see, by Sub or Get on their topics")
         ],
     )
-    async def halves(self, connection: Connection, command: Command) -> None:
+    async def list_half_messages(self, connection: Connection, command: Command) -> None:
         """List the half messages of open transactions, oldest first."""
         rows = self._context.store.rows
         opened = transactions_before(rows, _ALL, limit=SHOWN_MAX + 1)

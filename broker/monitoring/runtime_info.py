@@ -134,7 +134,7 @@ class InfoProcessor:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @handles(Code.GET_BROKER_RUNTIME_INFO, at=HandledBy.HERE, needs=[on_cluster(GET)])
+    @handles(Code.GET_BROKER_RUNTIME_INFO, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def runtime_info(self, connection: Connection, command: Command) -> None:
         """Respond with a table of strings: RocketMQ's keys and dledger's replica state."""
         connection.reply(command, body=encode_kv_table(self._table()))

@@ -12,7 +12,7 @@ from broker.access.permissions import SEE, SUB, USE, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.offsets.commit_batcher import OffsetCommits
-from broker.pull.latest_offset import came_ms, end_offset_at
+from broker.pull.latest_offset import end_offset_at, first_seen_ms
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
@@ -62,7 +62,9 @@ class OffsetProcessor:
         self._reader = reader
         self._resets = resets
 
-    @handles(Code.QUERY_CONSUMER_OFFSET, at=HandledBy.LEADER, needs=[on_group(SEE), on_topic(SEE)])
+    @handles(
+        Code.QUERY_CONSUMER_OFFSET, at=HandledBy.LEADER, requires=[on_group(SEE), on_topic(SEE)]
+    )
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the next offset that a consumer group will consume.
 
@@ -90,7 +92,9 @@ class OffsetProcessor:
             raise NotFoundError("Not found, maybe this group consumer boot first")
         connection.reply(command, 0, {"offset": str(offset)})
 
-    @handles(Code.UPDATE_CONSUMER_OFFSET, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(
+        Code.UPDATE_CONSUMER_OFFSET, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)]
+    )
     def update_consumer_offset(self, connection: Connection, command: Command) -> None:
         """Commit the next offset that a consumer group will consume. It may move backwards.
 
@@ -182,7 +186,7 @@ class OffsetProcessor:
         queue = GroupQueue(group, topic, queue_id)
         self._context.activity.committed(queue, offset, self._context.clock.wall_ms())
 
-    @handles(Code.GET_MAX_OFFSET, at=HandledBy.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_MAX_OFFSET, at=HandledBy.LEADER, requires=[on_topic(USE)])
     async def max_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the offset that a queue's next message will get."""
         header = command.header(GetMaxOffsetHeader)
@@ -191,14 +195,14 @@ class OffsetProcessor:
         now_ms = self._context.clock.wall_ms()
         connection.reply(command, 0, {"offset": str(offset_max), EXT_WALL_MS: str(now_ms)})
 
-    @handles(Code.GET_MIN_OFFSET, at=HandledBy.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_MIN_OFFSET, at=HandledBy.LEADER, requires=[on_topic(USE)])
     def min_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the offset of a queue's oldest retained message."""
         header = command.header(GetMinOffsetHeader)
         offset_min, _ = self._bounds(header.topic, header.queue_id)
         connection.reply(command, 0, {"offset": str(offset_min)})
 
-    @handles(Code.SEARCH_OFFSET_BY_TIMESTAMP, at=HandledBy.LEADER, needs=[on_topic(USE)])
+    @handles(Code.SEARCH_OFFSET_BY_TIMESTAMP, at=HandledBy.LEADER, requires=[on_topic(USE)])
     def search_by_time(self, connection: Connection, command: Command) -> None:
         """Respond with the queue offset for a store timestamp."""
         header = command.header(SearchOffsetHeader)
@@ -210,7 +214,7 @@ class OffsetProcessor:
         )
         connection.reply(command, 0, {"offset": str(offset)})
 
-    @handles(Code.GET_EARLIEST_MESSAGE_STORE_TIME, at=HandledBy.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_EARLIEST_MESSAGE_STORE_TIME, at=HandledBy.LEADER, requires=[on_topic(USE)])
     def earliest_store_time(self, connection: Connection, command: Command) -> None:
         """Respond with the store time of a queue's oldest message, or -1 if it is empty."""
         header = command.header(GetEarliestStoreTimeHeader)
@@ -253,7 +257,7 @@ class OffsetProcessor:
         """Return a queue's end offset when the group subscribed, if it starts at the latest."""
         context, topic = self._context, self._context.store.topic(name)
         entry = context.clients.consumer_group(group)
-        at_ms = came_ms(context, group, name)
+        at_ms = first_seen_ms(context, group, name)
         if topic is None or entry is None or at_ms is None:
             return None
         if entry.consume_from != ConsumeFrom.LATEST.value or queue_id >= topic.read_queue_count:

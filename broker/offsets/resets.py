@@ -51,7 +51,7 @@ class ResetProcessor:
     @handles(
         Code.INVOKE_BROKER_TO_RESET_OFFSET,
         at=HandledBy.LEADER,
-        needs=[on_group(MAKE, "group"), on_topic(USE)],
+        requires=[on_group(MAKE, "group"), on_topic(USE)],
     )
     async def reset(self, connection: Connection, command: Command) -> None:
         """Reset a consumer group in one or all queues of a topic and respond with the offsets.
@@ -94,7 +94,7 @@ class ResetProcessor:
     @handles(
         Code.CLONE_GROUP_OFFSET,
         at=HandledBy.LEADER,
-        needs=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup")],
+        requires=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup")],
     )
     async def clone(self, connection: Connection, command: Command) -> None:
         """Copy one consumer group's offsets to another, for one topic or all.

@@ -110,7 +110,7 @@ class PopAckProcessor:
         self._on_visibility = on_visibility
         self._redirect = redirect
 
-    @handles(Code.ACK_MESSAGE, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.ACK_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def ack(self, connection: Connection, command: Command) -> None:
         """Acknowledge one message.
 
@@ -131,7 +131,7 @@ class PopAckProcessor:
         )
         self._add(connection, command, [ack], order=handle.revive_queue == ORDER_REVIVE_QUEUE)
 
-    @handles(Code.BATCH_ACK_MESSAGE, at=HandledBy.LEADER, needs=[ACKS_IN_BODY])
+    @handles(Code.BATCH_ACK_MESSAGE, at=HandledBy.LEADER, requires=[ACKS_IN_BODY])
     def batch_ack(self, connection: Connection, command: Command) -> None:
         """Acknowledge several messages. The request succeeds only if no handle is stale.
 
@@ -153,7 +153,9 @@ class PopAckProcessor:
         self._add(connection, command, acks, order=order, linger_s=linger_s)
 
     @handles(
-        Code.CHANGE_MESSAGE_INVISIBLETIME, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)]
+        Code.CHANGE_MESSAGE_INVISIBLETIME,
+        at=HandledBy.LEADER,
+        requires=[on_group(SUB), on_topic(SUB)],
     )
     def change(self, connection: Connection, command: Command) -> None:
         """Set a new invisibility time for a message, which gives it a new receipt handle."""
@@ -303,7 +305,7 @@ class PopDeadLetterProcessor:
         self._dead_letters = dead_letters
         self._redirect = redirect
 
-    @handles(Code.BURY_POPPED, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.BURY_POPPED, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     async def dead_letter(self, connection: Connection, command: Command) -> None:
         """Move a popped message to its consumer group's dead-letter topic.
 

@@ -55,7 +55,7 @@ class PopDeadLetters:
         self._catalog = catalog
         self._kept = kept
         self._store_host = store_host
-        self._on_buried = on_dead_lettered
+        self._on_dead_lettered = on_dead_lettered
         self._pending_changes = PendingChanges(context.raft, context.log)
 
     def is_in_flight(self, message_key: PoppedMessageKey) -> bool:
@@ -134,7 +134,7 @@ class PopDeadLetters:
     def _end(self, message_key: PoppedMessageKey, error: DLedgerError | None) -> None:
         self._pending_changes.end([message_key], error)
         if error is None:
-            self._on_buried(message_key[1])
+            self._on_dead_lettered(message_key[1])
 
     def _has_capacity(self) -> bool:
         if len(self._pending_changes) >= IN_FLIGHT_MAX:

@@ -35,7 +35,7 @@ from broker.pop.request_state import (
 )
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import check_group, count_fetched, readable_topic
-from broker.pull.latest_offset import came_ms, end_offset_at
+from broker.pull.latest_offset import end_offset_at, first_seen_ms
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
@@ -172,7 +172,7 @@ class PopProcessor:
 
     # --- requests -------------------------------------------------------------------------------
 
-    @handles(Code.POP_MESSAGE, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.POP_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def pop(self, connection: Connection, command: Command) -> None:
         """Deliver messages, or park the request until some are available.
 
@@ -191,19 +191,19 @@ class PopProcessor:
         request.invisible_ms = header.invisible_ms
         request.from_newest = header.init_mode == _FROM_NEWEST
         if request.from_newest:
-            here_ms = came_ms(self._context, header.consumer_group, header.topic)
+            here_ms = first_seen_ms(self._context, header.consumer_group, header.topic)
             # The group's members may be connected to other replicas.
-            request.since_ms = min(filter(None, (here_ms, header.came_ms)), default=None)
+            request.since_ms = min(filter(None, (here_ms, header.first_seen_ms)), default=None)
         self._run(request)
 
-    @handles(Code.NOTIFICATION, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.NOTIFICATION, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def notify(self, connection: Connection, command: Command) -> None:
         """Respond when a pop would find a message, or when the request times out."""
         request = self._admit(connection, command, command.header(NotificationHeader))
         request.is_notification = True
         self._run(request)
 
-    @handles(Code.PEEK_MESSAGE, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.PEEK_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def peek(self, connection: Connection, command: Command) -> None:
         """Respond with the undelivered messages that a pop would get, without leasing them."""
         header = command.header(PeekMessageHeader)
@@ -216,7 +216,7 @@ class PopProcessor:
         scan = self._scan(request)
         self._respond(request, scan, self._context.clock.wall_ms())
 
-    @handles(Code.POLLING_INFO, at=HandledBy.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    @handles(Code.POLLING_INFO, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def polling_info(self, connection: Connection, command: Command) -> None:
         """Respond with the number of a consumer group's pops parked on a queue."""
         header = command.header(PollingInfoHeader)

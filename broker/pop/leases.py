@@ -104,7 +104,7 @@ class PopLeases:
         self._redirect = redirect
         self._timer: asyncio.TimerHandle | None = None
 
-    @handles(Code.KEEP_POPPED, at=HandledBy.LEADER, needs=[SERVERS])
+    @handles(Code.KEEP_POPPED, at=HandledBy.LEADER, requires=[SERVERS])
     def report(self, connection: Connection, command: Command) -> None:
         """Process a replica's report and respond when it is committed. Idempotent.
 

@@ -219,7 +219,7 @@ class PullProcessor:
         Code.PULL_MESSAGE,
         Code.LITE_PULL_MESSAGE,
         at=HandledBy.HERE,
-        needs=[on_group(SUB), on_topic(SUB)],
+        requires=[on_group(SUB), on_topic(SUB)],
     )
     def pull(self, connection: Connection, command: Command) -> None:
         """Respond to a pull, or park it until messages arrive.

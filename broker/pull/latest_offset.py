@@ -11,7 +11,7 @@ from broker.runtime.message_reader import MessageReader
 from dledger.model import TopicConfig
 
 
-def came_ms(context: BrokerContext, group: str, topic: str) -> int | None:
+def first_seen_ms(context: BrokerContext, group: str, topic: str) -> int | None:
     """Return when a consumer group first subscribed to a topic, by this replica's wall clock.
 
     The result may be up to 2 ms early. It is None if no member is registered here.

@@ -50,7 +50,7 @@ class QueryProcessor:
         self._context = context
         self._reader = reader
 
-    @handles(Code.QUERY_MESSAGE, at=HandledBy.HERE_THEN_LEADER, needs=[on_topic(SUB)])
+    @handles(Code.QUERY_MESSAGE, at=HandledBy.HERE_THEN_LEADER, requires=[on_topic(SUB)])
     def query(self, connection: Connection, command: Command) -> None:
         """Respond with the newest messages of a topic that have a key.
 
@@ -95,7 +95,7 @@ class QueryProcessor:
     @handles(
         Code.VIEW_MESSAGE_BY_ID,
         at=HandledBy.HERE_THEN_LEADER,
-        needs=[checks("Sub on the message's own topic")],
+        requires=[checks("Sub on the message's own topic")],
     )
     def view(self, connection: Connection, command: Command) -> None:
         """Respond with the message at a physical offset.
@@ -120,7 +120,7 @@ class QueryProcessor:
     @handles(
         Code.FIND_MESSAGES,
         at=HandledBy.LEADER,
-        needs=[
+        requires=[
             checks("any user; lists the messages that the user may see, by Sub on their topics")
         ],
     )

@@ -354,12 +354,12 @@ def _apply_messages(
     command = decode_messages(body)
     missing: list[int] = []
     parking = timer_commands.parking_topic_ids(batch)
-    append, note, queues = batch.append_units, effects.runs.append, effects.queues
+    append, add_run, queues = batch.append_units, effects.runs.append, effects.queues
     locations, pack = effects.locations, keys.QUEUE_KEY.pack
     for run in command.runs:
         topic_id, queue_id, first_queue_offset, units = run
         offset_max = append(topic_id, queue_id, first_queue_offset, units)
-        note((topic_id, queue_id, offset_max))
+        add_run((topic_id, queue_id, offset_max))
         if offset_max is None:
             # The topic was deleted between the proposal and the apply.
             missing.append(topic_id)

@@ -17,13 +17,13 @@ BATCH_BYTES_MAX = 128 * 1024  # of stored messages; about one log entry
 class SendBatch:
     """The messages received in one iteration of the event loop, in order of arrival."""
 
-    __slots__ = ("began_s", "has_responded", "messages", "places", "stored_bytes")
+    __slots__ = ("began_s", "has_responded", "messages", "queues", "stored_bytes")
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
         self.has_responded = False  # the responses were sent at commit, before the apply
         self.stored_bytes = 0
-        self.places: list[tuple[int, int]] = []  # topic ID and queue ID of each message
+        self.queues: list[tuple[int, int]] = []  # topic ID and queue ID of each message
         self.messages: list[EncodedMessage] = []
 
 
@@ -47,7 +47,7 @@ class SendBatcher(ABC, Generic[BatchT]):
         batch, self._batch = self._batch, None
         if batch is None or not batch.messages:
             return
-        singles = SingleMessages(batch.places, batch.messages)
+        singles = SingleMessages(batch.queues, batch.messages)
         on_outcome = partial(self._on_outcome, batch, singles)
         on_committed = partial(self._on_committed, batch, singles)
         try:

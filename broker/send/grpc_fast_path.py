@@ -74,11 +74,11 @@ class GrpcFastPath(SendBatcher[_Batch]):
     """Batcher of single gRPC sends. Runs on the serving leader only."""
 
     def __init__(
-        self, context: BrokerContext, intake: MessageEncoder, message_ids: MessageIdDeduplicator
+        self, context: BrokerContext, encoder: MessageEncoder, message_ids: MessageIdDeduplicator
     ) -> None:
         """`message_ids` must be the table that the appender uses."""
         super().__init__(context, _Batch)
-        self._intake = intake
+        self._encoder = encoder
         self._ids = message_ids
         self._queues = QueueChoice()
 
@@ -108,7 +108,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
             context.gate.check()
             batch = self._open_batch()
         queue_id = self._queues.choose(topic, message.shard_key)
-        encoded = self._intake.compose(topic.name, queue_id, message, born_host)
+        encoded = self._encoder.compose(topic.name, queue_id, message, born_host)
         if topic.attributes:
             context.quotas.send(topic, 1, len(body), batch.began_s)
         message_id = MessageId(topic.name, message.unique_key, topic.topic_id)
@@ -117,7 +117,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
             return
         attempt = self._ids.begin(message_id)
         batch.sends.append(_PendingSend(topic, attempt, callback, flush_response, len(body)))
-        batch.places.append((topic.topic_id, queue_id))
+        batch.queues.append((topic.topic_id, queue_id))
         batch.messages.append(encoded)
         batch.stored_bytes += len(encoded.stored)
         if batch.stored_bytes >= BATCH_BYTES_MAX:

@@ -122,7 +122,7 @@ class SendProcessor:
         self,
         context: BrokerContext,
         catalog: Catalog,
-        intake: MessageEncoder,
+        encoder: MessageEncoder,
         delays: Delays,
         transactions: TransactionService,
         lock_clock: LockClock,
@@ -137,21 +137,21 @@ class SendProcessor:
         """
         self._context = context
         self._catalog = catalog
-        self._intake = intake
+        self._encoder = encoder
         self._delays = delays
         self._transactions = transactions
         self._lock_clock = lock_clock
         self._store_host = store_host
         self._redirect = redirect
         self._queues = QueueChoice()
-        self.fast_path = RemotingFastPath(context, intake, store_host=store_host, fail=self._fail)
+        self.fast_path = RemotingFastPath(context, encoder, store_host=store_host, fail=self._fail)
 
     @handles(
         Code.SEND_MESSAGE,
         Code.SEND_MESSAGE_V2,
         Code.SEND_BATCH_MESSAGE,
         at=HandledBy.LEADER,
-        needs=[published()],
+        requires=[published()],
     )
     def send(self, connection: Connection, command: Command) -> None:
         """Store the messages of a send and respond when they are committed.
@@ -218,7 +218,7 @@ class SendProcessor:
             if identity is not None:
                 is_known = partial(self._context.appender.has_seen, target.topic_id, target_queue)
                 identity = self._delays.identity_of(identity, topic, queue_id, is_known)
-        intake = self._intake.encode(
+        encoder = self._encoder.encode(
             header,
             command.body,
             topic=target.name,
@@ -227,13 +227,15 @@ class SendProcessor:
             is_batch=is_batch,
         )
         message_id = None
-        if header.once and intake.unique_key:
+        if header.once and encoder.unique_key:
             is_timed = parking is not None or Property.TIMER_DELIVER_MS in header.properties
-            message_id = MessageId(topic.name, intake.unique_key, topic.topic_id, is_timed=is_timed)
+            message_id = MessageId(
+                topic.name, encoder.unique_key, topic.topic_id, is_timed=is_timed
+            )
         if parking is not None:
-            intake = parked(intake, parking)
+            encoder = parked(encoder, parking)
         context = self._context
-        count = len(intake.messages)
+        count = len(encoder.messages)
         began_s = context.clock.monotonic()
         context.quotas.send(topic, count, len(command.body), began_s)
         store_host = self._store_host
@@ -253,17 +255,17 @@ class SendProcessor:
                 context.statistics.stored(topic.name, count, len(command.body), took_s)
             ids = offset_message_ids(store_host, physical_offsets)
             ext = _receipt(ids, queue_id, queue_offset)
-            if intake.unique_key:
-                ext["transactionId"] = intake.unique_key
+            if encoder.unique_key:
+                ext["transactionId"] = encoder.unique_key
             if identity is not None or message_id is not None:
                 ext[EXT_DEDUPLICATED] = "1" if repeats else "0"
             if parking is not None and has_handle:
                 ext["recallHandle"] = self._delays.recall_handle(
-                    topic.name, parking, intake.unique_key
+                    topic.name, parking, encoder.unique_key
                 )
             connection.reply(command, 0, ext)
 
-        appender, messages = context.appender, intake.messages
+        appender, messages = context.appender, encoder.messages
         # `appended` reads this result. It is never called before the append returns.
         if message_id is None:
             flush_response = connection.flush if parking is None else None

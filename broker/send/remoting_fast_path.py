@@ -73,7 +73,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
     """Batcher of single remoting sends. Runs on the serving leader only."""
 
     def __init__(
-        self, context: BrokerContext, intake: MessageEncoder, *, store_host: bytes, fail: Fail
+        self, context: BrokerContext, encoder: MessageEncoder, *, store_host: bytes, fail: Fail
     ) -> None:
         """Create the fast path.
 
@@ -81,7 +81,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         request that fails after it joined a batch.
         """
         super().__init__(context, _Batch)
-        self._intake = intake
+        self._encoder = encoder
         self._fail = fail
         self._responses = SendResponseEncoder(store_host.hex().upper(), RESPONSE_FIELDS)
         self._destinations: dict[tuple[str, int], _Destination] = {}
@@ -106,8 +106,8 @@ class RemotingFastPath(SendBatcher[_Batch]):
         capacity, bytes_left = connection.capacity()
         host = peer_host(connection)
         taken, destinations, authorizer = batch.frames, self._destinations, self._context.authorizer
-        opaques, places, messages = batch.opaques, batch.places, batch.messages
-        plain, topic_of = self._intake.plain, self._context.store.topic
+        opaques, queues, messages = batch.opaques, batch.queues, batch.messages
+        plain, topic_of = self._encoder.plain, self._context.store.topic
         first = number = len(taken)
         last = None
         size, stored_bytes = 0, batch.stored_bytes
@@ -139,7 +139,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
                 last = to
                 batch.topics[to.topic_id] = name
             opaques.append(opaque)
-            places.append((to.topic_id, queue_id))
+            queues.append((to.topic_id, queue_id))
             messages.append(message)
             number += 1
             size += len(body)
@@ -184,7 +184,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         ):
             return None
         try:
-            template = self._intake.template(name, sys_flag)
+            template = self._encoder.template(name, sys_flag)
         except DLedgerError:
             return None
         if len(self._destinations) >= _DESTINATIONS_MAX:
@@ -197,14 +197,14 @@ class RemotingFastPath(SendBatcher[_Batch]):
         took_s = self._context.clock.monotonic() - batch.began_s
         topics = batch.topics
         counts, sizes = dict.fromkeys(topics, 0), dict.fromkeys(topics, 0)
-        for (topic_id, _), frame in zip(batch.places, batch.frames, strict=True):
+        for (topic_id, _), frame in zip(batch.queues, batch.frames, strict=True):
             counts[topic_id] += 1
             sizes[topic_id] += len(frame.body)
         rejected: dict[int, DLedgerError] = {}
         for topic_id, name in topics.items():
             if topic_id in missing:
                 gone = TopicNotFoundError(f"topic {name} was deleted during the send")
-                for number, (at, _) in enumerate(batch.places):
+                for number, (at, _) in enumerate(batch.queues):
                     if at == topic_id:
                         rejected[number] = gone
             else:
@@ -212,7 +212,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
                 self._context.statistics.stored(name, count, size, took_s, requests=count)
         responses = self._responses.encode(
             batch.opaques,
-            [queue_id for _, queue_id in batch.places],
+            [queue_id for _, queue_id in batch.queues],
             singles.queue_offsets,
             singles.physical_offsets,
             [message.unique_key for message in batch.messages],

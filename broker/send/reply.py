@@ -54,7 +54,7 @@ class ReplyProcessor:
         Code.SEND_REPLY_MESSAGE,
         Code.SEND_REPLY_MESSAGE_V2,
         at=HandledBy.LEADER,
-        needs=[
+        requires=[
             checks(
                 "Sub on a topic to which the asking client may send, unless it has the same user"
             )

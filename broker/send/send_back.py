@@ -72,7 +72,7 @@ class SendBackProcessor:
     @handles(
         Code.CONSUMER_SEND_MESSAGE_BACK,
         at=HandledBy.LEADER,
-        needs=[on_group(SUB, "group"), checks("Sub on the message's own topic")],
+        requires=[on_group(SUB, "group"), checks("Sub on the message's own topic")],
     )
     def send_back(self, connection: Connection, command: Command) -> None:
         """Copy a message for redelivery or dead-lettering, and respond when it is committed.
@@ -186,7 +186,7 @@ class SendBackProcessor:
     ) -> None:
         topic, queue_id, encoded = target
 
-        def appended(_offset: int, _places: list[int], error: DLedgerError | None) -> None:
+        def appended(_offset: int, _offsets: list[int], error: DLedgerError | None) -> None:
             if error is not None:
                 self._fail(connection, command, error)
             else:

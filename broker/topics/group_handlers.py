@@ -61,7 +61,9 @@ class GroupProcessor:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
-    @handles(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, needs=[GROUP_IN_BODY])
+    @handles(
+        Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, requires=[GROUP_IN_BODY]
+    )
     async def put(self, connection: Connection, command: Command) -> None:
         """Create or update a consumer group. Idempotent. Serving leader only.
 
@@ -75,7 +77,7 @@ class GroupProcessor:
         connection.reply(command)
 
     @handles(
-        Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=HandledBy.LEADER, needs=[GROUPS_IN_BODY]
+        Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=HandledBy.LEADER, requires=[GROUPS_IN_BODY]
     )
     async def put_many(self, connection: Connection, command: Command) -> None:
         """Create or update several consumer groups. If any is invalid, change none."""
@@ -85,7 +87,9 @@ class GroupProcessor:
         connection.reply(command)
 
     @handles(
-        Code.DELETE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, needs=[on_group(DELETE, "groupName")]
+        Code.DELETE_SUBSCRIPTION_GROUP,
+        at=HandledBy.LEADER,
+        requires=[on_group(DELETE, "groupName")],
     )
     async def delete(self, connection: Connection, command: Command) -> None:
         """Delete a consumer group, if it exists. With `cleanOffset`, also delete its offsets."""
@@ -96,7 +100,7 @@ class GroupProcessor:
         connection.reply(command)
 
     @handles(
-        Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=HandledBy.LEADER, needs=[DELETED_GROUPS_IN_BODY]
+        Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=HandledBy.LEADER, requires=[DELETED_GROUPS_IN_BODY]
     )
     async def delete_many(self, connection: Connection, command: Command) -> None:
         """Delete several consumer groups. If any name is invalid, delete none."""
@@ -119,7 +123,7 @@ class GroupProcessor:
     @handles(
         Code.GET_SUBSCRIPTION_GROUP_CONFIG,
         at=HandledBy.HERE_THEN_LEADER,
-        needs=[on_group(SEE, "group")],
+        requires=[on_group(SEE, "group")],
     )
     def config(self, connection: Connection, command: Command) -> None:
         """Respond with one consumer group's configuration."""
@@ -132,7 +136,7 @@ class GroupProcessor:
     @handles(
         Code.GET_ALL_SUBSCRIPTION_GROUP_CONFIG,
         at=HandledBy.HERE,
-        needs=[
+        requires=[
             checks("Sub or Get on any group, or Get on the cluster; lists what the user may see")
         ],
     )

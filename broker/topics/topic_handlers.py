@@ -77,7 +77,7 @@ class TopicProcessor:
         self._reader = reader
         self._changes = changes
 
-    @handles(Code.UPDATE_AND_CREATE_TOPIC, at=HandledBy.LEADER, needs=[on_topic(MAKE)])
+    @handles(Code.UPDATE_AND_CREATE_TOPIC, at=HandledBy.LEADER, requires=[on_topic(MAKE)])
     async def create(self, connection: Connection, command: Command) -> None:
         """Create or update a topic. Idempotent. Serving leader only.
 
@@ -87,7 +87,7 @@ class TopicProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @handles(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=HandledBy.LEADER, needs=[on_topic(MAKE)])
+    @handles(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=HandledBy.LEADER, requires=[on_topic(MAKE)])
     async def create_static(self, connection: Connection, command: Command) -> None:
         """Create or update a static topic as an ordinary topic.
 
@@ -101,14 +101,14 @@ class TopicProcessor:
         else:
             connection.reply(command)
 
-    @handles(Code.UPDATE_AND_CREATE_TOPICS, at=HandledBy.LEADER, needs=[TOPICS_IN_BODY])
+    @handles(Code.UPDATE_AND_CREATE_TOPICS, at=HandledBy.LEADER, requires=[TOPICS_IN_BODY])
     async def create_many(self, connection: Connection, command: Command) -> None:
         """Create or update several topics. If any is invalid, change none."""
         await self._put([self._checked(_to_header(c)) for c in decode_topic_configs(command.body)])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @handles(Code.DELETE_TOPIC_IN_BROKER, at=HandledBy.LEADER, needs=[on_topic(DELETE)])
+    @handles(Code.DELETE_TOPIC_IN_BROKER, at=HandledBy.LEADER, requires=[on_topic(DELETE)])
     async def delete(self, connection: Connection, command: Command) -> None:
         """Delete a topic with its messages and offsets. Succeed if it does not exist."""
         name = command.header(DeleteTopicHeader).topic
@@ -117,7 +117,9 @@ class TopicProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    @handles(Code.DELETE_TOPIC_IN_BROKER_LIST, at=HandledBy.LEADER, needs=[DELETED_TOPICS_IN_BODY])
+    @handles(
+        Code.DELETE_TOPIC_IN_BROKER_LIST, at=HandledBy.LEADER, requires=[DELETED_TOPICS_IN_BODY]
+    )
     async def delete_many(self, connection: Connection, command: Command) -> None:
         """Delete several topics. If any name is invalid, delete none."""
         topics = decode_deleted_topics(command.body)
@@ -142,7 +144,7 @@ class TopicProcessor:
             await self._context.raft.submit(commands.encode_delete_topic(name))
             logger.info("topic deleted: topic=%s", name)
 
-    @handles(Code.GET_TOPIC_CONFIG, at=HandledBy.HERE_THEN_LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_TOPIC_CONFIG, at=HandledBy.HERE_THEN_LEADER, requires=[on_topic(USE)])
     async def config(self, connection: Connection, command: Command) -> None:
         """Respond with one topic's configuration.
 
@@ -160,7 +162,7 @@ class TopicProcessor:
     @handles(
         Code.GET_ALL_TOPIC_CONFIG,
         at=HandledBy.HERE,
-        needs=[
+        requires=[
             checks(
                 "Pub or Sub or Get on any topic, or Get on the cluster; lists what the user may see"
             )
@@ -179,7 +181,7 @@ class TopicProcessor:
         body = encode_topic_table(TopicTable(topics=topics, data_version=version))
         connection.reply(command, 0, {"totalTopicNum": str(len(topics))}, body=body)
 
-    @handles(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, at=HandledBy.HERE, needs=[ANY_USER])
+    @handles(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, at=HandledBy.HERE, requires=[ANY_USER])
     def system_topics(self, connection: Connection, command: Command) -> None:
         """Respond with the names of the system topics."""
         config = self._context.config
@@ -188,7 +190,7 @@ class TopicProcessor:
         )
         connection.reply(command, body=encode_topic_list(listed))
 
-    @handles(Code.GET_TOPIC_STATS_INFO, at=HandledBy.LEADER, needs=[on_topic(USE)])
+    @handles(Code.GET_TOPIC_STATS_INFO, at=HandledBy.LEADER, requires=[on_topic(USE)])
     def stats(self, connection: Connection, command: Command) -> None:
         """Respond with the offset range and latest store time of each queue of a topic."""
         topic = self._topic(command.header(GetTopicStatsHeader).topic)
@@ -209,7 +211,7 @@ class TopicProcessor:
     @handles(
         Code.QUERY_TOPIC_CONSUME_BY_WHO,
         at=HandledBy.HERE,
-        needs=[on_topic(USE), checks("lists the groups that the user may see")],
+        requires=[on_topic(USE), checks("lists the groups that the user may see")],
     )
     def consumers(self, connection: Connection, command: Command) -> None:
         """Respond with the consumer groups that subscribe to a topic or have offsets in it."""

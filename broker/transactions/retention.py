@@ -31,12 +31,12 @@ async def preserve_half_messages(context: BrokerContext, physical_offset: int) -
     if store.level < Level.SECOND_RELEASE:
         return
     start = 0
-    while halves := transactions_before(
+    while half_messages := transactions_before(
         store.rows, physical_offset, start=start, limit=_SCAN_BATCH_SIZE
     ):
         messages: list[tuple[int, bytes]] = []
         size_bytes = 0
-        for half_offset, half in halves:
+        for half_offset, half in half_messages:
             stored = None if kept_message(store.rows, half_offset) else _read(context, half)
             if stored is not None:
                 messages.append((half_offset, stored))

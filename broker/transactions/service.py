@@ -106,14 +106,14 @@ class TransactionService:
         self,
         context: BrokerContext,
         catalog: Catalog,
-        intake: MessageEncoder,
+        encoder: MessageEncoder,
         producers: Producers,
         *,
         store_host: bytes,
     ) -> None:
         self._context = context
         self._catalog = catalog
-        self._intake = intake
+        self._encoder = encoder
         self._producers = producers
         self._store_host = store_host
         self._config = context.config.transactions
@@ -161,12 +161,12 @@ class TransactionService:
         validate_group(group)  # it may come from the message's properties
         header.properties = properties
         header.sys_flag &= ~half_messages.TRANSACTION_BITS
-        intake = self._intake.encode(
+        encoder = self._encoder.encode(
             header, body, topic=HALF_TOPIC, queue_id=0, born_host=born_host, is_batch=False
         )
-        unique_key = intake.unique_key
+        unique_key = encoder.unique_key
         # Hide the message from key queries. Index it only to deduplicate retries.
-        message = self._intake.hidden(intake.single, HALF_MARK + unique_key if once else "")
+        message = self._encoder.hidden(encoder.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
         attached = transaction_table.attached_open(group, immunity_ms)
 
@@ -273,7 +273,7 @@ class TransactionService:
             raise TopicNotFoundError(f"topic {name} of the transaction is gone")
         queue_id = queue_for(topic, queue_id)
         record, properties = half_messages.committed(half, queue_id, store_host=self._store_host)
-        message = self._intake.indexed(record, properties)
+        message = self._encoder.indexed(record, properties)
         attached = transaction_table.attached_end(half_offset, Outcome.COMMITTED)
         began_s = self._context.clock.monotonic()
         await self._propose_end(
@@ -449,7 +449,7 @@ class TransactionService:
             message, GIVEN_UP_TOPIC, store_host=self._store_host
         )
         attached = transaction_table.attached_end(half_offset, Outcome.GIVEN_UP)
-        encoded = self._intake.indexed(record, properties)
+        encoded = self._encoder.indexed(record, properties)
         await self._propose_end(
             half_offset,
             lambda done: self._context.appender.append(
@@ -507,7 +507,7 @@ class TransactionProcessor:
     @handles(
         Code.END_TRANSACTION,
         at=HandledBy.LEADER,
-        needs=[checks("Pub on the transaction's own topic; if another user began it, also Sub")],
+        requires=[checks("Pub on the transaction's own topic; if another user began it, also Sub")],
     )
     async def end(self, connection: Connection, command: Command) -> None:
         """Commit or roll back a transaction. The state "unknown" changes nothing.

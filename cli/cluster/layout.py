@@ -113,7 +113,7 @@ class Layout:
     @property
     def nameserver_addresses(self) -> str:
         """The nameserver addresses, as `host:port;host:port`."""
-        return ";".join(place.address for place in self.nameservers)
+        return ";".join(entry.address for entry in self.nameservers)
 
     def replicas(self) -> Iterator[tuple[GroupLayout, ReplicaLayout]]:
         """Yield every replica with its broker group."""
@@ -264,7 +264,7 @@ def next_port(layout: LocalLayout, count_: int) -> int:
     Raises:
         UsageError: Too few ports are left.
     """
-    used = [place.address for place in layout.nameservers]
+    used = [entry.address for entry in layout.nameservers]
     used += [address for _, r in layout.replicas() for address in (r.address, r.raft_address)]
     ports = [int(address.rpartition(":")[2]) for address in used]
     port = 1 + max(ports + [r.grpc_port for _, r in layout.replicas() if r.grpc_port])

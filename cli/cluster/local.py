@@ -72,9 +72,9 @@ def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]
     """
     try:
         make_folder(directory)
-        place = directory / LOCK_NAME
-        handle = os.open(place, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
-        make_private([place, layout_path(directory)])
+        lock_path = directory / LOCK_NAME
+        handle = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+        make_private([lock_path, layout_path(directory)])
     except OSError as error:
         raise CommandError(f"cannot write {directory}: {error.strerror}") from error
     try:
@@ -221,10 +221,10 @@ class LocalCluster:
         """
         with locked(self.directory, self._clock):
             self._follow()
-            layout, place = with_replica(self.layout, group)
-            save_layout(self.directory, layout, new_replicas=[place.id])
+            layout, entry = with_replica(self.layout, group)
+            save_layout(self.directory, layout, new_replicas=[entry.id])
             self.layout = layout
-        return place
+        return entry
 
     def drop_replica(self, name: str) -> None:
         """Remove a stopped replica from the layout. Its directory is kept."""
@@ -317,8 +317,8 @@ class LocalCluster:
     def plans(self) -> list[ProcessPlan]:
         """Return the launch specification of each process, nameservers first."""
         plans = [
-            nameserver_process(self.directory / place.id, place.address)
-            for place in self.layout.nameservers
+            nameserver_process(self.directory / entry.id, entry.address)
+            for entry in self.layout.nameservers
         ]
         for _, replica in self.layout.replicas():
             home = self.directory / replica.id
@@ -334,7 +334,7 @@ class LocalCluster:
         targets = replica_targets(
             self.layout, lambda name: self._supervisor.running_pid(plans[name])
         )
-        addresses = [place.address for place in self.layout.nameservers]
+        addresses = [entry.address for entry in self.layout.nameservers]
         return query_cluster(addresses, targets, timeout_s=timeout_s)
 
     def leader(self, group: str | None = None) -> str | None:

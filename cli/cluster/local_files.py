@@ -59,8 +59,8 @@ def save_layout(
         raise UsageError(f"{directory} {text}") from None
     try:
         make_folder(directory)
-        for place in layout.nameservers:
-            make_folder(directory / place.id)
+        for entry in layout.nameservers:
+            make_folder(directory / entry.id)
         if new_replicas is None:
             new_replicas = [replica.id for _, replica in layout.replicas()]
         for group, replica in layout.replicas():
@@ -189,11 +189,11 @@ def load_layout(directory: Path) -> LocalLayout | None:
         return LocalLayout(
             cluster_name=content["cluster_name"],
             spec=ClusterSpec(**content["spec"]),
-            nameservers=tuple(NameserverLayout(**place) for place in content["nameservers"]),
+            nameservers=tuple(NameserverLayout(**entry) for entry in content["nameservers"]),
             groups=tuple(
                 GroupLayout(
                     name=group["name"],
-                    replicas=tuple(ReplicaLayout(**place) for place in group["replicas"]),
+                    replicas=tuple(ReplicaLayout(**entry) for entry in group["replicas"]),
                 )
                 for group in content["groups"]
             ),
@@ -222,10 +222,10 @@ def broker_settings(
         "listen_host": HOST,
         **({"grpc_port": replica.grpc_port} if replica.grpc_port else {}),
         **({"shared_address": shared_address} if shared_address else {}),
-        "nameservers": [place.address for place in layout.nameservers],
+        "nameservers": [entry.address for entry in layout.nameservers],
         "replicas": [
-            {"id": place.id, "address": place.address, "raft_address": place.raft_address}
-            for place in group.replicas
+            {"id": entry.id, "address": entry.address, "raft_address": entry.raft_address}
+            for entry in group.replicas
         ],
     }
     return {**settings, **layout.spec.settings}

@@ -267,14 +267,14 @@ class LocalMembers:
         """
         find_group(self._cluster.layout, group)
         self._configuration(group)  # fail before changing the layout if there is no leader
-        place = self._cluster.plan_replica(group)
+        entry = self._cluster.plan_replica(group)
         try:
-            self._join(group, place.id, timeout_s)
+            self._join(group, entry.id, timeout_s)
         except DLedgerError:
-            if read_joining(self._cluster.directory / place.id) is None:
-                self._cluster.drop_replica(place.id)
+            if read_joining(self._cluster.directory / entry.id) is None:
+                self._cluster.drop_replica(entry.id)
             raise
-        return place.id
+        return entry.id
 
     def remove(self, name: str) -> None:
         """Remove a replica from its broker group and the layout, and stop its process.
@@ -314,11 +314,11 @@ class LocalMembers:
 
     def _join(self, group: str, name: str, timeout_s: float) -> None:
         cluster = self._cluster
-        place = next(found for _, found in cluster.layout.replicas() if found.id == name)
+        entry = next(found for _, found in cluster.layout.replicas() if found.id == name)
         with Admin(nameserver=cluster.nameserver) as admin:
             members = GroupMembers(admin, group, self._report)
             directory = cluster.directory / name
-            member = members.join(name, place.address, place.raft_address, directory)
+            member = members.join(name, entry.address, entry.raft_address, directory)
             cluster.start_one(name)
             self._report(f"{name} started")
             members.wait_voter(member, timeout_s, lambda: cluster.failures().get(name))

@@ -112,8 +112,8 @@ def make_plan(spec: PlanSpec) -> dict[str, Any]:
         "data_directory": spec.data_directory,
         **({"nameserver_access": "reads"} if "access" in spec.settings else {}),
         "nameservers": [
-            asdict(place)
-            for place in nameserver_layouts(nameservers, [DEFAULT_PORT_BASE] * len(nameservers))
+            asdict(entry)
+            for entry in nameserver_layouts(nameservers, [DEFAULT_PORT_BASE] * len(nameservers))
         ],
         "groups": list(_groups(hosts, groups, replicas)),
         **({"broker": dict(spec.settings)} if spec.settings else {}),
@@ -121,16 +121,16 @@ def make_plan(spec: PlanSpec) -> dict[str, Any]:
 
 
 def _nameservers(spec: PlanSpec) -> Sequence[str]:
-    places = spec.nameserver_hosts or spec.hosts
+    hosts = spec.nameserver_hosts or spec.hosts
     count = spec.nameservers
     if count is None:
-        count = len(places) if spec.nameserver_hosts else min(3, len(places))
-    most = min(NAMESERVERS_MAX, len(places))
+        count = len(hosts) if spec.nameserver_hosts else min(3, len(hosts))
+    most = min(NAMESERVERS_MAX, len(hosts))
     if not 1 <= count <= most:
         raise UsageError(
             f"--nameservers must be from 1 to {most} (at most one per host), not {count}"
         )
-    return places[:count]
+    return hosts[:count]
 
 
 def plan_text(plan: Mapping[str, Any]) -> str:
@@ -233,8 +233,8 @@ def _group(
     for member in decode_group_configuration(bytes(response.body)).members:
         texts = own.get(member.id, {})
         mine = {key: text for key, text in texts.items() if shared.get(key) != text}
-        place = {"id": member.id, "address": member.address, "raft_address": member.raft_address}
-        replicas.append({**place, **_typed(mine)})
+        entry = {"id": member.id, "address": member.address, "raft_address": member.raft_address}
+        replicas.append({**entry, **_typed(mine)})
     return {"broker_name": group.name, **_typed(shared), "replicas": replicas}
 
 

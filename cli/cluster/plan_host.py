@@ -65,24 +65,24 @@ def select_entry(entries: Sequence[Entry], name: str | None, option: str) -> Ent
     Raises:
         UsageError: There is not exactly one match.
     """
-    ids = ", ".join(place.id for place in entries) or "none"
+    ids = ", ".join(entry.id for entry in entries) or "none"
     if name is not None:
-        for place in entries:
-            if place.id == name:
-                return place
+        for entry in entries:
+            if entry.id == name:
+                return entry
         raise UsageError(f"{option} {name} is not in the plan, which has {ids}")
-    here = own_hosts([place.host for place in entries])
-    found = [place for place in entries if place.host in here]
+    here = own_hosts([entry.host for entry in entries])
+    found = [entry for entry in entries if entry.host in here]
     if len(found) != 1:
         what = f"{len(found)} of them are" if found else "none of them is"
         raise UsageError(f"choose one with {option}: {ids}; {what} on this host")
     return found[0]
 
 
-def listen_address(place: NameserverEntry) -> str:
+def listen_address(entry: NameserverEntry) -> str:
     """Return the address that a nameserver on this machine binds."""
-    port = (split_address(place.address) or ("", 0))[1]
-    return join_address(listen_host(place.host), port)
+    port = (split_address(entry.address) or ("", 0))[1]
+    return join_address(listen_host(entry.host), port)
 
 
 def tls_options(plan: ClusterPlan) -> list[str]:
@@ -113,9 +113,9 @@ def planned_processes(
         data: The directory that has a subdirectory for each process.
     """
     processes = [
-        nameserver_process(data / place.id, listen_address(place), tls_options(plan))
-        for place in plan.nameservers
-        if place.host in hosts
+        nameserver_process(data / entry.id, listen_address(entry), tls_options(plan))
+        for entry in plan.nameservers
+        if entry.host in hosts
     ]
     for replica in plan.replicas():
         if replica.host in hosts:
@@ -325,21 +325,21 @@ def join_planned(
     entries = [each for each in plan.replicas() if group in (None, each.broker_name)]
     if not entries:
         raise UsageError(f"{path} has no broker group {group}")
-    place = select_entry(entries, name, "REPLICA")
-    settings = plan.config(place)
-    runner = _Runner(path, plan, place.id, place.host)
+    entry = select_entry(entries, name, "REPLICA")
+    settings = plan.config(entry)
+    runner = _Runner(path, plan, entry.id, entry.host)
     runner.check_user(plan.data_directory)
     with Admin(nameserver=plan.nameserver_addresses) as admin:
-        members = GroupMembers(admin, place.broker_name, report)
-        members.check_majority_without(place.id)
+        members = GroupMembers(admin, entry.broker_name, report)
+        members.check_majority_without(entry.id)
         runner.stop()
         _create_data_root(plan.data_directory)
         own = settings.replica
         member = members.join(own.id, own.address, own.raft_address, settings.data_directory)
         runner.start()
-        report(f"{place.id} started")
+        report(f"{entry.id} started")
         members.wait_voter(member, timeout_s, runner.why_down)
-    return place.id
+    return entry.id
 
 
 class _Runner:

@@ -59,12 +59,12 @@ def call(
     Raises:
         NotAdmittedError: The TLS handshake failed because either side rejected a certificate.
     """
-    place = split_address(address)
-    if place is None:
+    host_port = split_address(address)
+    if host_port is None:
         return None
     decoder = FrameDecoder(FRAME_BYTES_MAX)
     try:
-        with _connect(place, timeout_s) as connection:
+        with _connect(host_port, timeout_s) as connection:
             connection.sendall(encode_request(code, 1, _signed(ext, body), body))
             while (frame := decoder.next_frame()) is None:
                 data = connection.recv(_READ_BYTES)
@@ -73,7 +73,7 @@ def call(
                 decoder.receive_data(data)
             return decode_command(frame)
     except ssl.SSLError as error:
-        failure = explain(error, place[0])
+        failure = explain(error, host_port[0])
         if failure.cause in TRANSIENT_CAUSES:
             return None
         raise NotAdmittedError(f"cannot connect to {address}: it {failure}") from error
@@ -90,19 +90,19 @@ def _signed(ext: Mapping[str, object] | None, body: bytes) -> Mapping[str, objec
     return fields
 
 
-def _connect(place: tuple[str, int], timeout_s: float) -> socket.socket:
+def _connect(host_port: tuple[str, int], timeout_s: float) -> socket.socket:
     """Connect with TLS or in plain text, according to `DLEDGER_TLS`."""
-    connection = _open(*place, timeout_s)
+    connection = _open(*host_port, timeout_s)
     tls = client_tls()
     if tls is None:
         return connection
     try:
-        return client_context(tls).wrap_socket(connection, server_hostname=place[0])
+        return client_context(tls).wrap_socket(connection, server_hostname=host_port[0])
     except ssl.SSLError as error:
         connection.close()
-        if not tls.plain_too or explain(error, place[0]).cause not in NO_CERTIFICATE_YET:
+        if not tls.plain_too or explain(error, host_port[0]).cause not in NO_CERTIFICATE_YET:
             raise
-        return _open(*place, timeout_s)
+        return _open(*host_port, timeout_s)
     except BaseException:
         connection.close()
         raise

@@ -32,10 +32,10 @@ def wait_ready(
     for replica in replicas:
         reported, wanted = "", None
         while True:
-            table, refusal = probe.try_broker_runtime(replica.address)
+            table, denial = probe.try_broker_runtime(replica.address)
             if wanted is None:
                 wanted = _committed(table or {})
-            reason = refusal or _reason(table or {}, wanted)
+            reason = denial or _reason(table or {}, wanted)
             if not reason:
                 break
             if time.monotonic() >= deadline:

@@ -146,9 +146,9 @@ def query_cluster(
         servers = [pool.submit(_is_alive, address, timeout_s) for address in nameservers]
         futures = [pool.submit(query_replica, target, timeout_s) for target in replicas]
         answers = [future.result() for future in futures]
-        refusals = [replica.refusal for replica in answers if replica.refusal]
-        if refusals and not any(replica.answers for replica in answers):
-            raise CommandError(refusals[0])
+        denials = [replica.refusal for replica in answers if replica.refusal]
+        if denials and not any(replica.answers for replica in answers):
+            raise CommandError(denials[0])
         return ClusterStatus(
             nameservers=tuple(
                 NameserverStatus(address=address, alive=future.result())
@@ -236,9 +236,9 @@ def check_majorities(layout: Layout, failures: Mapping[str, str]) -> None:
     Raises:
         StartError: Too many processes exited. The message is one of the descriptions.
     """
-    for place in layout.nameservers:
-        if place.id in failures:
-            raise StartError(failures[place.id])
+    for entry in layout.nameservers:
+        if entry.id in failures:
+            raise StartError(failures[entry.id])
     for group in layout.groups:
         gone = [replica.id for replica in group.replicas if replica.id in failures]
         if 2 * len(gone) >= len(group.replicas):
@@ -251,21 +251,21 @@ def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[Repl
     Raises:
         NotAdmittedError, NotPermittedError: No nameserver returned a list and one denied access.
     """
-    refusal: DLedgerError | None = None
+    denial: DLedgerError | None = None
     for address in nameservers:
         try:
             found = probe.cluster_addresses(address, timeout_s=timeout_s)
         except probe.AUTH_ERRORS as error:
-            refusal = error
+            denial = error
             continue
         if found is not None:
             return [
-                ReplicaTarget(group=name, id=place, address=place, raft_address="", pid=None)
+                ReplicaTarget(group=name, id=address, address=address, raft_address="", pid=None)
                 for name in sorted(found)
-                for place in sorted(found[name].values())
+                for address in sorted(found[name].values())
             ]
-    if refusal is not None:
-        raise refusal
+    if denial is not None:
+        raise denial
     return []
 
 
@@ -302,8 +302,8 @@ def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
     ]
     if informed.serving:
         # A plan may still list a removed replica or a replica's previous address.
-        places = set(informed.members.values())
-        replicas = [r for r in replicas if r.answers or r.refusal or r.address in places]
+        addresses = set(informed.members.values())
+        replicas = [r for r in replicas if r.answers or r.refusal or r.address in addresses]
     known = {replica.id for replica in replicas}
     replicas += [
         query_replica(

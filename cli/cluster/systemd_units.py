@@ -113,8 +113,8 @@ def unit_files(settings: UnitSettings) -> dict[str, str]:
     """Return the unit templates by file name."""
     state = ""
     if has_state_directory(settings.data):
-        place = settings.data.relative_to(STATE_ROOT)
-        state = f"StateDirectory={place}\nStateDirectoryMode=0750\n"
+        relative = settings.data.relative_to(STATE_ROOT)
+        state = f"StateDirectory={relative}\nStateDirectoryMode=0750\n"
     common = _COMMON.format(
         user=settings.user, state=state, files=FILES_MAX, writable=_writable(settings)
     )
@@ -133,8 +133,8 @@ def unit_files(settings: UnitSettings) -> dict[str, str]:
 def _writable(settings: UnitSettings) -> str:
     """Return the `ReadWritePaths=` line for directories that systemd does not create."""
     own = [] if has_state_directory(settings.data) else [settings.data]
-    places = [_present(path) for path in (*own, *settings.folders)]
-    wanted = " ".join(f"-{path}" for path in dict.fromkeys(places))
+    paths = [_present(path) for path in (*own, *settings.folders)]
+    wanted = " ".join(f"-{path}" for path in dict.fromkeys(paths))
     return f"ReadWritePaths={wanted}\n" if wanted else ""
 
 

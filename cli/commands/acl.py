@@ -109,8 +109,8 @@ def _need(why: str) -> RequiredPermission | None:
     if match is None:
         return None
     try:
-        said = match["actions"]
-        actions = tuple(Action(text) for text in said.split(" or ")) if said else _ANY
+        listed = match["actions"]
+        actions = tuple(Action(text) for text in listed.split(" or ")) if listed else _ANY
         return RequiredPermission(Kind(match["kind"]), match["name"], actions)
     except ValueError:
         return None
@@ -332,8 +332,8 @@ def _own_logs() -> list[Path]:
     for folder in folders:
         found.update(folder.glob(f"*/{FILE_NAME}*"))
     if not found:
-        places = " or ".join(map(str, folders))
-        raise UsageError(f"no {FILE_NAME} below {places}; name the files")
+        searched = " or ".join(map(str, folders))
+        raise UsageError(f"no {FILE_NAME} below {searched}; name the files")
     return sorted(found)
 
 

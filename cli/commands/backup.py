@@ -208,7 +208,7 @@ def restore(
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
     """Return the runtime information of the broker group's responding replicas, by ID."""
-    tables = {place.id: probe.broker_runtime(place.address) for place in settings.replicas}
+    tables = {entry.id: probe.broker_runtime(entry.address) for entry in settings.replicas}
     for table in list(tables.values()):  # the settings do not list replicas that were added later
         for name, address in probe.member_addresses(table or {}).items():
             if tables.get(name) is None:
@@ -278,7 +278,7 @@ def _configs(
     """Yield the settings of the replicas that the options select."""
     from broker.config import load_broker_config
 
-    if sum(place is not None for place in (data, config, cluster)) > 1:
+    if sum(option is not None for option in (data, config, cluster)) > 1:
         raise UsageError("give one of --data, --config and --cluster")
     if config is not None:
         yield use_replica_credentials(load_broker_config(config))
@@ -287,22 +287,22 @@ def _configs(
         from cli.cluster.plan_host import select_entry
 
         planned = use_plan_credentials(read_plan(cluster.absolute()))
-        places = list(planned.replicas())
+        entries = list(planned.replicas())
         if replica is not None:
-            places = [select_entry(places, replica, "--replica")]
+            entries = [select_entry(entries, replica, "--replica")]
         else:
-            here = own_hosts([place.host for place in places])
-            places = [place for place in places if place.host in here]
-        if not places:
+            here = own_hosts([option.host for option in entries])
+            entries = [option for option in entries if option.host in here]
+        if not entries:
             raise UsageError(f"no replica of {cluster} is on this host; name one with --replica")
-        yield from (planned.config(place) for place in places)
+        yield from (planned.config(option) for option in entries)
     else:
         home = data or DEFAULT_DATA
         layout = load_layout(home)
         if layout is None:
             raise UsageError(f"{home} holds no cluster; see --data, --config and --cluster")
         yield from (
-            load_broker_config(home / place.id / "broker.toml") for _, place in layout.replicas()
+            load_broker_config(home / entry.id / "broker.toml") for _, entry in layout.replicas()
         )
 
 

@@ -101,7 +101,7 @@ def run_cases(cases: list[str], load: Load) -> list[Figures]:
     run: dict[str, Callable[[Load], Awaitable[Figures]]] = {
         "send": loads.send,
         "batch": loads.send_batches,
-        "latency": loads.send_in_turn,
+        "latency": loads.send_sequentially,
         "paced": loads.send_paced,
         "end-to-end": loads.end_to_end,
         "read": loads.read_backlog,

@@ -158,8 +158,8 @@ def _transfer_away(
     """
     deadline = time.monotonic() + TRANSFER_TIMEOUT_S
     while True:
-        places = discover(nameserver_list(nameserver))
-        status = query_cluster([], [place for place in places if place.group == group])
+        targets = discover(nameserver_list(nameserver))
+        status = query_cluster([], [target for target in targets if target.group == group])
         leader = next((found.leader for found in status.groups), None)
         if leader != replica:
             return leader

@@ -308,9 +308,9 @@ def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan
     if hosts is not None:
         path = _ensure_plan(path or Path(PLAN_NAME), hosts)
     if path is None:
-        places = " nor ".join(str(place) for place in PLAN_PATHS)
+        searched = " nor ".join(str(candidate) for candidate in PLAN_PATHS)
         raise UsageError(
-            f"there is neither {places}: make a plan with `dledger cluster init --hosts A,B,C`, "
+            f"there is neither {searched}: make a plan with `dledger cluster init --hosts A,B,C`, "
             "or name one with --cluster"
         )
     return path.absolute(), use_plan_credentials(read_plan(path))

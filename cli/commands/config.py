@@ -63,7 +63,7 @@ def show(
     """
     from broker.config import parse_address
 
-    if sum(place is not None for place in (config, address, cluster)) > 1:
+    if sum(option is not None for option in (config, address, cluster)) > 1:
         raise UsageError("--config, --cluster and --address exclude one another")
     if cluster is not None:
         found = _from_plan(cluster)
@@ -73,25 +73,25 @@ def show(
         parse_address(address, "--address")
         found = {address: _from_replica(address)}
     else:
-        found = {place: _from_replica(place) for place in _leaders(nameserver)}
+        found = {target: _from_replica(target) for target in _leaders(nameserver)}
     defaults = _defaults()
     shown = {
-        place: {
+        target: {
             name: value
             for name, value in settings.items()
             if not changed or (name not in _IDENTITY and defaults.get(name) != value)
         }
-        for place, settings in found.items()
+        for target, settings in found.items()
     }
     if json_output:
         print_json(shown)
         return
-    for place, settings in shown.items():
+    for target, settings in shown.items():
         rows = [
             [name, value, "" if defaults.get(name) == value else defaults.get(name, "")]
             for name, value in settings.items()
         ]
-        print_table(["setting", "value", "default, if another"], rows, title=place)
+        print_table(["setting", "value", "default, if another"], rows, title=target)
 
 
 @app.command("set")
@@ -133,14 +133,14 @@ def set_(
             raise UsageError(
                 "--cluster changes all replicas of the plan: edit the file to change only some"
             )
-        places = change_plan(cluster, changes)
+        addresses = change_plan(cluster, changes)
         text = f"{cluster} was changed: restart the replicas one at a time"
     else:
-        places = [address] if address else _leaders(nameserver, group, changes=True)
-        _change_all(places, changes)
-        text = f"changed at {', '.join(places)}"
+        addresses = [address] if address else _leaders(nameserver, group, changes=True)
+        _change_all(addresses, changes)
+        text = f"changed at {', '.join(addresses)}"
     if json_output:
-        print_json({"changed": places, "settings": changes})
+        print_json({"changed": addresses, "settings": changes})
     else:
         print_line(text)
 
@@ -155,20 +155,20 @@ def _setting(text: str) -> tuple[str, str]:
     return name.strip(), value.strip()
 
 
-def _change_all(places: Sequence[str], changes: Mapping[str, str]) -> None:
+def _change_all(addresses: Sequence[str], changes: Mapping[str, str]) -> None:
     """Apply settings to the replicas in order.
 
     Raises:
         CommandError: A replica rejected the change or did not respond. The message names the
             replicas already changed.
     """
-    for count, place in enumerate(places):
+    for count, target in enumerate(addresses):
         try:
-            _change(place, changes)
+            _change(target, changes)
         except CommandError as error:
             if not count:
                 raise
-            text = f"{error}; already changed at {', '.join(places[:count])}"
+            text = f"{error}; already changed at {', '.join(addresses[:count])}"
             raise CommandError(text, ExitCode.UNKNOWN) from error
 
 

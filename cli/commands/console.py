@@ -79,7 +79,7 @@ def console(
         raise CommandError(MISSING) from error
     server = ConsoleServer(
         Cluster(nameservers=addresses, planned=planned),
-        place=host_port,
+        host_port=host_port,
         hosts=hosts,
         certificate=tls,
         needs_users=not _is_loopback(host_port[0]),

@@ -206,9 +206,9 @@ async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Even
             await idle.update(now, is_over=delivery is not None)
             if delivery is not None:
                 output.write(delivery.message, partial(deliveries.finish, delivery))
-            elif consumer.reader.refusal is not None:
+            elif consumer.reader.last_denial is not None:
                 output.flush()
-                raise consumer.reader.refusal
+                raise consumer.reader.last_denial
             elif idle.seconds >= timeout_s:
                 break
             elif not idle.is_assigned and now - began >= timeout_s:

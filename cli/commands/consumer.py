@@ -255,9 +255,9 @@ def parse_target(text: str, *, has_queue: bool) -> ConsumeFrom | int | Offset:
     """
     from dledger.model import ConsumeFrom
 
-    places = {"earliest": ConsumeFrom.EARLIEST, "latest": ConsumeFrom.LATEST}
-    if text in places:
-        return places[text]
+    positions = {"earliest": ConsumeFrom.EARLIEST, "latest": ConsumeFrom.LATEST}
+    if text in positions:
+        return positions[text]
     number = text.removesuffix("ms")
     if number.isascii() and number.isdigit() and len(number) < 19:
         if number != text:

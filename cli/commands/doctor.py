@@ -41,9 +41,9 @@ def doctor(
     planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
     found = asyncio.run(_run_checks(addresses, planned))
     if not found.has_routes:
-        raise CommandError(found.refusal or f"no nameserver answers at {';'.join(addresses)}")
-    if found.refusal:
-        raise CommandError(found.refusal)
+        raise CommandError(found.denial or f"no nameserver answers at {';'.join(addresses)}")
+    if found.denial:
+        raise CommandError(found.denial)
     findings = found.findings()
     if json_output:
         print_json(

@@ -149,9 +149,9 @@ def explain(
         explained = await admin.inspector().explain(message_id, topic)
         outcomes: dict[str, str] = {}
         for view in explained.groups:
-            standing = await admin.waiting().standing(view.group)
-            reason = Reasons(standing).of_message(explained.message, view)
-            outcomes[view.group] = reason.say(moment)
+            status = await admin.waiting().standing(view.group)
+            reason = Reasons(status).of_message(explained.message, view)
+            outcomes[view.group] = reason.to_text(moment)
         return explained, outcomes
 
     found, outcomes = run_admin(nameserver, operation)
@@ -356,15 +356,15 @@ def waiting(
     async def operation(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo]]:
         inquiry = admin.waiting()
         timers = (await inquiry.timers(topic, count_max=count)).found.values()
-        halves = (await inquiry.halves()).found.values()
+        half_messages = (await inquiry.halves()).found.values()
         return (
             sorted((t for each in timers for t in each.timers), key=lambda t: t.deliver_ms),
-            [half for each in halves for half in each.halves if topic in ("", half.topic)],
+            [half for each in half_messages for half in each.halves if topic in ("", half.topic)],
         )
 
-    timers, halves = run_admin(nameserver, operation)
+    timers, half_messages = run_admin(nameserver, operation)
     if json_output:
-        print_json(msgspec.to_builtins({"timers": timers, "transactions": halves}))
+        print_json(msgspec.to_builtins({"timers": timers, "transactions": half_messages}))
         return
     print_table(
         ["message", "goes to", "at", "failures"],
@@ -378,7 +378,7 @@ def waiting(
         ["message", "goes to", "opened", "producer group", "asked about"],
         [
             [h.keys or h.unique_key, h.topic, moment(h.stored_ms), h.producer_group, h.checks]
-            for h in halves[:count]
+            for h in half_messages[:count]
         ],
         title="open transactions",
     )

@@ -127,7 +127,7 @@ def produce(
     unknown. After Ctrl-C or SIGTERM it still sends the lines it has read; a second signal exits
     immediately.
     """
-    if sum(place is not None for place in (queue, shard_key, priority)) > 1:
+    if sum(option is not None for option in (queue, shard_key, priority)) > 1:
         raise UsageError("give one of --queue, --shard-key and --priority")
     if format_ not in ("raw", "json"):
         raise UsageError(f"--format must be raw or json, not {format_}")

@@ -111,16 +111,16 @@ def _changes(messages: str | None, size: str | None) -> dict[str, str | None]:
 
 def _print_quotas(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
     shown = {
-        place: {
+        broker_group: {
             "messages_per_second": quotas.get(MESSAGES),
             "bytes_per_second": quotas.get(BYTES),
         }
-        for place, attributes in found.items()
+        for broker_group, attributes in found.items()
         for quotas in (parse_quotas(attributes),)
     }
     if json_output:
         print_json(shown)
         return
-    for place, quotas in shown.items():
+    for broker_group, quotas in shown.items():
         parts = [f"{value:,g} {name.replace('_', ' ')}" for name, value in quotas.items() if value]
-        print_line(f"{place}: {', '.join(parts) or 'no quota'}")
+        print_line(f"{broker_group}: {', '.join(parts) or 'no quota'}")

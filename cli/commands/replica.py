@@ -130,11 +130,11 @@ def wait(
     """
     from cli.cluster.readiness import wait_ready
 
-    places = [each for each in _local_replicas(cluster, data) if replica in (None, each.id)]
-    if not places:
+    targets = [each for each in _local_replicas(cluster, data) if replica in (None, each.id)]
+    if not targets:
         raise UsageError(f"no replica {replica or ''} is on this host".replace("  ", " "))
-    wait_ready(places, timeout, print_notice)
-    names = [place.id for place in places]
+    wait_ready(targets, timeout, print_notice)
+    names = [entry.id for entry in targets]
     if json_output:
         print_json({"ready": names})
     else:
@@ -150,7 +150,7 @@ def _local_replicas(cluster: Path | None, data: Path) -> list[ReplicaTarget]:
 
     _, plan = load(cluster)
     here = hosts_here(plan, None)
-    own = {place.id for place in plan.replicas() if place.host in here}
+    own = {entry.id for entry in plan.replicas() if entry.host in here}
     return [replica for replica in replica_targets(plan_layout(plan)) if replica.id in own]
 
 
@@ -186,9 +186,9 @@ def _prepare(
     from cli.cluster.plan_host import select_entry
 
     path, plan = load(cluster)
-    place = select_entry(list(plan.replicas()), replica, "REPLICA")
+    entry = select_entry(list(plan.replicas()), replica, "REPLICA")
     start = "it can start now"
-    _join_again(plan.config(place), str(path), start, nameserver, json_output=json_output)
+    _join_again(plan.config(entry), str(path), start, nameserver, json_output=json_output)
 
 
 def _join_again(
@@ -198,22 +198,22 @@ def _join_again(
     from dledger.client.sync.admin import Admin
 
     settings = use_replica_credentials(settings)
-    place = settings.replica
+    entry = settings.replica
     directory = settings.data_directory
-    table = probe.broker_runtime(place.address) or {}
-    if table.get("replicaId") == place.id:
-        raise CommandError(f"{place.id} runs (pid {table.get('pid')}); stop it first")
+    table = probe.broker_runtime(entry.address) or {}
+    if table.get("replicaId") == entry.id:
+        raise CommandError(f"{entry.id} runs (pid {table.get('pid')}); stop it first")
     addresses = nameserver or ";".join(settings.nameservers) or nameservers(None)
     with Admin(nameserver=addresses) as admin:
         members = GroupMembers(admin, settings.broker_name, print_notice)
-        is_member = members.configuration().member(place.id) is not None
+        is_member = members.configuration().member(entry.id) is not None
         if is_member and not directory.is_absolute() and not directory.exists():
             raise UsageError(
                 f"{source} names the data directory {directory}, which is not in {Path.cwd()}; "
-                f"run this where {place.id} is started"
+                f"run this where {entry.id} is started"
             )
-        member = members.join(place.id, place.address, place.raft_address, directory)
+        member = members.join(entry.id, entry.address, entry.raft_address, directory)
     if json_output:
-        print_json({"replica": place.id, "incarnation": member.incarnation})
+        print_json({"replica": entry.id, "incarnation": member.incarnation})
     else:
-        print_line(f"{place.id} is prepared; {start}")
+        print_line(f"{entry.id} is prepared; {start}")

@@ -54,7 +54,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
                     "behind": queue.offset_max - at,
                     "oldest_unconsumed_s": age_ms / 1000,
                     "state": cause.state.value,
-                    "cause": cause.say(moment),
+                    "cause": cause.to_text(moment),
                 }
             )
     timers = [timer for each in standing.retries.found.values() for timer in each.timers]
@@ -66,7 +66,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
         print_json({"group": group, "queues": rows, "retries": waiting})
         return
     for timer in timers:
-        when = reasons.of_retry(timer).say(moment)
+        when = reasons.of_retry(timer).to_text(moment)
         print_line(escape_line(f"{timer.keys or timer.unique_key} {when}"))
     if not rows:
         print_line(f"nothing waits for {group}")

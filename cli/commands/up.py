@@ -116,13 +116,15 @@ def up(
 
     If the data directory already contains a cluster, only its stopped processes are started.
     """
-    asked = {
+    requested = {
         "groups": groups,
         "replicas": replicas,
         "nameservers": nameservers,
         "port_base": port_base,
     }
-    spec = _spec(data, {name: value for name, value in asked.items() if value is not None}, flush)
+    spec = _spec(
+        data, {name: value for name, value in requested.items() if value is not None}, flush
+    )
     began = time.monotonic()
     cluster = LocalCluster(data, spec)
     web_console = BackgroundConsole(cluster.directory)
@@ -204,15 +206,15 @@ def status(
 # --- private ------------------------------------------------------------------------------------
 
 
-def _spec(data: Path, asked: dict[str, int], flush: str | None) -> ClusterSpec:
+def _spec(data: Path, requested: dict[str, int], flush: str | None) -> ClusterSpec:
     """Return the cluster spec, rejecting options that contradict an existing cluster."""
     if flush not in (None, "sync", "async"):
         raise UsageError(f"--flush must be sync or async, not {flush}")
     existing = load_layout(data.resolve())
     settings: dict[str, Any] = {"store": {"flush": flush}} if flush else {}
     if existing is None:
-        return ClusterSpec(settings=settings, **asked)  # type: ignore[arg-type]
-    for name, value in asked.items():
+        return ClusterSpec(settings=settings, **requested)  # type: ignore[arg-type]
+    for name, value in requested.items():
         has = getattr(existing.spec, name)
         if has != value:
             option = "--broker-groups" if name == "groups" else "--" + name.replace("_", "-")
@@ -289,13 +291,13 @@ def stop_signals(detach: bool) -> Iterator[threading.Event]:
         yield stopping
         return
 
-    def ask(number: int, frame: FrameType | None) -> None:
+    def request_stop(number: int, frame: FrameType | None) -> None:
         if stopping.is_set():
             raise KeyboardInterrupt
         stopping.set()
 
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    previous = {number: signal.signal(number, ask) for number in numbers}
+    previous = {number: signal.signal(number, request_stop) for number in numbers}
     try:
         yield stopping
     finally:
@@ -354,14 +356,14 @@ def _query_status(data: Path, nameserver: str | None) -> ClusterStatus:
         return LocalCluster(data).status()
     addresses = nameserver_list(nameserver, data)
     planned = selected_plan(nameserver, data)
-    asked = discover(addresses)
+    targets = discover(addresses)
     if planned is not None:
         from cli.cluster.plan_host import plan_layout
 
         own = replica_targets(plan_layout(planned))
-        places = {replica.address for replica in own}
-        asked = own + [each for each in asked if each.address not in places]
-    current = with_members(with_remembered(query_cluster(addresses, asked)))
+        own_addresses = {replica.address for replica in own}
+        targets = own + [each for each in targets if each.address not in own_addresses]
+    current = with_members(with_remembered(query_cluster(addresses, targets)))
     if planned is None and not any(server.alive for server in current.nameservers):
         text = f"no nameserver answers at {';'.join(addresses)}"
         raise CommandError(text, ExitCode.FAILED)

@@ -92,7 +92,7 @@ class Observation:
         group: The name of the broker group.
         address: The address that was queried.
         table: The replica's runtime information, or None if the request failed.
-        refusal: The auth error, if the replica denied the request.
+        denial: The auth error, if the replica denied the request.
         sampled_ms: The local wall clock time halfway between request and response.
         round_trip_ms: The request's duration, which limits the accuracy of clock comparisons.
         settings: The settings that must match across the broker group, as strings.
@@ -102,7 +102,7 @@ class Observation:
     group: str
     address: str
     table: Mapping[str, str] | None
-    refusal: str = ""
+    denial: str = ""
     sampled_ms: float = 0.0
     round_trip_ms: float = 0.0
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -123,7 +123,7 @@ class Observation:
     @property
     def is_responding(self) -> bool:
         """Whether the replica responded, even if with an auth error."""
-        return self.table is not None or bool(self.refusal)
+        return self.table is not None or bool(self.denial)
 
     @property
     def serves(self) -> bool:
@@ -227,9 +227,9 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         # Without a spare voter, the next failure loses the quorum.
         level = Level.PROBLEM if available == needed else Level.WARNING
     yield Finding(check="quorum", level=level, text=text)
-    refused = [each for each in members if each.refusal]
+    refused = [each for each in members if each.denial]
     for each in refused:
-        text = f"{group}: {each.name} was not checked: {each.refusal}"
+        text = f"{group}: {each.name} was not checked: {each.denial}"
         yield Finding(check="rights", level=Level.WARNING, text=text)
     if leader is None and refused:
         text = f"{group}: unknown, since not all replicas could be checked"
@@ -259,8 +259,8 @@ def _learners(leader: Observation | None) -> set[str]:
     """Return the addresses of the non-voting members, according to the leader."""
     table = {} if leader is None else leader.table or {}
     names = set(table.get("raftLearners", "").split(";")) - {""}
-    places = (part.partition("=") for part in table.get("raftMembers", "").split(";"))
-    return {address for name, _, address in places if name in names}
+    entries = (part.partition("=") for part in table.get("raftMembers", "").split(";"))
+    return {address for name, _, address in entries if name in names}
 
 
 def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:

@@ -51,13 +51,13 @@ class ClusterStatus:
         return any(routes is not None for routes in self.nameservers.values())
 
     @property
-    def refusal(self) -> str:
+    def denial(self) -> str:
         """The auth error if all responding nameservers or replicas denied access, or ""."""
         if not self.has_routes:
             return next(iter(self.auth_errors.values()), "")
-        refusals = [each.refusal for each in self.replicas if each.refusal]
-        is_blind = bool(refusals) and all(each.table is None for each in self.replicas)
-        return refusals[0] if is_blind else ""
+        denials = [each.denial for each in self.replicas if each.denial]
+        is_blind = bool(denials) and all(each.table is None for each in self.replicas)
+        return denials[0] if is_blind else ""
 
     def findings(self) -> list[Finding]:
         """Run all checks and return their findings, including the passed checks."""
@@ -81,8 +81,8 @@ async def collect_status(
         nameservers: The nameservers' addresses.
         planned: The broker group of each replica address in the cluster plan.
     """
-    asked = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
-    responses = dict(zip(nameservers, asked, strict=True))
+    results = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
+    responses = dict(zip(nameservers, results, strict=True))
     known = {each: None if isinstance(a, str) else a for each, a in responses.items()}
     auth_errors = {
         each: response for each, response in responses.items() if isinstance(response, str)
@@ -151,17 +151,17 @@ async def _observe_all(
     remoting: RemotingClient, groups_by_address: dict[str, str]
 ) -> list[Observation]:
     """Query the given replicas and any further members that they report."""
-    asked: dict[str, Observation] = {}
-    while missing := {a: group for a, group in groups_by_address.items() if a not in asked}:
+    observed: dict[str, Observation] = {}
+    while missing := {a: group for a, group in groups_by_address.items() if a not in observed}:
         found = await asyncio.gather(*(_observe(remoting, g, a) for a, g in missing.items()))
         for observation in found:
-            asked[observation.address] = observation
+            observed[observation.address] = observation
             for address in _members(observation):
                 groups_by_address.setdefault(address, observation.group)
-    names = {a: name for each in asked.values() for a, name in _members(each).items()}
+    names = {a: name for each in observed.values() for a, name in _members(each).items()}
     return [
-        replace(asked[address], known_as=names.get(address, ""))
-        for address in sorted(asked, key=lambda a: (groups_by_address[a], a))
+        replace(observed[address], known_as=names.get(address, ""))
+        for address in sorted(observed, key=lambda a: (groups_by_address[a], a))
     ]
 
 
@@ -179,7 +179,7 @@ async def _observe(remoting: RemotingClient, group: str, address: str) -> Observ
         group=group,
         address=address,
         table=table,
-        refusal=response if isinstance(response, str) else "",
+        denial=response if isinstance(response, str) else "",
         sampled_ms=at * 1000 + took_ms / 2,
         round_trip_ms=took_ms,
         settings={} if table is None else await _group_settings(remoting, address),

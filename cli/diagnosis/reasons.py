@@ -61,7 +61,7 @@ class Reason:
         for words, name, _, _ in string.Formatter().parse(self.text):
             yield words, None if name is None else self.fields[name]
 
-    def say(self, moment: Callable[[int], str]) -> str:
+    def to_text(self, moment: Callable[[int], str]) -> str:
         """Return the explanation as plain text, formatting timestamps with `moment`."""
         parts = []
         for words, value in self.pieces():
@@ -82,18 +82,18 @@ class _Assignee:
 class Reasons:
     """The source of explanations for one consumer group, based on its status."""
 
-    def __init__(self, standing: GroupStanding) -> None:
-        self._status = standing
-        self._now_ms = max((b.now_ms for b in standing.backlogs.found.values()), default=0)
+    def __init__(self, status: GroupStanding) -> None:
+        self._status = status
+        self._now_ms = max((b.now_ms for b in status.backlogs.found.values()), default=0)
         self._seen: dict[str, int] = {}
-        for backlog in standing.backlogs.found.values():
+        for backlog in status.backlogs.found.values():
             for member in backlog.members:
                 known = self._seen.get(member.client_id, 0)
                 self._seen[member.client_id] = max(known, member.last_seen_ms)
-        self._silent = sorted(name for name, info in standing.held.items() if info is None)
+        self._silent = sorted(name for name, info in status.held.items() if info is None)
         self._assignees = {
             queue: _Assignee(client_id, held)
-            for client_id, info in standing.held.items()
+            for client_id, info in status.held.items()
             if info is not None
             for queue, held in info.queues.items()
             if not held.dropped
@@ -131,10 +131,14 @@ class Reasons:
         """Explain the state of a message in this consumer group."""
         if view.dead_letters:
             letter = view.dead_letters[-1]
-            said = dead_letter(view.group, letter).reason
+            reason = dead_letter(view.group, letter).reason
             text = "among the dead letters since {at}; "
-            text += "its consumer said: {said}" if said else "it failed too often, or was given up"
-            return Reason(State.STUCK, text, {"at": At(letter.store_timestamp_ms), "said": said})
+            text += (
+                "its consumer said: {reason}" if reason else "it failed too often, or was given up"
+            )
+            return Reason(
+                State.STUCK, text, {"at": At(letter.store_timestamp_ms), "reason": reason}
+            )
         for parts in self._status.retries.found.values():
             for timer in parts.timers:
                 if timer.unique_key and timer.unique_key == message.unique_key:

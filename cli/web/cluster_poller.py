@@ -255,17 +255,17 @@ class ClusterPoller:
 
     async def _poll(self) -> Overview:
         nameservers, planned = self._cluster.nameservers, self._cluster.planned
-        (backlogs, missing, refusal), examination = await asyncio.gather(
+        (backlogs, missing, denial), examination = await asyncio.gather(
             self._backlogs(), collect_status(self._remoting, nameservers, planned)
         )
-        overview = make_overview(_now_ms(), examination, backlogs, missing, refusal)
+        overview = make_overview(_now_ms(), examination, backlogs, missing, denial)
         self._record_sample(overview)
         return overview
 
     async def _backlogs(self) -> tuple[Mapping[str, Backlogs], Mapping[str, str], str]:
         """Return (backlogs by broker group, errors by broker group, overall error or "")."""
         try:
-            missing = await self.admin.look()
+            missing = await self.admin.find_unavailable()
             parts = await self.admin.waiting().backlogs()
         except BrokerResponseError as error:
             return {}, {}, error.remark

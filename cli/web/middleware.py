@@ -60,9 +60,9 @@ class SecurityMiddleware:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        refusal = self._rejection_reason(scope["method"], Headers(scope=scope))
+        rejection = self._rejection_reason(scope["method"], Headers(scope=scope))
 
-        async def answer(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 for name, value in HEADERS.items():
@@ -70,8 +70,8 @@ class SecurityMiddleware:
                 headers.setdefault("Cache-Control", "no-store")
             await send(message)
 
-        app = self._app if not refusal else PlainTextResponse(refusal, status_code=403)
-        await app(scope, receive, answer)
+        app = self._app if not rejection else PlainTextResponse(rejection, status_code=403)
+        await app(scope, receive, send_with_headers)
 
     def _rejection_reason(self, method: str, headers: Headers) -> str:
         """Return the reason to reject a request, or "" to accept it."""
@@ -96,6 +96,6 @@ class SecurityMiddleware:
 
 def is_known(host: str, known: Collection[str]) -> bool:
     """Return whether a `Host` header matches one of `known`, ignoring the port."""
-    place = split_address(host)
-    name = place[0] if place is not None else host.strip("[]")
+    host_port = split_address(host)
+    name = host_port[0] if host_port is not None else host.strip("[]")
     return name.lower() in known

@@ -107,7 +107,7 @@ class Overview:
         groups: The consumer groups, ordered by their oldest unconsumed message.
         brokers: The replicas of each broker group.
         missing: The error for each broker group whose data is missing from `groups`.
-        refusal: The error if no consumer group data could be fetched.
+        denial: The error if no consumer group data could be fetched.
         timers: The number of pending delayed messages.
         is_closed: Whether the cluster denied access, and therefore requires a login.
     """
@@ -117,7 +117,7 @@ class Overview:
     groups: Sequence[GroupRow] = ()
     brokers: Mapping[str, Sequence[ReplicaRow]] = field(default_factory=dict)
     missing: Mapping[str, str] = field(default_factory=dict)
-    refusal: str = ""
+    denial: str = ""
     timers: int = 0
     is_closed: bool = False
 
@@ -146,7 +146,7 @@ def make_overview(
     examination: ClusterStatus,
     backlogs: Mapping[str, Backlogs],
     missing: Mapping[str, str],
-    refusal: str = "",
+    denial: str = "",
 ) -> Overview:
     """Build the overview from the cluster's status and the consumer backlogs."""
     findings = examination.findings() if examination.has_routes else []
@@ -162,9 +162,9 @@ def make_overview(
         groups=merged(backlogs),
         brokers=brokers,
         missing=missing,
-        refusal=refusal,
+        denial=denial,
         timers=sum(each.timers for each in backlogs.values()),
-        is_closed=bool(examination.refusal),
+        is_closed=bool(examination.denial),
     )
 
 
@@ -199,7 +199,7 @@ def _group(name: str, parts: Sequence[tuple[int, GroupBacklog]]) -> GroupRow:
 def _replica(seen: Observation, newest: int) -> ReplicaRow:
     table = seen.table
     if table is None:
-        role = "refused" if seen.refusal else "silent"
+        role = "refused" if seen.denial else "silent"
         return ReplicaRow(name=seen.name, address=seen.address, role=role)
     return ReplicaRow(
         name=seen.name,

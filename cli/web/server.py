@@ -30,7 +30,7 @@ class ConsoleServer:
         self,
         cluster: Cluster,
         *,
-        place: tuple[str, int],
+        host_port: tuple[str, int],
         hosts: Collection[str],
         certificate: Path | None = None,
         needs_users: bool = False,
@@ -39,7 +39,7 @@ class ConsoleServer:
 
         Args:
             cluster: The cluster's addresses.
-            place: The host and port to bind. Port 0 picks a free port.
+            host_port: The host and port to bind. Port 0 picks a free port.
             hosts: The host names that browsers may use.
             certificate: A PEM file with certificate and key, or None for plain HTTP.
             needs_users: Never allow anonymous access, even if the cluster has no users.
@@ -47,7 +47,7 @@ class ConsoleServer:
         Raises:
             CommandError: The address cannot be bound.
         """
-        self._listener = _listen(place)
+        self._listener = _listen(host_port)
         self.port: int = self._listener.getsockname()[1]
         console = Console(
             cluster,
@@ -91,15 +91,15 @@ class _Server(uvicorn.Server):
             self.ready()
 
 
-def _listen(place: tuple[str, int]) -> socket.socket:
-    family = socket.AF_INET6 if ":" in place[0] else socket.AF_INET
+def _listen(host_port: tuple[str, int]) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host_port[0] else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(place)
+        listener.bind(host_port)
         listener.listen(_BACKLOG)
     except OSError as error:
         listener.close()
-        text = f"cannot listen at {place[0]} port {place[1]}: {error.strerror or error}"
+        text = f"cannot listen at {host_port[0]} port {host_port[1]}: {error.strerror or error}"
         raise CommandError(text) from error
     return listener

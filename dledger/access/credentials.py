@@ -82,19 +82,19 @@ def read_credentials(path: str | Path) -> Credentials:
         ConfigError: The file is unreadable, is readable by other users, or has a missing or invalid
             value. The message never contains a secret.
     """
-    place = expand_path(path)
-    values = read_toml(place)
-    if not is_secret(place):
-        rule = f"can be read by others; run: chmod 600 {place}"
-        raise ConfigError("credentials", str(place), rule)
+    expanded = expand_path(path)
+    values = read_toml(expanded)
+    if not is_secret(expanded):
+        rule = f"can be read by others; run: chmod 600 {expanded}"
+        raise ConfigError("credentials", str(expanded), rule)
     unknown = set(values) - {"access_key", "secret_key", "seal_key"}
     if unknown:
-        raise ConfigError("credentials", str(place), f"has the unknown key {min(unknown)[:80]}")
+        raise ConfigError("credentials", str(expanded), f"has the unknown key {min(unknown)[:80]}")
     texts: dict[str, str] = {}
     for name in ("access_key", "secret_key"):
         value = values.get(name)
         if not isinstance(value, str) or not value:
-            raise ConfigError("credentials", str(place), f"needs {name}, a non-empty string")
+            raise ConfigError("credentials", str(expanded), f"needs {name}, a non-empty string")
         texts[name] = value
     try:
         sealed_by = base64.b64decode(str(values.get("seal_key", "")), validate=True)

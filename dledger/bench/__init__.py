@@ -5,7 +5,7 @@
 
 from dledger.bench.consume import end_to_end, fan_out, read_backlog, read_raw
 from dledger.bench.load import Load
-from dledger.bench.send import prepare, send, send_batches, send_in_turn, send_paced
+from dledger.bench.send import prepare, send, send_batches, send_paced, send_sequentially
 from dledger.bench.statistics import Figures
 
 __all__ = [
@@ -18,6 +18,6 @@ __all__ = [
     "read_raw",
     "send",
     "send_batches",
-    "send_in_turn",
     "send_paced",
+    "send_sequentially",
 ]

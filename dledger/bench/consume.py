@@ -75,7 +75,7 @@ async def read_raw(load: Load) -> Figures:
     read = size = 0
     async with AsyncAdmin(nameserver=load.nameserver) as admin:
         brokers = (await admin.cluster()).brokers
-        places = [
+        ranges = [
             (brokers[queue.broker_name].addresses[0], queue, await admin.offset_min(queue))
             for queue in await admin.queues(load.topic)
         ]
@@ -93,7 +93,7 @@ async def read_raw(load: Load) -> Figures:
 
     try:
         started = time.perf_counter()
-        await run_all(drain(*place) for place in places)
+        await run_all(drain(*queue_range) for queue_range in ranges)
         seconds = time.perf_counter() - started
     finally:
         await client.close()

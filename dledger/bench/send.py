@@ -43,7 +43,7 @@ async def send(load: Load) -> Figures:
     return await _send_from_tasks("send", load, load.window)
 
 
-async def send_in_turn(load: Load) -> Figures:
+async def send_sequentially(load: Load) -> Figures:
     """Measure the latency of single sends, one at a time."""
     return await _send_from_tasks("latency", load, 1)
 
@@ -109,14 +109,14 @@ async def send_paced(load: Load) -> Figures:
         started = clock()
 
         # Keep no futures: garbage collection of that many objects would distort the latency.
-        def note(due: float, sent: asyncio.Future[SendResult]) -> None:
+        def on_done(due: float, sent: asyncio.Future[SendResult]) -> None:
             failure = sent.exception()
             if failure is not None:
                 failures.append(failure)
             latencies.append(clock() - due)
 
         async for due in ticks(load, started):
-            sender.send(message).add_done_callback(functools.partial(note, due))
+            sender.send(message).add_done_callback(functools.partial(on_done, due))
         await sender.wait_idle()
         seconds = clock() - started
     if failures:

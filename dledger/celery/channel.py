@@ -58,7 +58,7 @@ class PublishBatch:
         waiting, self._waiting = self._waiting, []
         if waiting:
             try:
-                self.channel.link.run(self._send(waiting))
+                self.channel.cluster_client.run(self._send(waiting))
             except DLedgerError as error:
                 from kombu.exceptions import BatchPublishError  # absent in kombu without batches
 
@@ -66,10 +66,12 @@ class PublishBatch:
                 raise BatchPublishError(text) from error
 
     async def _send(self, waiting: list[tuple[dict[str, Any], Destination]]) -> None:
-        async def send(message: dict[str, Any], place: Destination) -> None:
-            await self.channel.sending(message, place)  # an invalid message fails only this task
+        async def send(message: dict[str, Any], destination: Destination) -> None:
+            await self.channel.sending(
+                message, destination
+            )  # an invalid message fails only this task
 
-        sending = [send(message, place) for message, place in waiting]
+        sending = [send(message, destination) for message, destination in waiting]
         results = await asyncio.gather(*sending, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):
@@ -104,13 +106,13 @@ class Channel(virtual.Channel):
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
-        self.link = connection.link
+        self.cluster_client = connection.cluster_client
         self._names = connection.names
         self._unacked: OrderedDict[str, Lease | PutBack] = OrderedDict()
         self._queues: dict[str, SharedQueue] = {}
         self._prefetch = PrefetchBuffer(
-            self.link,
-            connection.arrivals,
+            self.cluster_client,
+            connection.inbox,
             lease_s=connection.options.lease_s,
             allowed=self._allowed,
             failed=connection.fail,
@@ -145,33 +147,41 @@ class Channel(virtual.Channel):
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self.typeof(exchange).type if exchange else "direct"
         if exchange.endswith(".pidbox") and kind == "fanout":
-            revoke(self.link, message)
+            revoke(self.cluster_client, message)
         return self._names.sent_to(exchange, kind, routing_key or "")
 
-    def sending(self, payload: dict[str, Any], place: Destination) -> Coroutine[Any, Any, None]:
+    def sending(
+        self, payload: dict[str, Any], destination: Destination
+    ) -> Coroutine[Any, Any, None]:
         """Encode a message and return a coroutine that sends it.
 
         Raises:
             MessageRejectedError: The message is invalid.
         """
-        message, deliver_at = to_message(payload, place)
-        return self.link.send(message, deliver_at, is_exchange=place.is_shared)
+        message, deliver_at = to_message(payload, destination)
+        return self.cluster_client.send(message, deliver_at, is_exchange=destination.is_shared)
 
     def create_publish_batch(self, max_size: int) -> PublishBatch:
         """Return a new batch for `producer.batch()`."""
         return PublishBatch(self, max_size)
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-        self._send(message, self._names.own(queue).place)
+        self._send(message, self._names.own(queue).destination)
 
-    def _send(self, payload: dict[str, Any], place: Destination) -> None:
+    def _send(self, payload: dict[str, Any], destination: Destination) -> None:
         if payload["properties"].get("delivery_mode") == _TRANSIENT:
-            self.link.begin(self.sending(payload, place), f"message to {place.topic}")
+            self.cluster_client.begin(
+                self.sending(payload, destination), f"message to {destination.topic}"
+            )
         elif self.connection.options.is_confirmed:
-            message, deliver_at = to_message(payload, place)
-            self.link.send_and_wait(message, deliver_at, is_exchange=place.is_shared)
+            message, deliver_at = to_message(payload, destination)
+            self.cluster_client.send_and_wait(
+                message, deliver_at, is_exchange=destination.is_shared
+            )
         else:
-            self.link.send_later(self.sending(payload, place), f"message to {place.topic}")
+            self.cluster_client.send_later(
+                self.sending(payload, destination), f"message to {destination.topic}"
+            )
 
     # --- queues ---------------------------------------------------------------------------------
 
@@ -196,20 +206,22 @@ class Channel(virtual.Channel):
         if connection.declare_mailbox(queue, kwargs):
             return
         name = self._names.queue(queue)
-        self.link.run(self.link.ensure_topic(name))
+        self.cluster_client.run(self.cluster_client.ensure_topic(name))
         arguments = kwargs.get("arguments") or {}
         priority_max = arguments.get("x-max-priority")
         if priority_max:
-            self.link.run(self.link.prioritize(name, min(int(priority_max), PRIORITY_MAX)))
+            self.cluster_client.run(
+                self.cluster_client.prioritize(name, min(int(priority_max), PRIORITY_MAX))
+            )
         limit = arguments.get("x-delivery-limit") or connection.options.delivery_limit
         if limit is not None:
-            self.link.run(self.link.limit_deliveries(name, int(limit)))
+            self.cluster_client.run(self.cluster_client.limit_deliveries(name, int(limit)))
             self._prefetch.reads_ahead &= int(limit) > REQUEUES_MAX + 1
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         if self.connection.mailbox(queue) is not None:
             return True
-        return self.link.run(self.link.has_topic(self._names.queue(queue)))
+        return self.cluster_client.run(self.cluster_client.has_topic(self._names.queue(queue)))
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
         kind = self.typeof(exchange).type
@@ -220,7 +232,11 @@ class Channel(virtual.Channel):
         if mailbox is not None:
             mailbox.bind(binding)
             return
-        self.link.run(shared_queues.begin(self.link, self._names.queue(queue), binding.place.topic))
+        self.cluster_client.run(
+            shared_queues.begin(
+                self.cluster_client, self._names.queue(queue), binding.destination.topic
+            )
+        )
         self.connection.bindings.setdefault(queue, []).append(binding)
 
     def _topics(self, queue: str) -> dict[str, list[Binding]]:
@@ -228,7 +244,7 @@ class Channel(virtual.Channel):
         found: dict[str, list[Binding]] = {}
         own = self._names.own(queue)
         for binding in [own, *self.connection.bindings.get(queue, ())]:
-            found.setdefault(binding.place.topic, []).append(binding)
+            found.setdefault(binding.destination.topic, []).append(binding)
         return found
 
     def _size(self, queue: str) -> int:
@@ -236,14 +252,18 @@ class Channel(virtual.Channel):
         if mailbox is not None:
             return len(mailbox)
         group = self._names.queue(queue)
-        return self.link.run(shared_queues.size(self.link, group, list(self._topics(queue))))
+        return self.cluster_client.run(
+            shared_queues.size(self.cluster_client, group, list(self._topics(queue)))
+        )
 
     def _purge(self, queue: str) -> int:
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
             return mailbox.purge()
         group = self._names.queue(queue)
-        return self.link.run(shared_queues.purge(self.link, group, list(self._topics(queue))))
+        return self.cluster_client.run(
+            shared_queues.purge(self.cluster_client, group, list(self._topics(queue)))
+        )
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
@@ -254,11 +274,11 @@ class Channel(virtual.Channel):
         self.state.queue_bindings_delete(queue)
         self.connection.bindings.pop(queue, None)
         name = self._names.queue(queue)
-        mailbox = self.link.mailboxes.pop(name, None)
+        mailbox = self.cluster_client.mailboxes.pop(name, None)
         if mailbox is not None:
             mailbox.cancel()
         else:
-            self.link.run(shared_queues.delete(self.link, name))
+            self.cluster_client.run(shared_queues.delete(self.cluster_client, name))
 
     # --- consuming ------------------------------------------------------------------------------
 
@@ -271,7 +291,7 @@ class Channel(virtual.Channel):
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
             reader = partial(self._deliver_from_mailbox, mailbox, deliver, no_ack)
-            mailbox.consume(reader, self.connection.arrivals, self.connection.fail)
+            mailbox.consume(reader, self.connection.inbox, self.connection.fail)
         else:
             self._shared(queue).consume(partial(self._deliver, deliver, no_ack))
 
@@ -310,7 +330,7 @@ class Channel(virtual.Channel):
         found = self._queues.get(queue)
         if found is None:
             group = self._names.queue(queue)
-            found = SharedQueue(self.link, group, self._topics(queue), self._prefetch)
+            found = SharedQueue(self.cluster_client, group, self._topics(queue), self._prefetch)
             self._queues[queue] = found
         return found
 
@@ -383,7 +403,7 @@ class Channel(virtual.Channel):
         queues, self._queues = list(self._queues.values()), {}
         self._unacked.clear()
         try:
-            self.link.run(self._close(queues))
+            self.cluster_client.run(self._close(queues))
         except DLedgerError as error:
             logger.debug("channel not closed cleanly: %s", error)
 

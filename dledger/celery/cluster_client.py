@@ -42,7 +42,7 @@ class ClusterClient:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.shares = 0
+        self.ref_count = 0
         self.mailboxes: dict[str, Mailbox] = {}  # the queues private to this process
         self._loop = BackgroundLoop(f"dledger {cluster.nameservers[0]}")
         self._producer: AsyncProducer | None = None
@@ -53,7 +53,7 @@ class ClusterClient:
         self._known: set[str] = set()  # topics, groups and settings known to exist
 
     def __repr__(self) -> str:
-        return f"<ClusterClient {self.cluster} references={self.shares}>"
+        return f"<ClusterClient {self.cluster} references={self.ref_count}>"
 
     @property
     def identity(self) -> dict[str, Any]:
@@ -224,11 +224,11 @@ class ClusterClient:
             await self.admin.create_group(GroupConfig(**{**changed, "retry_max": count - 1}))
         self._known.add(name)
 
-    def knows(self, name: str) -> bool:
+    def is_known(self, name: str) -> bool:
         """Return whether a resource is cached as existing."""
         return name in self._known
 
-    def note(self, name: str) -> None:
+    def mark_known(self, name: str) -> None:
         """Cache that a resource exists."""
         self._known.add(name)
 
@@ -242,7 +242,7 @@ class ClusterClientPool:
 
     def __init__(self) -> None:
         self._locks: dict[int, threading.Lock] = {}  # by process id
-        self._links: dict[Cluster, ClusterClient] = {}
+        self._clients: dict[Cluster, ClusterClient] = {}
         self._pid = os.getpid()
 
     @property
@@ -255,36 +255,38 @@ class ClusterClientPool:
         if self._pid != os.getpid():  # after a fork, drop the parent's clients and lock
             self.__init__()  # type: ignore[misc]
         with self._lock:
-            link = self._links.get(cluster)
-            if link is None or not link.is_open:
-                link = ClusterClient(cluster)
-                link.start()
-                self._links[cluster] = link
-            link.shares += 1
-            return link
+            cluster_client = self._clients.get(cluster)
+            if cluster_client is None or not cluster_client.is_open:
+                cluster_client = ClusterClient(cluster)
+                cluster_client.start()
+                self._clients[cluster] = cluster_client
+            cluster_client.ref_count += 1
+            return cluster_client
 
-    def release(self, link: ClusterClient) -> None:
+    def release(self, cluster_client: ClusterClient) -> None:
         """Release a reference, and close the client if it was the last."""
         if self._pid != os.getpid():
             return
         with self._lock:
-            link.shares -= 1
-            if link.shares:
+            cluster_client.ref_count -= 1
+            if cluster_client.ref_count:
                 return
-            if self._links.get(link.cluster) is link:
-                del self._links[link.cluster]
-        link.close()
+            if self._clients.get(cluster_client.cluster) is cluster_client:
+                del self._clients[cluster_client.cluster]
+        cluster_client.close()
 
     def close(self) -> None:
         """Close the remaining clients at interpreter exit."""
         if self._pid != os.getpid():
             return
-        for link in list(self._links.values()):
+        for cluster_client in list(self._clients.values()):
             try:
-                link.close()
+                cluster_client.close()
             except DLedgerError as error:
-                logger.debug("cluster client not closed cleanly link=%s error=%s", link, error)
+                logger.debug(
+                    "cluster client not closed cleanly link=%s error=%s", cluster_client, error
+                )
 
 
-LINKS: Final = ClusterClientPool()
-atexit.register(LINKS.close)
+CLUSTER_CLIENTS: Final = ClusterClientPool()
+atexit.register(CLUSTER_CLIENTS.close)

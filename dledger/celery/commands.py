@@ -40,8 +40,8 @@ def waiting(ctx: click.Context, count: int, as_json: bool, **_more: Any) -> None
         if not isinstance(transport, Transport):
             raise click.UsageError("this command requires a dledger:// broker URL")
         connection.connect()
-        work = waiting_tasks(transport.link, transport.names, count)
-        tasks, is_whole = transport.link.run(work)
+        work = waiting_tasks(transport.cluster_client, transport.names, count)
+        tasks, is_whole = transport.cluster_client.run(work)
     if as_json:
         rows = [{**task._asdict(), "due": task.due.isoformat()} for task in tasks]
         click.echo(json.dumps({"tasks": rows, "is_whole": is_whole}))

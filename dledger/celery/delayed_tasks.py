@@ -30,10 +30,10 @@ class WaitingTask(NamedTuple):
 
 
 async def waiting_tasks(
-    link: ClusterClient, names: Names, count_max: int
+    cluster_client: ClusterClient, names: Names, count_max: int
 ) -> tuple[list[WaitingTask], bool]:
     """Return an application's delayed tasks, earliest first, and whether the list is complete."""
-    parts = await link.admin.waiting().timers(count_max=COUNT_MAX)
+    parts = await cluster_client.admin.waiting().timers(count_max=COUNT_MAX)
     found = []
     is_whole = not parts.missing
     for timers in parts.found.values():
@@ -48,18 +48,18 @@ async def waiting_tasks(
     return found[:count_max], is_whole and len(found) <= count_max
 
 
-async def recall(link: ClusterClient, task_ids: Iterable[str]) -> list[str]:
+async def recall(cluster_client: ClusterClient, task_ids: Iterable[str]) -> list[str]:
     """Recall delayed tasks and return the ids of those that are now certain not to run."""
     recalled = []
     for task_id in task_ids:
         key = encode_key(task_id)
-        parts = await link.admin.waiting().timers(unique_key=key)
+        parts = await cluster_client.admin.waiting().timers(unique_key=key)
         for broker_name, timers in parts.found.items():
             # One recall removes all of the task's timers in a topic.
             for topic, deliver_ms in {t.topic: t.deliver_ms for t in timers.timers}.items():
                 handle = RecallHandle(topic, broker_name, deliver_ms, key).encode()
                 try:
-                    await link.producer.recall(handle)
+                    await cluster_client.producer.recall(handle)
                 except TooLateToRecallError:
                     continue  # already due; the worker drops it on the revoke command
                 recalled.append(task_id)
@@ -79,7 +79,7 @@ def revoked_by(payload: Mapping[str, Any]) -> list[str]:
     return [each for each in task_ids if isinstance(each, str)] if task_ids else []
 
 
-def revoke(link: ClusterClient, payload: Mapping[str, Any]) -> None:
+def revoke(cluster_client: ClusterClient, payload: Mapping[str, Any]) -> None:
     """Remove the delayed tasks that a revoke command names from the broker.
 
     Workers forget revocations when they restart, and a task can be delayed for weeks.
@@ -88,7 +88,7 @@ def revoke(link: ClusterClient, payload: Mapping[str, Any]) -> None:
     if not task_ids:
         return
     try:
-        recalled = link.run(recall(link, task_ids))
+        recalled = cluster_client.run(recall(cluster_client, task_ids))
     except DLedgerError as error:
         logger.warning("revoked tasks may still wait in the broker: %s", error)
         return

@@ -70,7 +70,7 @@ class QueueReceiver:
     """
 
     def __init__(
-        self, link: ClusterClient, group: str, bindings: Mapping[str, list[Binding]]
+        self, cluster_client: ClusterClient, group: str, bindings: Mapping[str, list[Binding]]
     ) -> None:
         self._bindings = bindings
         subscriptions = {topic: expression_of(found) for topic, found in bindings.items()}
@@ -79,7 +79,7 @@ class QueueReceiver:
             group,
             subscriptions=subscriptions,
             config=SimpleConsumerConfig(poll_s=WAIT_S, receive_max=FETCH_MAX, session=session),
-            **link.identity,
+            **cluster_client.identity,
         )
 
     async def start(self) -> None:

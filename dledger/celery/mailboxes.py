@@ -58,10 +58,12 @@ class TopicCursor:
         self.positions = positions
 
 
-async def cursor_at_end(link: ClusterClient, topic: str) -> TopicCursor:
+async def cursor_at_end(cluster_client: ClusterClient, topic: str) -> TopicCursor:
     """Return a cursor at the current end of a topic, creating the topic if necessary."""
-    await link.ensure_topic(topic, is_exchange=True)
-    return TopicCursor({found.queue: found.offset_max for found in await link.admin.bounds(topic)})
+    await cluster_client.ensure_topic(topic, is_exchange=True)
+    return TopicCursor(
+        {found.queue: found.offset_max for found in await cluster_client.admin.bounds(topic)}
+    )
 
 
 class TopicTailer:
@@ -76,7 +78,7 @@ class TopicTailer:
 
     def __init__(
         self,
-        link: ClusterClient,
+        cluster_client: ClusterClient,
         cursors: dict[str, TopicCursor],
         *,
         deliver: Callable[[ReceivedMessage, Sequence[Binding]], None],
@@ -87,7 +89,7 @@ class TopicTailer:
         self._deliver = deliver
         self._failed = failed
         self._is_full = is_full
-        self._puller = _Reader(GROUP, **link.identity)
+        self._puller = _Reader(GROUP, **cluster_client.identity)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -163,10 +165,10 @@ _WAITING_MAX: Final = 10_000
 class Mailbox:
     """A process-private queue: its buffered messages and its consumer."""
 
-    def __init__(self, link: ClusterClient, idle_max_s: float) -> None:
+    def __init__(self, cluster_client: ClusterClient, idle_max_s: float) -> None:
         self.idle_max_s = idle_max_s
         self.idle_since_s = time.monotonic()
-        self._link = link
+        self._cluster_client = cluster_client
         self._cursors: dict[str, TopicCursor] = {}
         self._binding = asyncio.Lock()
         self._tail: TopicTailer | None = None
@@ -189,14 +191,14 @@ class Mailbox:
 
     def bind(self, binding: Binding) -> None:
         """Receive the messages that match `binding` from now on."""
-        self._link.run(self._bind(binding))
+        self._cluster_client.run(self._bind(binding))
 
     async def _bind(self, binding: Binding) -> None:
-        topic = binding.place.topic
+        topic = binding.destination.topic
         async with self._binding:
             cursor = self._cursors.get(topic)
             if cursor is None:
-                cursor = await cursor_at_end(self._link, topic)
+                cursor = await cursor_at_end(self._cluster_client, topic)
                 cursor.bindings.append(binding)
                 self._cursors[topic] = cursor
                 if self._tail is not None:
@@ -209,14 +211,14 @@ class Mailbox:
     def consume(
         self,
         reader: Callable[[dict[str, Any]], None],
-        arrivals: Inbox,
+        inbox: Inbox,
         failed: Callable[[DLedgerError], None],
     ) -> None:
-        """Deliver messages to `reader` on the thread that runs `arrivals`."""
-        self._inbox, self._reader = arrivals, reader
+        """Deliver messages to `reader` on the thread that runs `inbox`."""
+        self._inbox, self._reader = inbox, reader
         for _ in range(len(self._payloads)):
-            arrivals.put(self._deliver_buffered)
-        self._link.run(self._open(failed))
+            inbox.put(self._deliver_buffered)
+        self._cluster_client.run(self._open(failed))
 
     async def _open(self, failed: Callable[[DLedgerError], None]) -> None:
         await self._close()
@@ -225,7 +227,7 @@ class Mailbox:
 
     def _new_tail(self, failed: Callable[[DLedgerError], None]) -> TopicTailer:
         return TopicTailer(
-            self._link,
+            self._cluster_client,
             self._cursors,
             deliver=self._arrived,
             failed=failed,
@@ -236,7 +238,7 @@ class Mailbox:
         """Detach the consumer. The next one continues with the undelivered messages."""
         self._reader = self._inbox = None
         self.idle_since_s = time.monotonic()
-        self._link.run(self._close())
+        self._cluster_client.run(self._close())
 
     async def _close(self) -> None:
         tail, self._tail = self._tail, None
@@ -246,7 +248,7 @@ class Mailbox:
     def get(self) -> dict[str, Any] | None:
         """Return the next message, or `None` if there is none."""
         if not self._payloads and self._tail is None:
-            self._link.run(self._read_once())
+            self._cluster_client.run(self._read_once())
         with contextlib.suppress(IndexError):
             return self._payloads.popleft()
         return None
@@ -278,7 +280,7 @@ class Mailbox:
             logger.warning("malformed message skipped: topic=%s error=%s", message.topic, error)
             return
         how = published(payload)
-        if has_expired(payload, message) or not any(binding.wants(*how) for binding in bindings):
+        if has_expired(payload, message) or not any(binding.matches(*how) for binding in bindings):
             return
         self._payloads.append(payload)
         if self._inbox is not None:
@@ -289,15 +291,15 @@ class Mailbox:
             self._reader(self._payloads.popleft())
 
 
-def open_mailbox(link: ClusterClient, name: str, idle_max_s: float | None) -> Mailbox:
+def open_mailbox(cluster_client: ClusterClient, name: str, idle_max_s: float | None) -> Mailbox:
     """Return the named mailbox. Creating a new one first evicts those that are idle."""
-    mailboxes = link.mailboxes
+    mailboxes = cluster_client.mailboxes
     found = mailboxes.get(name)
     if found is None:
         for other, mailbox in list(mailboxes.items()):
             is_full = len(mailboxes) >= MAILBOXES_MAX
             if mailbox.is_idle or (is_full and not mailbox.is_read):
                 mailboxes.pop(other, None)
-        found = mailboxes.setdefault(name, Mailbox(link, idle_max_s or IDLE_MAX_S))
+        found = mailboxes.setdefault(name, Mailbox(cluster_client, idle_max_s or IDLE_MAX_S))
     found.idle_since_s = time.monotonic()
     return found

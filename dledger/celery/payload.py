@@ -29,7 +29,9 @@ _encode: Final = JSONEncoder().encode  # `kombu.utils.json.dumps` creates an enc
 _MARK: Final = b'"__type__"'  # marks kombu's custom types, such as datetimes
 
 
-def to_message(payload: Mapping[str, Any], place: Destination) -> tuple[Message, float | None]:
+def to_message(
+    payload: Mapping[str, Any], destination: Destination
+) -> tuple[Message, float | None]:
     """Convert a kombu payload to a message and its delivery time, which is `None` if due now.
 
     Raises:
@@ -43,9 +45,9 @@ def to_message(payload: Mapping[str, Any], place: Destination) -> tuple[Message,
     task_id = _text(headers.get("id"))
     due_s = due(headers)
     message = Message(
-        place.topic,
+        destination.topic,
         _encode(rest).encode() + b"\n" + bytes(body or b""),
-        tags=place.tag or encode(_text(headers.get("task")))[:_TAG_MAX],
+        tags=destination.tag or encode(_text(headers.get("task")))[:_TAG_MAX],
         keys=(encode_key(task_id),) if task_id else (),
     )
     priority = payload["properties"].get("priority")

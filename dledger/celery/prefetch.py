@@ -88,7 +88,7 @@ class PrefetchBuffer:
 
     def __init__(
         self,
-        link: ClusterClient,
+        cluster_client: ClusterClient,
         inbox: Inbox,
         *,
         lease_s: float,
@@ -96,7 +96,7 @@ class PrefetchBuffer:
         failed: Callable[[DLedgerError], None],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.link = link
+        self.cluster_client = cluster_client
         self.lease_s = lease_s
         self.failed = failed
         self.leases = LeaseManager(lease_s)
@@ -204,7 +204,9 @@ class PrefetchBuffer:
                 and not (self._is_flush_scheduled and self._buffer)
                 and self.left() > 0
             ):
-                self.link.call_soon(self.scheduler.changed)  # otherwise the next flush does
+                self.cluster_client.call_soon(
+                    self.scheduler.changed
+                )  # otherwise the next flush does
         return self._delivered > before
 
     def withdraw(self, recipient: Recipient) -> None:
@@ -222,7 +224,7 @@ class PrefetchBuffer:
     def changed(self) -> None:
         """Resume delivering and fetching after a change in capacity. Thread-safe."""
         self._schedule_delivery()
-        self.link.call_soon(self.scheduler.changed)
+        self.cluster_client.call_soon(self.scheduler.changed)
 
     # --- acknowledging --------------------------------------------------------------------------
 
@@ -232,11 +234,11 @@ class PrefetchBuffer:
         self._dispositions.append((lease, disposition))
         self._schedule_delivery()
         if disposition is not Disposition.ACK:
-            self.link.call_soon(self.flush)
+            self.cluster_client.call_soon(self.flush)
         elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             try:
-                self.link.call_soon(self._schedule_flush)
+                self.cluster_client.call_soon(self._schedule_flush)
             except ClientClosedError:
                 self._is_flush_scheduled = False
                 raise

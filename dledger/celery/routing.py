@@ -52,12 +52,12 @@ class Binding:
         exchange: The exchange name; empty for messages addressed to the queue by name.
     """
 
-    place: Destination
+    destination: Destination
     kind: str
     routing_key: str
     exchange: str = ""
 
-    def wants(self, exchange: str, routing_key: str) -> bool:
+    def matches(self, exchange: str, routing_key: str) -> bool:
         """Return whether the binding matches a message with this exchange and routing key."""
         if self.kind == "fanout":
             return True
@@ -68,8 +68,8 @@ class Binding:
 
 
 def expression_of(bindings: Iterable[Binding]) -> str:
-    """Return a tag expression that covers `bindings`; `Binding.wants` filters exactly."""
-    tags = dict.fromkeys(binding.place.tag for binding in bindings)
+    """Return a tag expression that covers `bindings`; `Binding.matches` filters exactly."""
+    tags = dict.fromkeys(binding.destination.tag for binding in bindings)
     return "*" if not tags or "" in tags else " || ".join(tags)
 
 
@@ -132,12 +132,12 @@ class Names:
         if kind == "topic":
             has_wildcards = not {"*", "#"}.isdisjoint(routing_key.split("."))
             tag = "" if has_wildcards else _tag(routing_key)
-            place = Destination(self.exchange(exchange), tag, is_shared=True)
-            return Binding(place, kind, routing_key, exchange)
-        place = self.sent_to(exchange, kind, routing_key)
-        if not is_process_private(queue) and place == self.own(queue).place:
+            destination = Destination(self.exchange(exchange), tag, is_shared=True)
+            return Binding(destination, kind, routing_key, exchange)
+        destination = self.sent_to(exchange, kind, routing_key)
+        if not is_process_private(queue) and destination == self.own(queue).destination:
             return None
-        return Binding(place, kind, routing_key, exchange)
+        return Binding(destination, kind, routing_key, exchange)
 
     def own(self, queue: str) -> Binding:
         """Return a queue's default binding, for messages addressed to it by name."""

@@ -30,17 +30,17 @@ class SharedQueue:
 
     def __init__(
         self,
-        link: ClusterClient,
+        cluster_client: ClusterClient,
         group: str,
         bindings: Mapping[str, list[Binding]],
         prefetch: PrefetchBuffer,
     ) -> None:
-        self._link = link
+        self._cluster_client = cluster_client
         self._topic = group  # the queue's own topic has the name of its group
         self._bindings = [binding for found in bindings.values() for binding in found]
         self._prefetch = prefetch
         self._reader: Reader | None = None
-        self._group_reader = QueueReceiver(link, group, bindings)
+        self._group_reader = QueueReceiver(cluster_client, group, bindings)
         self._fetcher = Fetcher(
             self._group_reader,
             prefetch.scheduler,
@@ -49,22 +49,22 @@ class SharedQueue:
             deliver=self._arrived,
             failed=prefetch.failed,
         )
-        link.run(self._fetcher.open())
+        cluster_client.run(self._fetcher.open())
 
     def consume(self, reader: Reader) -> None:
         """Start delivering messages to `reader`."""
         self._reader = reader
-        self._link.call_soon(self._fetcher.begin)
+        self._cluster_client.call_soon(self._fetcher.begin)
 
     def cancel(self) -> None:
         """Stop fetching and requeue the undelivered messages."""
         self._reader = None
-        self._link.run(self._fetcher.stop())
+        self._cluster_client.run(self._fetcher.stop())
         self._prefetch.withdraw(self)
 
     def get(self) -> tuple[dict[str, Any], Lease] | None:
         """Return the next message and its lease, or `None` if the queue is empty."""
-        return self._link.run(self._get())
+        return self._cluster_client.run(self._get())
 
     async def _get(self) -> tuple[dict[str, Any], Lease] | None:
         self._prefetch.flush()
@@ -107,7 +107,7 @@ class SharedQueue:
             self._prefetch.leases.end(lease, Disposition.ACK)
             return None
         if is_early(payload):
-            self._link.spawn(self._reschedule(lease, payload), "reschedule task")
+            self._cluster_client.spawn(self._reschedule(lease, payload), "reschedule task")
             return None
         return payload
 
@@ -116,7 +116,7 @@ class SharedQueue:
         topic = lease.message.topic
         message, deliver_at = to_message(payload, Destination(topic, lease.message.tags))
         try:
-            await self._link.send(message, deliver_at)
+            await self._cluster_client.send(message, deliver_at)
         except DLedgerError as error:
             logger.warning(
                 "cannot reschedule an early task, requeuing it: id=%s error=%s", message.keys, error
@@ -130,7 +130,8 @@ class SharedQueue:
             return True  # no other queue is responsible for it
         how = published(payload)
         return any(
-            binding.place.topic == topic and binding.wants(*how) for binding in self._bindings
+            binding.destination.topic == topic and binding.matches(*how)
+            for binding in self._bindings
         )
 
     def deliver(self, payload: dict[str, Any], lease: Lease) -> None:
@@ -145,9 +146,9 @@ class SharedQueue:
         await self._fetcher.close()
 
 
-async def size(link: ClusterClient, group: str, topics: list[str]) -> int:
+async def size(cluster_client: ClusterClient, group: str, topics: list[str]) -> int:
     """Return a group's backlog in `topics`, including the messages that are leased."""
-    return sum([await _size(link.admin, group, topic) for topic in topics])
+    return sum([await _size(cluster_client.admin, group, topic) for topic in topics])
 
 
 async def _size(admin: AsyncAdmin, group: str, topic: str) -> int:
@@ -171,35 +172,37 @@ async def _committed(admin: AsyncAdmin, group: str, queue: MessageQueue) -> int 
         raise
 
 
-async def purge(link: ClusterClient, group: str, topics: list[str]) -> int:
+async def purge(cluster_client: ClusterClient, group: str, topics: list[str]) -> int:
     """Skip a group's backlog and return its size."""
-    count = await size(link, group, topics)
+    count = await size(cluster_client, group, topics)
     if count:
-        await _ensure_group(link, group)
+        await _ensure_group(cluster_client, group)
         for topic in topics:
-            await link.admin.reset_offsets(group, topic, ConsumeFrom.LATEST)
+            await cluster_client.admin.reset_offsets(group, topic, ConsumeFrom.LATEST)
     return count
 
 
-async def begin(link: ClusterClient, group: str, topic: str) -> None:
+async def begin(cluster_client: ClusterClient, group: str, topic: str) -> None:
     """Start a group at the end of an exchange's topic, unless it already has offsets there."""
-    await link.ensure_topic(topic, is_exchange=True)
-    await _ensure_group(link, group)
-    for queue in await link.admin.queues(topic):
-        if await link.admin.committed(group, queue) is None:
-            await link.admin.set_committed(group, queue, await link.admin.offset_max(queue))
+    await cluster_client.ensure_topic(topic, is_exchange=True)
+    await _ensure_group(cluster_client, group)
+    for queue in await cluster_client.admin.queues(topic):
+        if await cluster_client.admin.committed(group, queue) is None:
+            await cluster_client.admin.set_committed(
+                group, queue, await cluster_client.admin.offset_max(queue)
+            )
 
 
-async def delete(link: ClusterClient, group: str) -> None:
+async def delete(cluster_client: ClusterClient, group: str) -> None:
     """Delete a queue's topic, with all its messages, and its consumer group."""
-    link.forget(group)
-    await link.admin.delete_topic(group)
-    await link.admin.delete_group(group)
+    cluster_client.forget(group)
+    await cluster_client.admin.delete_topic(group)
+    await cluster_client.admin.delete_group(group)
 
 
-async def _ensure_group(link: ClusterClient, group: str) -> None:
+async def _ensure_group(cluster_client: ClusterClient, group: str) -> None:
     name = f"{group} group"
-    if not link.knows(name):
-        if group not in {config.name for config in await link.admin.groups()}:
-            await link.admin.create_group(GroupConfig(name=group))
-        link.note(name)
+    if not cluster_client.is_known(name):
+        if group not in {config.name for config in await cluster_client.admin.groups()}:
+            await cluster_client.admin.create_group(GroupConfig(name=group))
+        cluster_client.mark_known(name)

@@ -11,7 +11,7 @@ from kombu.transport import virtual
 from kombu.utils.url import parse_url
 
 from dledger.celery.channel import Channel
-from dledger.celery.cluster_client import LINKS, ClusterClient
+from dledger.celery.cluster_client import CLUSTER_CLIENTS, ClusterClient
 from dledger.celery.inbox import Inbox
 from dledger.celery.mailboxes import Mailbox, open_mailbox
 from dledger.celery.options import PORT, Cluster, Options, nameservers, read_options, read_tls
@@ -40,13 +40,13 @@ class Transport(virtual.Transport):
         exchange_type=frozenset({"direct", "topic", "fanout"}),
     )
 
-    link: ClusterClient
+    cluster_client: ClusterClient
     names: Names
     options: Options
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self.arrivals = Inbox()
+        self.inbox = Inbox()
         self.bindings: dict[str, list[Binding]] = {}
         self._is_open = False
         self._hub: Any = None
@@ -58,10 +58,10 @@ class Transport(virtual.Transport):
         client = self.client
         self.options = read_options(client.transport_options)
         self.names = Names(client.virtual_host or "", self.options.queue_name_prefix)
-        self.link = LINKS.take(_cluster(client))
+        self.cluster_client = CLUSTER_CLIENTS.take(_cluster(client))
         self._is_open = True
         try:
-            self.link.run(self._check_reachable(client.connect_timeout or _CONNECT_S))
+            self.cluster_client.run(self._check_reachable(client.connect_timeout or _CONNECT_S))
             super().establish_connection()
         except BaseException:
             self.close_connection(self)
@@ -71,14 +71,14 @@ class Transport(virtual.Transport):
     async def _check_reachable(self, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                await self.link.admin.cluster()
+                await self.cluster_client.admin.cluster()
         except TimeoutError:
-            servers = ", ".join(self.link.cluster.nameservers)
+            servers = ", ".join(self.cluster_client.cluster.nameservers)
             raise ConnectionError(f"no response from a nameserver at {servers}") from None
 
     def verify_connection(self, connection: Transport) -> bool:
         """Return whether the connection is usable."""
-        return self._is_open and self.link.is_open
+        return self._is_open and self.cluster_client.is_open
 
     def close_connection(self, connection: Transport) -> None:
         """Close the connection and all its channels."""
@@ -87,25 +87,25 @@ class Transport(virtual.Transport):
         self._is_open = False
         hub, self._hub = self._hub, None
         if hub is not None:
-            hub.remove(self.arrivals.descriptor())
+            hub.remove(self.inbox.descriptor())
         try:
             super().close_connection(connection)
-            self.link.run(self._close())
+            self.cluster_client.run(self._close())
         except DLedgerError as error:  # for example in a forked child
             logger.debug("connection not closed cleanly: %s", error)
-            self.arrivals.close()
+            self.inbox.close()
         finally:
-            LINKS.release(self.link)
+            CLUSTER_CLIENTS.release(self.cluster_client)
 
     async def _close(self) -> None:
         """Close the inbox's pipe on the thread that writes to it."""
-        self.arrivals.close()
+        self.inbox.close()
 
     # --- mailboxes ------------------------------------------------------------------------------
 
     def mailbox(self, queue: str) -> Mailbox | None:
         """Return the mailbox for `queue`, or `None` if the queue is not a mailbox."""
-        return self.link.mailboxes.get(self.names.queue(queue))
+        return self.cluster_client.mailboxes.get(self.names.queue(queue))
 
     def declare_mailbox(self, queue: str, declared: dict[str, Any]) -> bool:
         """Create a mailbox if the queue is private to this process; return whether it is."""
@@ -116,7 +116,7 @@ class Transport(virtual.Transport):
             return self.mailbox(queue) is not None
         expires_ms = (declared.get("arguments") or {}).get("x-expires")
         idle_max_s = None if expires_ms is None else expires_ms / 1000
-        mailbox = open_mailbox(self.link, self.names.queue(queue), idle_max_s)
+        mailbox = open_mailbox(self.cluster_client, self.names.queue(queue), idle_max_s)
         if is_for_replies(queue) or not is_process_private(queue):
             mailbox.bind(self.names.own(queue))  # also reachable by name, without an exchange
         return True
@@ -129,7 +129,7 @@ class Transport(virtual.Transport):
         def throw() -> None:
             raise error
 
-        self.arrivals.put(throw)
+        self.inbox.put(throw)
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
         """Wait for messages and deliver them to their callbacks.
@@ -140,18 +140,18 @@ class Transport(virtual.Transport):
         deadline = None if timeout is None else time.monotonic() + timeout
         made = 0
         while not made:
-            if not self.arrivals.wait(None if deadline is None else deadline - time.monotonic()):
+            if not self.inbox.wait(None if deadline is None else deadline - time.monotonic()):
                 raise TimeoutError
-            made = self.arrivals.run_callbacks()
+            made = self.inbox.run_callbacks()
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
         """Deliver messages from the worker's event loop."""
         self._hub = loop
-        loop.add_reader(self.arrivals.descriptor(), self._on_readable)
+        loop.add_reader(self.inbox.descriptor(), self._on_readable)
 
     def _on_readable(self) -> None:
-        self.arrivals.drain_pipe()
-        self.arrivals.run_callbacks()
+        self.inbox.drain_pipe()
+        self.inbox.run_callbacks()
 
     # --- metadata -------------------------------------------------------------------------------
 

@@ -37,8 +37,8 @@ def nameserver_addresses(given: str | Sequence[str] | None = None) -> tuple[str,
     if not addresses:
         raise ConfigError("nameserver", given, "must name at least one host:port")
     for address in addresses:
-        place = split_address(address)
-        if place is None or place[1] == 0:
+        host_port = split_address(address)
+        if host_port is None or host_port[1] == 0:
             raise ConfigError(
                 "nameserver", address, ("must be host:port with a port from 1 to 65535")
             )

@@ -74,7 +74,7 @@ class FailureLog:
         self._suppressed = 0
         self._due = 0.0
 
-    def note(
+    def record(
         self, given: ReceivedMessage | Sequence[ReceivedMessage], error: BaseException
     ) -> None:
         """Log the exception that a handler raised for a message or a batch. Thread-safe."""

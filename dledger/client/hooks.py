@@ -100,7 +100,7 @@ class Everywhere:
 EVERYWHERE: Final = Everywhere()
 
 
-class Sends:
+class SendHookRunner:
     """Runner of one producer's hooks, which span each send from the call to the result.
 
     Each send runs its hooks in a copy of the caller's context. Context variables set by a hook are

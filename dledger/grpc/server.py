@@ -239,8 +239,8 @@ class GrpcServer:
         sock: Any = transport.get_extra_info("socket")
         if self._is_stopping:
             self._reject_quietly(connection, "the server is stopping")
-        elif connection.refusal:
-            self._reject_quietly(connection, connection.refusal)
+        elif connection.rejection:
+            self._reject_quietly(connection, connection.rejection)
         elif len(self._connections) >= self.limits.connections_max:
             self._refuse(connection, f"connections_max = {self.limits.connections_max} is reached")
         elif sock is not None and is_reserved(sock.fileno()):

@@ -235,9 +235,9 @@ class ServerCall(Stream):
 class ServerConnection(Connection[ServerCall]):
     """HTTP/2 connection that dispatches calls to the service."""
 
-    def __init__(self, server: GrpcServer, refusal: str = "") -> None:
+    def __init__(self, server: GrpcServer, rejection: str = "") -> None:
         super().__init__()
-        self.refusal = refusal  # if set, the connection is rejected for this reason
+        self.rejection = rejection  # if set, the connection is rejected for this reason
         self._server = server
         self._limits = server.limits
         self._service: calls.Service | None = None

@@ -59,7 +59,7 @@ class Resolver:
         """
         self._resolve = resolve or system_addresses
         self._clock = clock or SystemClock()
-        self._answers: dict[str, _CacheEntry] = {}  # oldest first
+        self._cache: dict[str, _CacheEntry] = {}  # oldest first
         self.forked()
         forks.register_fork_handler(self)
 
@@ -103,9 +103,9 @@ class Resolver:
 
         Errors are ignored here. They surface when connecting.
         """
-        places = {split_address(address) for address in addresses}
-        hosts = {host for host, _ in filter(None, places) if numeric_address(host) is None}
-        if hosts := hosts - self._answers.keys():
+        host_ports = {split_address(address) for address in addresses}
+        hosts = {host for host, _ in filter(None, host_ports) if numeric_address(host) is None}
+        if hosts := hosts - self._cache.keys():
             finding = [asyncio.ensure_future(self.find(host)) for host in hosts]
             await asyncio.wait(finding, timeout=WARM_UP_TIMEOUT_S)
             for each in finding:
@@ -114,14 +114,14 @@ class Resolver:
 
     def is_awaited(self, host: str) -> bool:
         """Return whether a lookup of a host is in flight and no result is cached."""
-        return host in self._in_flight and host not in self._answers
+        return host in self._in_flight and host not in self._cache
 
     def _lookup(self, host: str) -> tuple[Sequence[str], Future[Sequence[str]] | None]:
         """Return the cached addresses, and a future for the lookup if they are missing or stale."""
         if numeric_address(host) is not None:
             return [plain_host(host)], None
         with self._lock:
-            known = self._answers.get(host)
+            known = self._cache.get(host)
             if known is not None and self._clock.monotonic() - known.at < FRESH_S:
                 return known.addresses, None
             lookup, needs_thread = self._in_flight.get(host), False
@@ -165,13 +165,13 @@ class Resolver:
                 failure = error
             with self._lock:
                 lookup = self._in_flight.pop(host)
-                known = self._answers.pop(host, None)
+                known = self._cache.pop(host, None)
                 if not found and known is not None and not _has_no_address(failure):
                     found = known.addresses
                 if found:
-                    self._answers[host] = _CacheEntry(found, self._clock.monotonic())
-                if len(self._answers) > NAMES_MAX:
-                    del self._answers[next(iter(self._answers))]
+                    self._cache[host] = _CacheEntry(found, self._clock.monotonic())
+                if len(self._cache) > NAMES_MAX:
+                    del self._cache[next(iter(self._cache))]
             if found:
                 lookup.set_result(found)
             else:
@@ -188,11 +188,13 @@ def system_addresses(host: str) -> list[str]:
         found = for_this_thread("socket", "getaddrinfo")(host, None, type=socket.SOCK_STREAM)
     except UnicodeError as error:  # a label is empty or too long
         raise socket.gaierror(socket.EAI_NONAME, f"invalid host name: {error}") from error
-    return list(dict.fromkeys(_with_zone(place) for *_, place in found))
+    return list(dict.fromkeys(_with_zone(sockaddr) for *_, sockaddr in found))
 
 
-def _with_zone(place: tuple[Any, ...]) -> str:
-    return f"{place[0]}%{place[3]}" if len(place) == 4 and place[3] else str(place[0])
+def _with_zone(sockaddr: tuple[Any, ...]) -> str:
+    return (
+        f"{sockaddr[0]}%{sockaddr[3]}" if len(sockaddr) == 4 and sockaddr[3] else str(sockaddr[0])
+    )
 
 
 def _has_no_address(failure: Exception | None) -> bool:
@@ -228,7 +230,7 @@ async def connect_to(
 
 def dns_timeout_reason(address: str) -> str:
     """Return the reason for a connect timeout if DNS is the cause, otherwise an empty string."""
-    place = split_address(address)
-    if place is None or not NAMES.is_awaited(place[0]):
+    host_port = split_address(address)
+    if host_port is None or not NAMES.is_awaited(host_port[0]):
         return ""
-    return f"no DNS response yet for {place[0]}"
+    return f"no DNS response yet for {host_port[0]}"

@@ -56,7 +56,9 @@ class PeerAddresses:
         advertised = _Advertised(peer.incarnation, peer.address, peer.raft_address)
         if self._advertised.get(peer.replica_id) == advertised:
             return False
-        self._advertised = {name: said for name, said in self._advertised.items() if name in known}
+        self._advertised = {
+            name: address for name, address in self._advertised.items() if name in known
+        }
         self._reached = {name: at for name, at in self._reached.items() if name in known}
         self._advertised[peer.replica_id] = advertised
         self._up_to_date_configuration = None

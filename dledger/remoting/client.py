@@ -144,7 +144,7 @@ class ClientConnection(Link):
             self.abort(f"nothing read for {silent_s:.1f} s")
 
     @property
-    def has_room(self) -> bool:
+    def has_free_slot(self) -> bool:
         """Whether a request can be sent without waiting for a slot."""
         return (
             not self._closing
@@ -153,9 +153,11 @@ class ClientConnection(Link):
             and not self._slot_waiters
         )
 
-    def ask(self, code: int, ext: Ext, body: Body, callback: ResponseCallback) -> PendingRequest:
-        """Send a request without waiting for a slot. Check `has_room` first."""
-        pending = super().ask(code, ext, body, callback)
+    def send_request(
+        self, code: int, ext: Ext, body: Body, callback: ResponseCallback
+    ) -> PendingRequest:
+        """Send a request without waiting for a slot. Check `has_free_slot` first."""
+        pending = super().send_request(code, ext, body, callback)
         self._inflight += 1
         return pending
 
@@ -226,7 +228,7 @@ class ClientConnection(Link):
             raise
         except Exception as exc:
             logger.exception("request from server failed: code=%d peer=%s", command.code, self.peer)
-            if not command.answered:
+            if not command.has_response:
                 self.reply_error(command, exc)
 
     def _on_lost(self) -> None:
@@ -327,7 +329,7 @@ class RemotingClient:
     def ready(self, address: str) -> ClientConnection | None:
         """Return the open connection to an address, or None if a request would have to wait."""
         connection = self._connections.get(address)
-        return connection if connection is not None and connection.has_room else None
+        return connection if connection is not None and connection.has_free_slot else None
 
     def flush(self) -> None:
         """Write buffered requests now instead of at the end of the loop iteration."""

@@ -241,8 +241,8 @@ _TRUE_TEXTS = frozenset({"true", "1", "yes"})
 class Command(msgspec.Struct):
     """A decoded request or response.
 
-    The receiving connection maintains `answered` and `waits`. The authorizer sets `asker`.
-    `body` does not reference the receive buffer.
+    The receiving connection maintains `has_response` and `is_long_poll`. The authorizer sets
+    `principal`. `body` does not reference the receive buffer.
     """
 
     code: int
@@ -254,9 +254,9 @@ class Command(msgspec.Struct):
     body: bytes = b""
     raw_ext: msgspec.Raw | None = _NO_FIELDS  # JSON of the extension fields, decoded lazily
     ext_cache: dict[str, str] | None = None
-    answered: bool = False
-    waits: bool = False  # long poll that no longer occupies an in-flight slot
-    asker: object = None  # the authenticated user, if access control is on
+    has_response: bool = False
+    is_long_poll: bool = False  # long poll that no longer occupies an in-flight slot
+    principal: object = None  # the authenticated user, if access control is on
 
     @property
     def is_response(self) -> bool:

@@ -191,8 +191,8 @@ class Link(asyncio.Protocol):
             body: One or more buffers. They are referenced, not copied, until written.
         """
         if code != ResponseCode.SUCCESS and self._should_suppress(command, code, ext):
-            if not (command.answered or command.flag & _ONEWAY):
-                command.answered = True
+            if not (command.has_response or command.flag & _ONEWAY):
+                command.has_response = True
                 self._finished(command)
             return
         try:
@@ -219,14 +219,14 @@ class Link(asyncio.Protocol):
         """
         if command.flag & _ONEWAY:
             return
-        if command.answered:
+        if command.has_response:
             logger.error(
                 "duplicate response to a request: code=%d peer=%s", command.code, self.peer
             )
             return
         if not self._closing:
             self._send(code, command.opaque, _RESPONSE, ext_json, body, remark)
-        command.answered = True
+        command.has_response = True
         self._finished(command)
 
     def reply_error(
@@ -275,7 +275,9 @@ class Link(asyncio.Protocol):
         finally:
             self._forget(opaque)
 
-    def ask(self, code: int, ext: Ext, body: Body, callback: ResponseCallback) -> PendingRequest:
+    def send_request(
+        self, code: int, ext: Ext, body: Body, callback: ResponseCallback
+    ) -> PendingRequest:
         """Send a request, and call `callback` in the loop iteration that reads the response.
 
         There is no timeout: the caller must cancel the request itself. If the request cannot be

@@ -14,7 +14,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
         term: Raft term. The registration with the highest term gets broker id 0.
         shared_address: Address that the leader took over from the previous leader.
         has_users: Whether the broker authenticates clients. None if it does not report this.
-        life: Run id, which changes at every start of the replica.
+        incarnation: Run id, which changes at every start of the replica.
         number: Sequence number of the registration within the run. A registration that arrives
             after a newer one is rejected.
     """
@@ -31,7 +31,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     term: Int64 = field(name="dlTerm", default=0)
     shared_address: str = field(name="dlSharedAddress", default="")
     has_users: bool | None = field(name="dlHasUsers", default=None)
-    life: Int64 = field(name="dlLife", default=0)
+    incarnation: Int64 = field(name="dlLife", default=0)
     number: Int64 = field(name="dlNumber", default=0)
 
 
@@ -59,13 +59,13 @@ class PutUsersHeader(Struct, kw_only=True):
 
 
 class UnregisterBrokerHeader(Struct, kw_only=True):
-    """UNREGISTER_BROKER. `life` is as in `RegisterBrokerHeader`; a later run is not removed."""
+    """UNREGISTER_BROKER. A replica with another `incarnation` is not removed."""
 
     broker_name: str = field(name="brokerName")
     broker_address: str = field(name="brokerAddr")
     cluster_name: str = field(name="clusterName", default="")
     broker_id: Int64 = field(name="brokerId", default=0)
-    life: Int64 = field(name="dlLife", default=0)
+    incarnation: Int64 = field(name="dlLife", default=0)
 
 
 class GetRouteHeader(Struct, kw_only=True):

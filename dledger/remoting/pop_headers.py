@@ -13,8 +13,8 @@ class PopMessageHeader(Struct, kw_only=True):
     Attributes:
         queue_id: -1 selects any queue.
         init_mode: Initial offset: 0 for the oldest message, 1 for the newest.
-        came_ms: When the consumer group first appeared, if it starts at the newest message. Set by
-            a replica that forwards the request to the leader.
+        first_seen_ms: When the consumer group first appeared, if it starts at the newest message.
+            Set by a replica that forwards the request to the leader.
     """
 
     consumer_group: str = field(name="consumerGroup")
@@ -29,7 +29,7 @@ class PopMessageHeader(Struct, kw_only=True):
     expression: str = field(name="exp", default="")
     order: bool = False
     attempt_id: str = field(name="attemptId", default="")
-    came_ms: Int64 = field(name="dlCameMs", default=0)
+    first_seen_ms: Int64 = field(name="dlCameMs", default=0)
 
 
 class PopMessageResponse(Struct, kw_only=True):

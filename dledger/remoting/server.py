@@ -232,7 +232,7 @@ class Connection(Link):
         self._inflight_max = server.config.inflight_max
         self._idle_checks = 0
         self._reads_seen = -1
-        self._refusal = ""  # if set, every request is rejected with this remark
+        self._rejection_remark = ""  # if set, every request is rejected with this remark
         self._has_fast_path = True
 
     def __repr__(self) -> str:
@@ -270,7 +270,7 @@ class Connection(Link):
         After an immediate close, the peer would not know the outcome of its request and would
         reconnect sooner.
         """
-        self._refusal = why
+        self._rejection_remark = why
         self._has_fast_path = False
         self._loop.call_later(REJECT_LINGER_S, self.close)
 
@@ -309,9 +309,9 @@ class Connection(Link):
         size = len(command.body)
         self.add_inflight(1, size)
         server = self._server
-        if self._refusal:
+        if self._rejection_remark:
             refused = {EXT_OUTCOME: OUTCOME_REFUSED}
-            self.reply(command, self.rejection_code, refused, self._refusal)
+            self.reply(command, self.rejection_code, refused, self._rejection_remark)
             self._release_oneway(command)
             return
         if server.inflight_bytes > server.config.inflight_bytes_max and size:
@@ -325,14 +325,14 @@ class Connection(Link):
             raise
         except Exception as exc:
             logger.exception("request failed: code=%d peer=%s", command.code, self.peer)
-            if not command.answered:
+            if not command.has_response:
                 self.reply_error(command, exc)
         self._release_oneway(command)
 
     def _release_oneway(self, command: Command) -> None:
         # A one-way request has no response, so its slot is free once the handler returns.
         if command.is_oneway:
-            command.answered = True
+            command.has_response = True
             self._finished(command)
 
     def _reject(self, exc: RemoteProtocolError) -> None:
@@ -350,12 +350,12 @@ class Connection(Link):
 
         The caller must bound the number of parked requests. Idempotent.
         """
-        if not command.waits and not command.answered:
+        if not command.is_long_poll and not command.has_response:
             self._release(1, len(command.body))
-            command.waits = True
+            command.is_long_poll = True
 
     def _finished(self, command: Command) -> None:
-        if not command.waits:
+        if not command.is_long_poll:
             self._release(1, len(command.body))
 
     def _release(self, count: int, size_bytes: int) -> None:

@@ -64,9 +64,9 @@ class _Finder(MetaPathFinder):
         """Find a submodule of this module among the server packages."""
         if not fullname.startswith(_PREFIX):
             return None
-        place = HOME.joinpath(*fullname.removeprefix(_PREFIX).split("."))
-        is_package = place.is_dir()
-        file = place / "__init__.py" if is_package else place.with_suffix(".py")
+        base = HOME.joinpath(*fullname.removeprefix(_PREFIX).split("."))
+        is_package = base.is_dir()
+        file = base / "__init__.py" if is_package else base.with_suffix(".py")
         if not file.is_file():
             return None
         spec = spec_from_file_location(fullname, file, loader=_Loader(fullname, str(file)))

@@ -180,7 +180,7 @@ class ShowsHalfMessages(TransactionService):
         if topic is not None and random.random() < 1 / _ONE_IN:
             plain = copy.copy(header)
             plain.sys_flag &= ~half_messages.TRANSACTION_BITS
-            intake = self._intake.encode(
+            encoded = self._encoder.encode(
                 plain,
                 body,
                 topic=more["topic"],
@@ -189,7 +189,7 @@ class ShowsHalfMessages(TransactionService):
                 is_batch=False,
             )
             self._context.appender.append(
-                topic, more["queue_id"], intake.messages, lambda _first, _places, _error: None
+                topic, more["queue_id"], encoded.messages, lambda _first, _places, _error: None
             )
         super().open(header, body, **more)
 

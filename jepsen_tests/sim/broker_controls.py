@@ -84,7 +84,7 @@ class _ProducerStateEraser:
 
     def on_serving(self, _term: int) -> None:
         if self._broker.opened is not None:
-            self._broker.opened.store._tables.lanes.clear()
+            self._broker.opened.store._tables.producers.clear()
 
     def on_stopped_serving(self) -> None:
         pass

@@ -159,59 +159,59 @@ _UNKNOWN: dict[str, Any] = {"weights": {"stall": 1.0}, "proposal_timeout_ms": 40
 COMPONENT_FAULTS: dict[str, Regression] = {
     "transaction-ends-again": Regression(
         text="a commit or rollback is proposed again after an unknown outcome",
-        surroundings=patched((TransactionService, "_propose_end", _end_again)),
+        patches=patched((TransactionService, "_propose_end", _end_again)),
         aim=aimed(features=("transactions",), **_UNKNOWN),
     ),
     "timer-again": Regression(
         text="a timer delivery is proposed again after an unknown outcome",
-        surroundings=patched((TimerDelivery, "_record_outcome", _ignore_timer_error)),
+        patches=patched((TimerDelivery, "_record_outcome", _ignore_timer_error)),
         aim=aimed(features=("delays",), **_UNKNOWN),
     ),
     "dead-letter-again": Regression(
         text="a message is dead-lettered or delivered again after an unknown outcome",
-        surroundings=patched((PendingChanges, "end", _ignore_pop_error)),
+        patches=patched((PendingChanges, "end", _ignore_pop_error)),
         aim=aimed(features=("pops",), **_UNKNOWN),
     ),
     "old-handle": Regression(
         text="a stale receipt handle acknowledges the next delivery",
-        surroundings=patched((_AckedQueue, "acknowledge", _acknowledge_any)),
+        patches=patched((_AckedQueue, "acknowledge", _acknowledge_any)),
         aim=aimed(features=("pops",)),
     ),
     "handle-again": Regression(
         text="two deliveries of a message have the same receipt handle",
-        surroundings=patched((_Checked, "_fits", _fits_at_any_time)),
+        patches=patched((_Checked, "_fits", _fits_at_any_time)),
         aim=aimed(features=("pops",), weights={"clock-jump": 1.0}),
     ),
     "first-commit": Regression(
         text="the first of several batched offset commits wins",
-        surroundings=patched((OffsetCommits, "add", _add_first)),
+        patches=patched((OffsetCommits, "add", _add_first)),
         aim=aimed(features=("resets",)),
     ),
     "files-early": Regression(
         text="log segments are deleted before a snapshot covers them",
-        surroundings=patched(
+        patches=patched(
             (Snapshotter, "covering", _cover_nothing),
             (CommitLog, "detach_old_segments", _release_all),
         ),
     ),
     "wall-clock-ages": Regression(
         text="message age is measured with the leader's wall clock",
-        surroundings=patched((GroupClock, "now_ms", _read_wall)),
+        patches=patched((GroupClock, "now_ms", _read_wall)),
         aim=aimed(weights={"wrong-days": 1.0, "kill-leader": 1.0}, **FORGETFUL),
     ),
     "unread-queue-goes": Regression(
         text="queues are removed before a consumer group has consumed them",
-        surroundings=patched((TopicChanges, "_is_consumed", lambda *_: True)),
+        patches=patched((TopicChanges, "_is_consumed", lambda *_: True)),
         aim=aimed(features=("topics",)),
     ),
     "send-early": Regression(
         text="a send is acknowledged before it is replicated",
-        surroundings=patched((Appender, "_propose", _ack_when_proposed)),
+        patches=patched((Appender, "_propose", _ack_when_proposed)),
         aim=aimed(weights={"power-majority": 1.0}),
     ),
     "recall-early": Regression(
         text="a recall is acknowledged before it is replicated",
-        surroundings=patched((TimerDelivery, "cancel", _cancel_early)),
+        patches=patched((TimerDelivery, "cancel", _cancel_early)),
         aim=aimed(weights={"power-majority": 1.0}, features=("delays",), rate=1.0),
     ),
 }

@@ -316,12 +316,12 @@ def _ignore_syncs(settings: Settings) -> None:
 
 
 def _no_checksums(settings: Settings) -> None:
-    settings.surroundings = without_checksums
+    settings.patches = without_checksums
 
 
-def _around(surroundings: PatchContext) -> Callable[[Settings], None]:
+def _around(patches: PatchContext) -> Callable[[Settings], None]:
     def plant(settings: Settings) -> None:
-        settings.surroundings = surroundings
+        settings.patches = patches
 
     return plant
 
@@ -332,7 +332,7 @@ def _forget_producers(settings: Settings) -> None:
 
 def _stock(settings: Settings) -> None:
     settings.server_class = StockServer
-    settings.surroundings = repeatable
+    settings.patches = repeatable
 
 
 CONTROLS: dict[str, Control] = {
@@ -400,7 +400,7 @@ CONTROLS: dict[str, Control] = {
 }
 
 for _name, _fault in {**REGRESSIONS, **COMPONENT_FAULTS}.items():
-    _plant = _engine(_fault.engine) if _fault.engine is not None else _around(_fault.surroundings)
+    _plant = _engine(_fault.engine) if _fault.engine is not None else _around(_fault.patches)
     CONTROLS[_name] = Control(_fault.text, _plant, _fault.layer, _fault.aim)
 
 __all__ = ["CONTROLS", "QUEUE", "Control", "definite"]

@@ -216,7 +216,7 @@ class Host:
         self.clock = HostClock(self.loop)
         self.process: Process | None = None
         self.app: Any = None  # the server object of the current process
-        self.stranger: Process | None = None  # foreign service on the Raft port
+        self.foreign_service: Process | None = None  # foreign service on the Raft port
         self.incarnation = 0
         self.boots = 0
         self.is_on = True

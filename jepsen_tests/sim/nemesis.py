@@ -189,12 +189,12 @@ class Nemesis(MachineFaults):
         host.refused = PORT_TAKEN
         if not host.is_on:
             world.network.power_on(host.name)
-        stranger = Process(world.loop, host.name, f"{host.name}-stranger")
-        world.network.listen(stranger, ForeignService, RAFT_PORT)
-        host.stranger = stranger
+        foreign_service = Process(world.loop, host.name, f"{host.name}-stranger")
+        world.network.listen(foreign_service, ForeignService, RAFT_PORT)
+        host.foreign_service = foreign_service
 
         def leave() -> None:
-            if host.stranger is stranger:  # not evicted yet
+            if host.foreign_service is foreign_service:  # not evicted yet
                 world.evict(host)
                 if host.refused == PORT_TAKEN:
                     host.refused = None

@@ -138,7 +138,7 @@ class Regression:
     text: str
     layer: Layer = "broker"
     engine: type[Engine] | None = None
-    surroundings: PatchContext = nullcontext
+    patches: PatchContext = nullcontext
     aim: Callable[[Plan], Plan] = lambda plan: plan
 
 
@@ -152,12 +152,12 @@ FORGETFUL = {"retention_s": 0.5, "body_bytes": 3_000, "rate": 20.0, "replicas": 
 REGRESSIONS: dict[str, Regression] = {
     "restore-forgotten": Regression(
         text="an interrupted restore is not resumed",
-        surroundings=patched((StateStore, "open", _open_without_restoring)),
+        patches=patched((StateStore, "open", _open_without_restoring)),
         aim=aimed(weights={"bad-start": 1.0}, gap_s=0.5, snapshot_s=0.5, **FORGETFUL),
     ),
     "halves-dropped": Regression(
         text="open transactions lose their messages to retention",
-        surroundings=patched((retention, "preserve_half_messages", _keep_nothing)),
+        patches=patched((retention, "preserve_half_messages", _keep_nothing)),
     ),
     "confirmed-kept": Regression(
         text="entries that a follower lost still count as acknowledged (flush = async)",
@@ -166,28 +166,28 @@ REGRESSIONS: dict[str, Regression] = {
     ),
     "resets-kept": Regression(
         text="stale pending resets survive a snapshot installation",
-        surroundings=patched((RowReader, "on_replaced", _subscribe_all_but_resets)),
+        patches=patched((RowReader, "on_replaced", _subscribe_all_but_resets)),
         aim=aimed(
             weights={"absence": 1.0}, seconds=9.0, gap_s=0.5, features=("resets",), **FORGETFUL
         ),
     ),
     "reset-overtaken": Regression(
         text="an offset commit from before a reset is appended after it",
-        surroundings=patched(
+        patches=patched(
             (ResetProcessor, "__init__", _make_hasty_resets),
             (state_machine, "without_stale_commits", lambda _batch, offsets: offsets),
         ),
     ),
     "pulls-go-back": Regression(
         text="a delayed pull rewinds a newer committed offset",
-        surroundings=patched((OffsetProcessor, "commit_from_pull", _commit_any)),
+        patches=patched((OffsetProcessor, "commit_from_pull", _commit_any)),
         aim=aimed(features=("resets",)),
     ),
     "replicas-adopted": Regression(
         text="editing [[replicas]] changes the voters",
         layer="raft",
-        surroundings=patched(
-            (membership, "_with_configured_addresses", lambda _known, told: told),
+        patches=patched(
+            (membership, "_with_configured_addresses", lambda _known, configured: configured),
             (membership, "_founders", lambda _configuration: ()),
         ),
     ),
@@ -199,7 +199,7 @@ REGRESSIONS: dict[str, Regression] = {
     "round-of-another-life": Regression(
         text="heartbeat rounds restart at 0 with the leader, and late responses count",
         layer="raft",
-        surroundings=patched(
+        patches=patched(
             (engine, "ROUNDS_PER_TERM", 0),
             (Engine, "_echoed_round", _repeats_any_round),
         ),
@@ -207,11 +207,11 @@ REGRESSIONS: dict[str, Regression] = {
     "vote-in-memory": Regression(
         text="a vote for another replica is kept in memory only",
         layer="raft",
-        surroundings=patched((CommitLog, "save_vote", _save_own_vote)),
+        patches=patched((CommitLog, "save_vote", _save_own_vote)),
     ),
     "dialling-ends": Regression(
         text="a foreign server at a peer's address stops reconnection permanently",
         layer="raft",
-        surroundings=patched((transport, "_Outgoing", _CancelsOnForeignServer)),
+        patches=patched((transport, "_Outgoing", _CancelsOnForeignServer)),
     ),
 }

@@ -45,7 +45,7 @@ class Settings:
     server_class: type[Any] | None = None
     clients_class: type[Any] | None = None
     ignores_sync: bool = False
-    surroundings: Callable[[], AbstractContextManager[None]] = nullcontext
+    patches: Callable[[], AbstractContextManager[None]] = nullcontext
     operator_class: type[Operator] = Operator
     write_trace: Callable[[str], None] | None = None
 
@@ -87,7 +87,7 @@ def run_plan(plan: Plan, settings: Settings | None = None) -> Result:
     gc.disable()  # collection timing is not determined by the seed
     logging.disable(logging.CRITICAL)
     try:
-        with settings.surroundings():
+        with settings.patches():
             run_virtual(lambda loop: _main(loop, plan, settings, result))
     except SimulationStuckError as error:
         result.violations.append(Violation("stuck", 0.0, str(error)))

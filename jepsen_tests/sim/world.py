@@ -146,10 +146,10 @@ class World:
 
     def evict(self, host: Host) -> None:
         """Kill any foreign process that occupies the replica's port."""
-        if host.stranger is not None:
-            host.stranger.kill()
-            self.network.process_died(host.stranger)
-            host.stranger = None
+        if host.foreign_service is not None:
+            host.foreign_service.kill()
+            self.network.process_died(host.foreign_service)
+            host.foreign_service = None
 
     async def _serve(self, host: Host, server: Server) -> None:
         """Run a server as a process's main function, and report its exit for a restart."""

@@ -130,13 +130,13 @@ class _Owner:
         )
         address = await session.leader(broker, deadline)
         try:
-            response = await session.ask_leader(
+            response = await session.request_leader(
                 broker, address, code, {EXT_NO_FORWARD: "1"}, body, timeout_s=timeout_s
             )
         except DLedgerError as error:
-            session.note_failure(broker, address, error)
+            session.record_failure(broker, address, error)
             raise
-        session.note_answer(broker, address, response)
+        session.record_response(broker, address, response)
         if response.code != ResponseCode.SUCCESS:
             raise response_error(response, address)
         return response.body

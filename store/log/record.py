@@ -158,15 +158,15 @@ class StoredEntries(Sequence[LogEntry]):
         return len(self._starts) - 1
 
     @overload
-    def __getitem__(self, place: int) -> LogEntry: ...
+    def __getitem__(self, position: int) -> LogEntry: ...
 
     @overload
-    def __getitem__(self, place: slice) -> list[LogEntry]: ...
+    def __getitem__(self, position: slice) -> list[LogEntry]: ...
 
-    def __getitem__(self, place: int | slice) -> LogEntry | list[LogEntry]:
-        if isinstance(place, slice):
-            return [self[at] for at in range(*place.indices(len(self)))]
-        at = range(len(self))[place]
+    def __getitem__(self, position: int | slice) -> LogEntry | list[LogEntry]:
+        if isinstance(position, slice):
+            return [self[at] for at in range(*position.indices(len(self)))]
+        at = range(len(self))[position]
         record = self._view[self._starts[at] : self._starts[at + 1]]
         term = HEADER.unpack_from(record)[6]
         return LogEntry(self.first_index + at, term, record[HEADER_BYTES:], record)

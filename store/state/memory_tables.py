@@ -38,7 +38,7 @@ class Sweep(NamedTuple):
 class StateTables(Struct):
     """The in-memory tables of a `StateStore`, replaced as a whole after each commit.
 
-    `bounds` and `lanes` (the producer state) can be large, so a commit updates them in place.
+    `bounds` and `producers` (the producer state) can be large, so a commit updates them in place.
     """
 
     applied_index: int = 0
@@ -48,7 +48,7 @@ class StateTables(Struct):
     topic_names: dict[int, str] = field(default_factory=dict)
     groups: dict[str, GroupConfig] = field(default_factory=dict)
     bounds: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
-    lanes: ProducerTable = field(default_factory=OrderedDict)  # least recently used first
+    producers: ProducerTable = field(default_factory=OrderedDict)  # least recently used first
     garbage: tuple[int, ...] = ()  # ids of deleted topics that still have rows
     trimmed: tuple[tuple[int, int], ...] = ()  # queues that have chunks below their minimum
     digest: bytes = bytes(keys.DIGEST_BYTES)  # running hash of all applied entries and results

@@ -184,18 +184,18 @@ class ProducerStateChanges:
                 self._drop(oldest[0])
 
     def record_singles(
-        self, lanes: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
+        self, sends_by_key: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
     ) -> None:
         """Record single-message entries in bulk, with the same result as `record` on each.
 
         Args:
-            lanes: The sends for each row key, in log order.
+            sends_by_key: The sends for each row key, in log order.
             limits: The leader's limits, from the entries.
 
         Cost: a fraction of a microsecond per send, unless a row must be evicted.
         """
-        if self._may_drop(lanes, limits):
-            sends = [(*send, key) for key, row_sends in lanes.items() for send in row_sends]
+        if self._may_drop(sends_by_key, limits):
+            sends = [(*send, key) for key, row_sends in sends_by_key.items() for send in row_sends]
             for index, timestamp_ms, sequence, offset, physical_offset, key in sorted(sends):
                 producer_id, topic_id, queue_id = PRODUCER_KEY.unpack(key)
                 location = (topic_id, queue_id, offset, 1, physical_offset)
@@ -203,22 +203,22 @@ class ProducerStateChanges:
                 self.record([record], limits=limits, index=index, timestamp_ms=timestamp_ms)
             return
         kept_bytes = PRODUCER_BATCH.size * limits.batches_max
-        for key in sorted(lanes, key=lambda key: lanes[key][-1]):
+        for key in sorted(sends_by_key, key=lambda key: sends_by_key[key][-1]):
             before = self.changed.pop(key) if key in self.changed else self._base.get(key)
             self._size += before is None
             batches = b"" if before is None else before[PRODUCER_HEAD.size :]
-            for _, _, sequence, offset, physical_offset in lanes[key][-limits.batches_max :]:
+            for _, _, sequence, offset, physical_offset in sends_by_key[key][-limits.batches_max :]:
                 batches += PRODUCER_BATCH.pack(sequence, 1, offset, physical_offset)
-            index, timestamp_ms, *_ = lanes[key][-1]
+            index, timestamp_ms, *_ = sends_by_key[key][-1]
             self.changed[key] = PRODUCER_HEAD.pack(index, 0, timestamp_ms) + batches[-kept_bytes:]
 
     def _may_drop(
-        self, lanes: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
+        self, sends_by_key: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
     ) -> bool:
         """Return whether recording these sends one by one could evict a row."""
-        if self._size + len(lanes) > limits.lanes_max:
+        if self._size + len(sends_by_key) > limits.lanes_max:
             return True
-        timestamps = [send[1] for sends in lanes.values() for send in sends]
+        timestamps = [send[1] for sends in sends_by_key.values() for send in sends]
         used_min_ms = max(timestamps) - limits.idle_s * 1000
         if min(timestamps) < used_min_ms:
             return True
@@ -227,7 +227,7 @@ class ProducerStateChanges:
         found = False
         while not found and (oldest := self._find_oldest()) is not None:
             found = _used_ms(oldest[1]) < used_min_ms
-            if oldest[0] not in lanes:
+            if oldest[0] not in sends_by_key:
                 break
             if oldest[0] in self.changed:  # the base is exhausted
                 used = (_used_ms(row) for row in self.changed.values() if row is not None)
@@ -244,8 +244,8 @@ class ProducerStateChanges:
         """Delete all rows for a topic. Scans the whole table."""
         dead = [
             key
-            for lanes in (self._base, self.changed)
-            for key in lanes
+            for table in (self._base, self.changed)
+            for key in table
             if PRODUCER_KEY.unpack(key)[1] == topic_id
         ]
         for key in dict.fromkeys(dead):

@@ -417,7 +417,7 @@ class StateStore:
         `sequence` is the sequence number of the send's first message, and `count` is its number of
         messages.
         """
-        row = self._tables.lanes.get(PRODUCER_KEY.pack(producer_id, topic_id, queue_id))
+        row = self._tables.producers.get(PRODUCER_KEY.pack(producer_id, topic_id, queue_id))
         return find_batch(row, sequence, count)
 
     # --- key index --------------------------------------------------------------------------
@@ -534,7 +534,7 @@ class StateStore:
             topic_count=len(tables.topics),
             group_count=len(tables.groups),
             queue_count=len(tables.bounds),
-            producer_state_count=len(tables.lanes),
+            producer_state_count=len(tables.producers),
             used_bytes=self._environment.used_bytes(),
             map_bytes=self._environment.map_bytes,
         )
@@ -645,7 +645,9 @@ def _load_tables(environment: LmdbEnvironment) -> StateTables:
         level = transaction.get(keys.LEVEL_KEY, db=databases["meta"])
         if level is not None:
             tables.level = keys.LEVEL.unpack(level)[0]
-        tables.lanes = load_producer_table(iter(transaction.cursor(databases["producer_lanes"])))
+        tables.producers = load_producer_table(
+            iter(transaction.cursor(databases["producer_lanes"]))
+        )
     return tables
 
 

@@ -91,7 +91,7 @@ class WriteBatch:
         self._pending_units: dict[tuple[int, int], _PendingUnits] = {}
         self._minimums: dict[tuple[int, int], int] = {}
         self._index_pairs: list[tuple[bytes, bytes]] = []
-        self._producers = ProducerStateChanges(tables.lanes)
+        self._producers = ProducerStateChanges(tables.producers)
         self._bytes_estimate = 0
         self.timers = timer_table.TimerChanges(environment)
         self.rows = RowChanges(environment)
@@ -384,10 +384,10 @@ class WriteBatch:
         )
 
     def record_single_sends(
-        self, lanes: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
+        self, sends_by_key: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
     ) -> None:
         """Record the sends of single-message entries in bulk. See `producer_state`."""
-        self._producers.record_singles(lanes, limits)
+        self._producers.record_singles(sends_by_key, limits)
 
     def set_applied(self, index: int, term: int) -> None:
         """Set the applied index and its term."""

@@ -17,7 +17,7 @@ CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.whic
 def served(nameserver, **options):
     """Serve the console of a cluster and yield its URL."""
     cluster = Cluster(nameservers=[nameserver])
-    server = ConsoleServer(cluster, place=("127.0.0.1", 0), hosts=["127.0.0.1"], **options)
+    server = ConsoleServer(cluster, host_port=("127.0.0.1", 0), hosts=["127.0.0.1"], **options)
     ready = threading.Event()
     thread = threading.Thread(target=server.run, args=(ready.set,), name="console")
     thread.start()

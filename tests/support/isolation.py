@@ -271,8 +271,8 @@ def leaks(answer, *, said):
 
 def may_succeed(method):
     """Return whether a request is open to any user or filters its result by permission."""
-    texts = [touch.text for touch in method.needs]
-    return method.needs == (ANY_USER,) or any("the user may see" in text for text in texts)
+    texts = [touch.text for touch in method.requires]
+    return method.requires == (ANY_USER,) or any("the user may see" in text for text in texts)
 
 
 async def walk_requests(teams, answers, variants=tuple(VARIANTS)):

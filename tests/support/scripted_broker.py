@@ -250,11 +250,11 @@ class ScriptedClient(TestClient):
         pass
 
     def park(self, command):
-        command.waits = True
+        command.is_long_poll = True
 
     def reply(self, command, code=0, ext=None, remark=None, body=b""):
         data = bytes(body) if isinstance(body, (bytes, bytearray, memoryview)) else b"".join(body)
-        command.answered = True
+        command.has_response = True
         answer = Command(int(code), command.opaque, 1, remark=remark or "", body=data)
         answer.raw_ext = _raw(ext)
         future = self._waiting.pop(command.opaque, None)

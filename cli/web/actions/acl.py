@@ -123,7 +123,7 @@ RULE: Final = Action(
     title="What {name} may do",
     verb="Set the rule",
     given=("name",),
-    asked=(
+    inputs=(
         Field(name="resource", label="With what", hint="Topic:orders, Group:shop-*, Cluster:*, *"),
         ACTIONS,
         Field(
@@ -150,7 +150,7 @@ ROLE: Final = Action(
     title="Give {name} a task",
     verb="Give the rights",
     given=("name",),
-    asked=(
+    inputs=(
         Field(
             name="role",
             label="Task",

@@ -64,7 +64,7 @@ class Action:
         title: The page title, a format string over the `given` fields.
         verb: The label of the submit button.
         given: The names of the fields that come from the URL.
-        asked: The fields that the user fills in.
+        inputs: The fields that the user fills in.
         preview: Describes the effects without changing anything.
         apply: Makes the change and returns a result message.
         back: Returns the URL to redirect to afterwards.
@@ -77,14 +77,14 @@ class Action:
     preview: Callable[[AsyncAdmin, Values], Awaitable[Preview]]
     apply: Callable[[AsyncAdmin, Values], Awaitable[str]]
     back: Callable[[Values], str]
-    asked: Sequence[Field] = field(default=())
+    inputs: Sequence[Field] = field(default=())
     defaults: Callable[[AsyncAdmin, Values], Awaitable[Values]] | None = None
 
     def missing(self, values: Values) -> list[Field]:
         """Return the required fields that are still empty."""
         return [
             each
-            for each in self.asked
+            for each in self.inputs
             if not each.is_optional and not values.get(each.name) and not each.checked(values)
         ]
 

@@ -71,7 +71,7 @@ RESET: Final = Action(
     title="Move {group} in {topic}",
     verb="Move the group",
     given=("group", "topic"),
-    asked=(
+    inputs=(
         Field(name="to", label="Where to", choices=_TARGETS),
         Field(name="at", label="Since", kind="datetime-local", is_optional=True),
     ),
@@ -155,7 +155,7 @@ REPLAY: Final = Action(
     title="Replay dead letters of {group}",
     verb="Replay",
     given=("group", "id"),
-    asked=(
+    inputs=(
         Field(
             name="to",
             label="Who gets them",

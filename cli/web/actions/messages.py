@@ -149,7 +149,7 @@ SEND: Final = Action(
     title="Send a message",
     verb="Send",
     given=("id",),
-    asked=(
+    inputs=(
         Field(name="topic", label="Topic"),
         Field(name="key", label="Keys, with blanks between", is_optional=True),
         Field(name="tag", label="Tag", is_optional=True),

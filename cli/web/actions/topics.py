@@ -93,7 +93,7 @@ CREATE_TOPIC: Final = Action(
     title="Create a topic",
     verb="Create",
     given=(),
-    asked=(Field(name="name", label="Name"), Field(name="queues", label="Queues", kind="number")),
+    inputs=(Field(name="name", label="Name"), Field(name="queues", label="Queues", kind="number")),
     preview=_preview_create_topic,
     apply=_create_topic,
     back=lambda values: link("/topic", name=values["name"]),
@@ -110,7 +110,7 @@ QUOTA: Final = Action(
     title="Quota of {topic}{group}",
     verb="Set the quota",
     given=("topic", "group"),
-    asked=(
+    inputs=(
         Field(name="messages", label="Messages a second", kind="number", is_optional=True),
         Field(name="bytes", label="Bytes a second", kind="number", is_optional=True),
     ),

@@ -83,7 +83,7 @@ CREATE_USER: Final = Action(
     title="Create a user",
     verb="Create",
     given=(),
-    asked=(Field(name="name", label="Name"),),
+    inputs=(Field(name="name", label="Name"),),
     preview=_preview_create_user,
     apply=_create_user,
     back=to_users,

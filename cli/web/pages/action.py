@@ -30,7 +30,7 @@ async def do(console: Console, request: Request, session: Session) -> Response:
                 **await action.defaults(admin, values),
                 **{k: v for k, v in values.items() if v},
             }
-        if not action.missing(values) and (request.method == "POST" or not action.asked):
+        if not action.missing(values) and (request.method == "POST" or not action.inputs):
             preview = await action.preview(admin, values)
         if is_done and preview is not None:
             if preview.confirm and values.get("confirm") != preview.confirm:

@@ -50,14 +50,16 @@ async def group(console: Console, request: Request, session: Session) -> Respons
     """Render a consumer group."""
     name = request.query_params.get("name", "")
     admin = session.viewer.admin
-    standing, (letters, letter_count) = await asyncio.gather(
+    group_status, (letters, letter_count) = await asyncio.gather(
         admin.waiting().standing(name), newest_dead_letters(admin, name)
     )
-    reasons = Reasons(standing)
-    rows = queue_rows(standing, reasons)
-    if standing.config is None and not rows and not standing.held:
+    reasons = Reasons(group_status)
+    rows = queue_rows(group_status, reasons)
+    if group_status.config is None and not rows and not group_status.held:
         raise GroupNotFoundError(f"there is no consumer group {name}")
-    retries: list[TimerInfo] = [t for each in standing.retries.found.values() for t in each.timers]
+    retries: list[TimerInfo] = [
+        t for each in group_status.retries.found.values() for t in each.timers
+    ]
     waiting = [row for row in rows if row.behind]
     oldest = min((row for row in waiting if row.queue.next_ms), key=_age, default=None)
     return console.render(
@@ -65,7 +67,7 @@ async def group(console: Console, request: Request, session: Session) -> Respons
         request,
         session,
         name=name,
-        standing=standing,
+        group_status=group_status,
         now_ms=reasons.now_ms,
         waiting=waiting,
         others=[row for row in rows if not row.behind],
@@ -75,8 +77,8 @@ async def group(console: Console, request: Request, session: Session) -> Respons
         topics=sorted({row.queue.topic for row in rows if not row.is_retry})[:TOPICS_SHOWN],
         letters=letters,
         letter_count=letter_count,
-        members=_members(standing),
-        connections=standing.connections,
+        members=_members(group_status),
+        connections=group_status.connections,
     )
 
 
@@ -95,10 +97,10 @@ async def newest_dead_letters(admin: AsyncAdmin, name: str) -> tuple[list[DeadLe
     return found[:LETTERS_SHOWN], count
 
 
-def queue_rows(standing: GroupStanding, reasons: Reasons) -> list[QueueRow]:
+def queue_rows(group_status: GroupStanding, reasons: Reasons) -> list[QueueRow]:
     """Return a consumer group's queues, with the stuck queues first."""
     rows = []
-    for broker_name, backlog in standing.backlogs.found.items():
+    for broker_name, backlog in group_status.backlogs.found.items():
         for queue in backlog.queues:
             at = max(queue.offset, queue.offset_min)
             rows.append(
@@ -119,13 +121,13 @@ def _age(row: QueueRow) -> int:
     return row.queue.next_ms
 
 
-def _members(standing: GroupStanding) -> list[dict[str, object]]:
+def _members(group_status: GroupStanding) -> list[dict[str, object]]:
     """Return the online members and the number of assigned queues that each reports."""
     members: dict[str, dict[str, object]] = {}
     seen_ms: dict[str, int] = {}
-    for backlog in standing.backlogs.found.values():
+    for backlog in group_status.backlogs.found.values():
         for member in backlog.members:
-            held = standing.held.get(member.client_id)
+            held = group_status.held.get(member.client_id)
             if member.last_seen_ms > seen_ms.get(member.client_id, -1):
                 seen_ms[member.client_id] = member.last_seen_ms
                 members[member.client_id] = {

@@ -53,7 +53,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
         is_cut=len(found.body) > BODY_SHOWN_MAX,
         own={k: v for k, v in found.properties.items() if k not in RESERVED_PROPERTIES},
         others={k: v for k, v in found.properties.items() if k in RESERVED_PROPERTIES},
-        place=_position(found),
+        position=_position(found),
     )
 
 

@@ -14,7 +14,7 @@ from cli.web.sessions import Session
 async def waiting(console: Console, request: Request, session: Session) -> Response:
     """Render delayed messages by delivery time, and open transactions oldest first."""
     inquiry = session.viewer.admin.waiting()
-    timers, halves = await asyncio.gather(inquiry.timers(), inquiry.halves())
+    timers, half_messages = await asyncio.gather(inquiry.timers(), inquiry.halves())
     return console.render(
         "waiting.html",
         request,
@@ -25,9 +25,9 @@ async def waiting(console: Console, request: Request, session: Session) -> Respo
         ),
         total=sum(each.total for each in timers.found.values()),
         is_total_exact=all(each.is_total_exact for each in timers.found.values()),
-        halves=sorted(
-            (half for each in halves.found.values() for half in each.halves),
+        half_messages=sorted(
+            (half for each in half_messages.found.values() for half in each.halves),
             key=lambda half: half.stored_ms,
         ),
-        missing={**timers.missing, **halves.missing},
+        missing={**timers.missing, **half_messages.missing},
     )

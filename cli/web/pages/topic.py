@@ -116,15 +116,15 @@ async def _or_nothing(request: Awaitable[list[T]]) -> list[T]:
 async def internal_topics(admin: AsyncAdmin) -> Callable[[str], bool]:
     """Return a predicate that matches system, retry and dead-letter topics."""
     try:
-        places = {(name, data.cluster) for name, data in (await admin.cluster()).brokers.items()}
+        targets = {(name, data.cluster) for name, data in (await admin.cluster()).brokers.items()}
     except DLedgerError:
-        places = set()
-    places.add(("", ""))
+        targets = set()
+    targets.add(("", ""))
 
     def is_internal(topic: str) -> bool:
         return topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)) or any(
             is_system_topic(topic, cluster_name=cluster, broker_name=name)
-            for name, cluster in places
+            for name, cluster in targets
         )
 
     return is_internal

@@ -12,9 +12,9 @@ from dledger.errors import BrokerResponseError
 
 async def users(console: Console, request: Request, session: Session) -> Response:
     """Render the users that are visible to the current user."""
-    refusal = ""
+    denial = ""
     try:
         found = await session.viewer.admin.users().list()
     except BrokerResponseError as error:
-        found, refusal = [], error.remark
-    return console.render("users.html", request, session, users=found, refusal=refusal)
+        found, denial = [], error.remark
+    return console.render("users.html", request, session, users=found, denial=denial)

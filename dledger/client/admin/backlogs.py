@@ -36,7 +36,7 @@ from dledger.remoting.bodies.backlogs import (
     TimerList,
     decode_backlog,
     decode_backlogs,
-    decode_halves,
+    decode_half_list,
     decode_timers,
 )
 from dledger.remoting.commands import Command, Ext
@@ -117,7 +117,7 @@ class Waiting:
 
     async def halves(self) -> Parts[HalfList]:
         """Return the half messages of open transactions, oldest first."""
-        return await self._query_all(RequestCode.LIST_HALVES, None, decode_halves)
+        return await self._query_all(RequestCode.LIST_HALVES, None, decode_half_list)
 
     async def standing(self, group: str) -> GroupStanding:
         """Return a consumer group's status, including the state reported by its members."""
@@ -127,10 +127,10 @@ class Waiting:
             self._or_none(self._admin.consumer_connections(group)),
         )
         members = {m.client_id for backlog in backlogs.found.values() for m in backlog.members}
-        asked = sorted(members)[:MEMBERS_QUERIED_MAX]
+        queried = sorted(members)[:MEMBERS_QUERIED_MAX]
         broker_name = next(iter(backlogs.found), "")
         held = await asyncio.gather(
-            *(self._running_info(broker_name, group, each) for each in asked)
+            *(self._running_info(broker_name, group, each) for each in queried)
         )
         config = (
             await self._or_none(group_config(self._session, broker_name, group))
@@ -142,7 +142,7 @@ class Waiting:
             backlogs=backlogs,
             config=config,
             connections=connections,
-            held=dict(zip(asked, held, strict=True)),
+            held=dict(zip(queried, held, strict=True)),
             retries=retries,
         )
 
@@ -181,11 +181,11 @@ class Waiting:
     ) -> Parts[T]:
         names = await self._session.broker_names()
 
-        async def ask(name: str) -> Command:
+        async def request(name: str) -> Command:
             return await self._session.call_leader(name, code, ext)
 
-        answers = await asyncio.gather(*map(ask, names), return_exceptions=True)
-        return _parts(names, answers, decode)
+        responses = await asyncio.gather(*map(request, names), return_exceptions=True)
+        return _parts(names, responses, decode)
 
     async def _running_info(
         self, broker_name: str, group: str, client_id: str
@@ -208,7 +208,7 @@ class Waiting:
 
 def _parts(
     names: Sequence[str],
-    answers: Sequence[Command | BaseException],
+    responses: Sequence[Command | BaseException],
     decode: Callable[[bytes], T],
 ) -> Parts[T]:
     """Separate the broker groups' responses from their errors.
@@ -218,7 +218,7 @@ def _parts(
     """
     found: dict[str, T] = {}
     failures: dict[str, DLedgerError] = {}
-    for name, response in zip(names, answers, strict=True):
+    for name, response in zip(names, responses, strict=True):
         if isinstance(response, DLedgerError):
             failures[name] = response
         elif isinstance(response, BaseException):

@@ -237,7 +237,7 @@ class AsyncAdmin(AsyncLifetime):
         await fan_out(await self._broker_groups(None), delete)
         header = DeleteTopicInNameserverHeader(topic=name)
         try:
-            await self._session.every_nameserver(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
+            await self._session.request_all_nameservers(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
         except BrokerResponseError as error:
             # Only the cluster user may send this request. For other users, the brokers update the
             # nameservers shortly afterwards.
@@ -247,7 +247,7 @@ class AsyncAdmin(AsyncLifetime):
 
     async def topics(self) -> list[str]:
         """Return the sorted names of all topics known to a nameserver."""
-        response = await self._session.ask_nameserver(
+        response = await self._session.request_nameserver(
             RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER
         )
         return sorted(decode_topic_list(response.body).topics)
@@ -705,8 +705,10 @@ class AsyncAdmin(AsyncLifetime):
         Raises:
             PartlyDoneError, DLedgerError: As for `fan_out`.
         """
-        call, doubt = self._session.call_leader, self._record_unknown_outcome
-        await fan_out(groups, lambda name: call(name, code, header, body, on_doubt=doubt))
+        call, on_unknown = self._session.call_leader, self._record_unknown_outcome
+        await fan_out(
+            groups, lambda name: call(name, code, header, body, on_unknown_outcome=on_unknown)
+        )
 
     def _record_unknown_outcome(self) -> None:
         """Record that an attempt at a change had an unknown outcome. A hook for subclasses."""

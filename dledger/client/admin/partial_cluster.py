@@ -113,9 +113,9 @@ class PartialSession(ClientSession):
             try:
                 response = await self._probe(address)
             except DLedgerError as error:
-                self.note_failure(broker_name, address, error)
+                self.record_failure(broker_name, address, error)
                 continue
-            self.note_answer(broker_name, address, response)
+            self.record_response(broker_name, address, response)
             if response.code != ResponseCode.SERVICE_NOT_AVAILABLE:
                 return True
         return False
@@ -124,7 +124,7 @@ class PartialSession(ClientSession):
         """Return every broker group that ever registered. Apache's nameservers report none."""
         header = GetKvListHeader(namespace=BROKER_GROUPS_NAMESPACE)
         try:
-            response = await self.ask_nameserver(
+            response = await self.request_nameserver(
                 RequestCode.GET_KVLIST_BY_NAMESPACE, to_ext(header)
             )
         except BrokerResponseError:
@@ -138,7 +138,7 @@ class PartialAdmin(AsyncAdmin):
     _session: PartialSession
     _session_type = PartialSession
 
-    async def look(self) -> Mapping[str, str]:
+    async def find_unavailable(self) -> Mapping[str, str]:
         """Find the unavailable broker groups and skip them in later calls.
 
         Returns:
@@ -168,4 +168,4 @@ class PartialAdmin(AsyncAdmin):
                 f"replicas of {broker_name} are still running; stop them first"
             )
         header = DeleteKvConfigHeader(namespace=BROKER_GROUPS_NAMESPACE, key=broker_name)
-        await self._session.every_nameserver(RequestCode.DELETE_KV_CONFIG, header)
+        await self._session.request_all_nameservers(RequestCode.DELETE_KV_CONFIG, header)

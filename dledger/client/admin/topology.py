@@ -92,7 +92,7 @@ class Topology:
         validate_topic(topic)
         if not queues:
             header = DeleteKvConfigHeader(namespace=ORDER_TOPIC_NAMESPACE, key=topic)
-            await self._session.every_nameserver(RequestCode.DELETE_KV_CONFIG, header)
+            await self._session.request_all_nameservers(RequestCode.DELETE_KV_CONFIG, header)
             return
         for name, count in queues.items():
             if not name or set(name) & set(":; ") or not 0 < count <= _QUEUES_MAX:
@@ -101,7 +101,7 @@ class Topology:
                     f"BROKER_GROUP:COUNT, with COUNT from 1 to {_QUEUES_MAX}"
                 )
         value = ";".join(f"{name}:{count}" for name, count in queues.items())
-        await self._session.every_nameserver(
+        await self._session.request_all_nameservers(
             RequestCode.PUT_KV_CONFIG,
             PutKvConfigHeader(namespace=ORDER_TOPIC_NAMESPACE, key=topic, value=value),
         )
@@ -110,7 +110,7 @@ class Topology:
         """Return an order topic's queue counts by broker group; empty for other topics."""
         header = GetKvConfigHeader(namespace=ORDER_TOPIC_NAMESPACE, key=topic)
         try:
-            response = await self._session.ask_nameserver(RequestCode.GET_KV_CONFIG, header)
+            response = await self._session.request_nameserver(RequestCode.GET_KV_CONFIG, header)
         except BrokerResponseError as error:
             if error.code == ResponseCode.QUERY_NOT_FOUND:
                 return {}

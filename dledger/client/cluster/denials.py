@@ -25,7 +25,7 @@ class DenialLog:
         self._logged_ms: dict[str, int] = {}
         self.last: NotPermittedError | None = None
 
-    def note(self, error: DLedgerError) -> None:
+    def record(self, error: DLedgerError) -> None:
         """Record the error if it is a permission error."""
         if not isinstance(error, NotPermittedError):
             return

@@ -199,7 +199,7 @@ class Heartbeats:
         elif response.code == ResponseCode.NO_PERMISSION:
             # Ignore followers, which may not have applied a new grant yet.
             if address in self._leaders():
-                self._denials.note(response_error(response, address))
+                self._denials.record(response_error(response, address))
         else:
             logger.warning(
                 "heartbeat rejected address=%s code=%s remark=%s",

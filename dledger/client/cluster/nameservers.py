@@ -43,10 +43,10 @@ class Nameservers:
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
-        for turn in range(_ROUNDS_MAX * len(self.addresses)):
+        for attempt in range(_ROUNDS_MAX * len(self.addresses)):
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.
-            if turn >= len(self.addresses) and not any(map(dns_timeout_reason, self.addresses)):
+            if attempt >= len(self.addresses) and not any(map(dns_timeout_reason, self.addresses)):
                 break
             address = self.addresses[self._at % len(self.addresses)]
             try:

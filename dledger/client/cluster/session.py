@@ -104,14 +104,14 @@ class ClientSession:
             credentials=credentials,
         )
         self._clock = clock
-        self.refusals = DenialLog(self.now_ms)
+        self.denials = DenialLog(self.now_ms)
         self._nameservers = Nameservers(nameservers, self.remoting)
         self._tasks = TaskSet()
         self._finder = LeaderFinder(
             self.routes, config, clock, probe=self._probe, refresh=self._refresh_groups
         )
         self._heartbeats = Heartbeats(
-            self.routes, self.remoting, config.heartbeat_s, producer_group, self.refusals
+            self.routes, self.remoting, config.heartbeat_s, producer_group, self.denials
         )
         self._watch = ReplicaMonitor(
             probe=self._probe,
@@ -226,7 +226,7 @@ class ClientSession:
         """Register a callback that gets a topic's name when its queues or addresses change."""
         self._route_listeners.append(callback)
 
-    async def ask_nameserver(
+    async def request_nameserver(
         self, code: RequestCode, ext: Ext = None, body: bytes = b""
     ) -> Command:
         """Send a request to a nameserver, trying the next if the current is unreachable.
@@ -239,7 +239,9 @@ class ClientSession:
             raise ClientClosedError(self._closed_reason)
         return await self._nameservers.request_any(code, ext, body)
 
-    async def every_nameserver(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> None:
+    async def request_all_nameservers(
+        self, code: RequestCode, ext: Ext = None, body: bytes = b""
+    ) -> None:
         """Send a request to all nameservers, which do not replicate to each other.
 
         Raises:
@@ -260,7 +262,7 @@ class ClientSession:
         await NAMES.warm_up(at for data in info.brokers.values() for at in data.addresses.values())
         return info
 
-    async def meet_groups(self) -> None:
+    async def register_with_all_groups(self) -> None:
         """Register this client with all broker groups, while it waits for a topic's creation.
 
         The broker group that creates the topic then starts the consumer at the first message.
@@ -276,7 +278,7 @@ class ClientSession:
 
     async def _fetch_broker_groups(self) -> ClusterInfo:
         """Fetch all broker groups from a nameserver and record their addresses."""
-        response = await self.ask_nameserver(RequestCode.GET_BROKER_CLUSTER_INFO)
+        response = await self.request_nameserver(RequestCode.GET_BROKER_CLUSTER_INFO)
         info = decode_cluster_info(response.body)
         now_ms = self.now_ms()
         for name, data in info.brokers.items():
@@ -315,7 +317,7 @@ class ClientSession:
             leader_state.leader = None
         return leader_state.leader or await self._finder.find(broker_name, deadline)
 
-    def note_answer(self, broker_name: str, address: str, response: Command) -> None:
+    def record_response(self, broker_name: str, address: str, response: Command) -> None:
         """Update the leader state from the response to a leader-only request."""
         leader_state = self.routes.leader_state(broker_name)
         if response.code == ResponseCode.SERVICE_NOT_AVAILABLE:
@@ -332,12 +334,12 @@ class ClientSession:
         elif response.ext.get(EXT_OUTCOME) != OUTCOME_UNKNOWN:
             leader_state.succeeded(address)
 
-    def note_failure(self, broker_name: str, address: str, error: DLedgerError) -> None:
+    def record_failure(self, broker_name: str, address: str, error: DLedgerError) -> None:
         """Update the leader state after an attempt that got no response."""
         if isinstance(error, (ConnectFailedError, ConnectionLostError, RequestTimeoutError)):
             self.routes.leader_state(broker_name).failed(address, self.now_ms())
 
-    async def ask_leader(
+    async def request_leader(
         self,
         broker_name: str,
         address: str,
@@ -358,7 +360,7 @@ class ClientSession:
             DLedgerError: As for `RemotingClient.request`.
         """
         request = start_task(self.remoting.request(address, code, ext, body, timeout_s=timeout_s))
-        return await self.await_answer(broker_name, address, request, silent_s=0.0)
+        return await self.await_response(broker_name, address, request, silent_s=0.0)
 
     def ready(self, broker_name: str) -> ClientConnection | None:
         """Return the connection to the leader if it can send immediately, otherwise None."""
@@ -367,7 +369,7 @@ class ClientSession:
         leader = self.routes.leader_state(broker_name).leader
         return None if leader is None else self.remoting.ready(leader)
 
-    async def await_answer(
+    async def await_response(
         self,
         broker_name: str,
         address: str,
@@ -375,7 +377,7 @@ class ClientSession:
         *,
         silent_s: float,
     ) -> Command:
-        """Wait for a leader's response as `ask_leader` does. Cancel the request on failure.
+        """Wait for a leader's response as `request_leader` does. Cancel the request on failure.
 
         Args:
             broker_name, address: The request's destination.
@@ -440,12 +442,12 @@ class ClientSession:
         body: bytes = b"",
         *,
         timeout_s: float | None = None,
-        on_doubt: Callable[[], object] | None = None,
+        on_unknown_outcome: Callable[[], object] | None = None,
     ) -> Command:
         """Send a request to a broker group's leader, retrying across failovers.
 
         The request must be idempotent, because attempts with an unknown outcome are retried.
-        `on_doubt` is called for each such attempt. An attempt that the network delays may
+        `on_unknown_outcome` is called for each such attempt. An attempt that the network delays may
         take effect even after this method has returned.
 
         An error is `definite` only if no attempt can have had an effect.
@@ -475,16 +477,16 @@ class ClientSession:
                 error: DLedgerError
                 unknown = False
                 try:
-                    response = await self.ask_leader(
+                    response = await self.request_leader(
                         broker_name, address, code, ext, body, timeout_s=left
                     )
                     silent, unknown = "", response.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
-                    self.note_answer(broker_name, address, response)
+                    self.record_response(broker_name, address, response)
                     if response.code == ResponseCode.SUCCESS:
                         return response
                     error = response_error(response, address)
                 except DLedgerError as exc:
-                    self.note_failure(broker_name, address, exc)
+                    self.record_failure(broker_name, address, exc)
                     error = exc
                 failures += 1
                 silent = address if isinstance(error, RequestTimeoutError) else silent
@@ -493,8 +495,8 @@ class ClientSession:
                     decision.step,
                     has_unknown_outcome or not decision.definite,
                 )
-                if on_doubt is not None and not decision.definite:
-                    on_doubt()
+                if on_unknown_outcome is not None and not decision.definite:
+                    on_unknown_outcome()
                 # SYSTEM_ERROR from a serving leader is final, unless the outcome is unknown because
                 # leadership was lost. In that case, retry on the next leader.
                 final = step in (Step.ELSEWHERE, Step.GIVE_UP) or (
@@ -560,11 +562,13 @@ class ClientSession:
                 listener(topic)
         return route
 
-    async def _request_route(self, topic: str, answer_of: str, queues_max: int = 0) -> TopicRoute:
-        header = GetRouteHeader(topic=answer_of, accept_standard_json_only=True, own_addresses=True)
-        response = await self.ask_nameserver(RequestCode.GET_ROUTEINFO_BY_TOPIC, to_ext(header))
+    async def _request_route(self, topic: str, route_topic: str, queues_max: int = 0) -> TopicRoute:
+        header = GetRouteHeader(
+            topic=route_topic, accept_standard_json_only=True, own_addresses=True
+        )
+        response = await self.request_nameserver(RequestCode.GET_ROUTEINFO_BY_TOPIC, to_ext(header))
         data = decode_topic_route(response.body)
-        return topic_route(topic, data, queues_max=queues_max or None, guessed=answer_of != topic)
+        return topic_route(topic, data, queues_max=queues_max or None, guessed=route_topic != topic)
 
     async def _guess_route(self, topic: str, queues_max: int) -> TopicRoute:
         try:

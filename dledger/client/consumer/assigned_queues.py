@@ -297,14 +297,14 @@ class AssignedQueues:
                     committed=partial(self._known_commit, window),
                 )
             except DLedgerError as error:
-                self._session.refusals.note(error)
+                self._session.denials.record(error)
                 failures += 1
                 level = logging.WARNING if failures % 20 == 5 else logging.DEBUG
                 logger.log(level, "pull failed queue=%s error=%s", window.queue, error)
                 await asyncio.sleep(backoff_s(failures, _PULL_FAILURE_MIN_S, _PULL_FAILURE_MAX_S))
                 continue
             failures = 0
-            self._session.refusals.last = None
+            self._session.denials.last = None
             if result.status is PullStatus.OFFSET_ILLEGAL:
                 await self.restart_at(window, result.next_offset)
                 return

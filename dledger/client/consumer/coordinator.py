@@ -227,9 +227,9 @@ class ConsumerCoordinator:
         return sorted(queue for queue in self._queues.windows if queue.topic != self._retry_topic)
 
     @property
-    def refusal(self) -> NotPermittedError | None:
+    def last_denial(self) -> NotPermittedError | None:
         """The error that blocks pulling, if the user has lost a permission since the start."""
-        return self._session.refusals.last
+        return self._session.denials.last
 
     @property
     def last_error(self) -> DLedgerError | None:

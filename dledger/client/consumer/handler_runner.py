@@ -92,7 +92,7 @@ class HookRunner:
             with around(self._hooks, self._incoming(delivery, has_handler=False)):
                 return True
         except Exception as error:
-            self._failures.note(delivery.message, error)
+            self._failures.record(delivery.message, error)
             self._deliveries.fail(delivery, error)
         except BaseException:
             self._deliveries.requeue(delivery)
@@ -155,7 +155,7 @@ class HandlerRunner:
                 if not _is_failure(error, me):
                     source.requeue(delivery)
                     raise
-                self._failures.note(delivery.message, error)
+                self._failures.record(delivery.message, error)
                 source.fail(delivery, error)
             else:
                 if result is None:  # the common case

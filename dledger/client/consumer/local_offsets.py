@@ -86,8 +86,8 @@ class LocalOffsets(Offsets):
         self._since_ms = self._until_ms = session.wall_ms()
         try:
             make_folder(directory)
-            with open_private(directory / f"{stem}.turn", "ab") as turn:
-                fcntl.flock(turn, fcntl.LOCK_EX)  # consumers choose their files one at a time
+            with open_private(directory / f"{stem}.turn", "ab") as lock_file:
+                fcntl.flock(lock_file, fcntl.LOCK_EX)  # consumers choose their files one at a time
                 self._path, self._lock = _take(directory, stem)
                 try:
                     self._offsets = _resume_offsets(directory, stem, self._path)

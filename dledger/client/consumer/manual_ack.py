@@ -73,12 +73,12 @@ class ManualAckQueue(DeliveryQueue):
         dead_letter: bool,
     ) -> bool:
         """Reject an open delivery of a message; return whether there was one."""
-        noted = ReceivedMessage(message.topic, b"")
-        noted.nack(delay, reason=reason, dead_letter=dead_letter)  # validates the delay
+        scratch = ReceivedMessage(message.topic, b"")
+        scratch.nack(delay, reason=reason, dead_letter=dead_letter)  # validates the delay
         delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
         if delivery is None:
             return False
-        delivery.message.rejection = noted.rejection
+        delivery.message.rejection = scratch.rejection
         super().finish(delivery)
         return True
 
@@ -131,5 +131,5 @@ class ManualAckQueue(DeliveryQueue):
 
 def _key(message: ReceivedMessage, is_direct: bool) -> _Key:
     """Return a key that identifies a stored message, even in a copy of the object."""
-    place = message.broker_name, message.physical_offset, message.queue_id, message.queue_offset
-    return (*place, is_direct)
+    position = message.broker_name, message.physical_offset, message.queue_id, message.queue_offset
+    return (*position, is_direct)

@@ -150,7 +150,7 @@ class QueueLocks:
             None,
             self._body(owner, queues),
             timeout_s=_UNLOCK_S,
-            on_doubt=lambda: self._in_doubt.update(queues),
+            on_unknown_outcome=lambda: self._in_doubt.update(queues),
         )
 
     def _owner(self, queue: MessageQueue) -> str:

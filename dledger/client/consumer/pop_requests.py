@@ -182,9 +182,9 @@ class Popper:
                 name, address, code, {**ext, EXT_NO_FORWARD: "1"}, timeout_s=wait_s + _GRACE_S
             )
         except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
-            session.note_failure(name, address, error)
+            session.record_failure(name, address, error)
             raise
-        session.note_answer(name, address, response)
+        session.record_response(name, address, response)
         if response.code != ResponseCode.SUCCESS and response.code not in _NOTHING:
             raise response_error(response, address)
         return response

@@ -110,7 +110,7 @@ class Puller:
                 timeout_s=suspend_s + _GRACE_S,
             )
         except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
-            self._session.note_failure(queue.broker_name, address, error)
+            self._session.record_failure(queue.broker_name, address, error)
             self._session.seek_leader(queue.broker_name)
             self._suggested.pop(queue, None)
             raise

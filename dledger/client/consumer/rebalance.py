@@ -131,7 +131,9 @@ class Rebalancer:
         try:
             route = await self._session.route(topic)
         except RouteNotFoundError:
-            await self._session.meet_groups()  # one of the broker groups will create the topic
+            await (
+                self._session.register_with_all_groups()
+            )  # one of the broker groups will create the topic
             return False  # retried soon
         names = sorted({queue.broker_name for queue in route.subscribe_queues})
         if not names:
@@ -239,7 +241,7 @@ class Rebalancer:
                     timeout_s=None if name == names[-1] else _BROKER_TIMEOUT_S,
                 )
             except BrokerResponseError as error:
-                self._session.refusals.note(error)
+                self._session.denials.record(error)
                 logger.debug(
                     "cannot list the group's members group=%s error=%s", self._group, error
                 )

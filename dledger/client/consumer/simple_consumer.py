@@ -409,7 +409,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 )
             except DLedgerError as error:
                 logger.debug("pop failed source=%s error=%s", source, error)
-                self._session.refusals.note(error)
+                self._session.denials.record(error)
                 last = error
                 if isinstance(error, PermissionDeniedError):
                     forbidden = error
@@ -428,7 +428,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             if error is None:
                 passed.append(message)
             else:
-                self._failures.note(message, error)
+                self._failures.record(message, error)
         return passed
 
     def _is_wanted(self, message: ReceivedMessage, subscription: Subscription) -> bool:

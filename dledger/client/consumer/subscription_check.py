@@ -49,7 +49,7 @@ async def prefetch_route(session: ClientSession, topic: str) -> None:
     except _AUTH_ERRORS:
         raise
     except RouteNotFoundError:
-        await session.meet_groups()
+        await session.register_with_all_groups()
     except DLedgerError as error:
         logger.info("no route yet topic=%s error=%s", topic, error)
 

@@ -78,7 +78,7 @@ class Pending(msgspec.Struct):
             because a request is stored atomically and in order.
         pinned: Whether the item is bound to one queue, directly or by its shard key.
         deadline: Time limit on the event loop's clock, set when the item is admitted.
-        attempts, unknown, refusals: Counts of attempts, unknown outcomes and rejections.
+        attempts, unknown, rejections: Counts of attempts, unknown outcomes and rejections.
     """
 
     future: asyncio.Future[Any]
@@ -93,7 +93,7 @@ class Pending(msgspec.Struct):
     deadline: float = 0.0
     attempts: int = 0
     unknown: int = 0
-    refusals: int = 0
+    rejections: int = 0
 
     @property
     def count(self) -> int:
@@ -331,7 +331,7 @@ class PublishList:
         self.queues = tuple(queues)
         self.broker_names = tuple(dict.fromkeys(queue.broker_name for queue in queues))
         self._topic = topic
-        self._indexes = {queue: place for place, queue in enumerate(self.queues)}
+        self._indexes = {queue: index for index, queue in enumerate(self.queues)}
         # Iterate in reverse, so that the first broker group with a queue id wins.
         self._by_id = {queue.queue_id: queue for queue in reversed(self.queues)}
         self._by_priority: dict[int, tuple[MessageQueue, ...]] = {}
@@ -339,7 +339,7 @@ class PublishList:
     def __repr__(self) -> str:
         return f"<PublishList {self._topic} queues={len(self.queues)}>"
 
-    def place(self, queue: MessageQueue) -> int | None:
+    def index_of(self, queue: MessageQueue) -> int | None:
         """Return the index of a queue in the list, or None if it is absent."""
         return self._indexes.get(queue)
 
@@ -441,7 +441,7 @@ class TopicAccumulator:
             buffer = self._buffers[queue] = QueueBuffer(queue)
         return buffer
 
-    def place(self, pending: Pending, queue: Target, shard_key: str | None) -> None:
+    def assign(self, pending: Pending, queue: Target, shard_key: str | None) -> None:
         """Add a message to the shared buffer, to its queue's buffer or to the unplaced list."""
         if queue is None and shard_key is None:
             self.shared.append(pending)
@@ -458,7 +458,7 @@ class TopicAccumulator:
                 return
         self._unplaced.append((pending, queue, shard_key))
 
-    def place_unplaced(self) -> list[tuple[Pending, DLedgerError]]:
+    def assign_unplaced(self) -> list[tuple[Pending, DLedgerError]]:
         """Place messages after a route refresh. Return those that still fail, with the errors."""
         refused: list[tuple[Pending, DLedgerError]] = []
         while self._unplaced:
@@ -591,9 +591,9 @@ class TopicAccumulator:
 
     def advance_past(self, buffer: QueueBuffer) -> None:
         """Advance the round robin past a buffer that took a batch from the shared buffer."""
-        place = self._publish.place(buffer.queue)
-        if place is not None:
-            self._round_robin.taken(place)
+        index = self._publish.index_of(buffer.queue)
+        if index is not None:
+            self._round_robin.taken(index)
 
     def has_other_broker_group(self, buffer: QueueBuffer) -> bool:
         """Return whether the topic has writable queues in a broker group other than this one."""

@@ -121,7 +121,7 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
     """
     if priority is None:
         return message
-    if any(place is not None for place in targets):
+    if any(target is not None for target in targets):
         raise InvalidParameterError("give a priority, a queue or a shard key, not two of them")
     if type(priority) is not int or not 0 <= priority < _PRIORITY_END:
         raise InvalidParameterError(f"a priority is a whole number from 0, not {priority!r}")

@@ -27,7 +27,7 @@ from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig, nameserver_addresses
 from dledger.client.credentials import client_credentials
-from dledger.client.hooks import SendHook, Sends
+from dledger.client.hooks import SendHook, SendHookRunner
 from dledger.client.producer.accumulator import (
     Pending,
     QueueBuffer,
@@ -180,7 +180,7 @@ class AsyncProducer(AsyncLifetime):
             credentials=client_credentials(access_key, secret_key),
             producer_group=group,
         )
-        self._sends = sends if (sends := Sends(hooks, group)) else None
+        self._sends = sends if (sends := SendHookRunner(hooks, group)) else None
         self._clock = clock
         self._unique_keys = unique_keys or UniqueKeyGenerator(clock)
         self._encoder = MessageEncoder(self.config, self._unique_keys)
@@ -624,9 +624,9 @@ class AsyncProducer(AsyncLifetime):
         since = max(self._closed_at, self._stored_at) if self._closing else self._now()
         pending.deadline = since + config.send_timeout_s
         if queue is None and shard_key is None and not pending.keys:
-            topic.shared.append(pending)  # inlined fast path of `place`
+            topic.shared.append(pending)  # inlined fast path of `assign`
         else:
-            topic.place(pending, queue, shard_key)
+            topic.assign(pending, queue, shard_key)
         count = self._in_flight = self._in_flight + 1
         size = self._in_flight_bytes = self._in_flight_bytes + len(pending.body)
         if count >= config.in_flight_max or size >= config.in_flight_bytes_max:
@@ -692,7 +692,7 @@ class AsyncProducer(AsyncLifetime):
         finally:
             topic.resolving = False
         topic.use(route)
-        for pending, rejection in topic.place_unplaced():
+        for pending, rejection in topic.assign_unplaced():
             self._fail_unsent([pending], rejection)
         if topic.shared and not route.publish_queues:
             rejection = RouteNotFoundError(f"topic {topic.name} has no writable queue")

@@ -74,9 +74,9 @@ class Attempt:
     """One send request, in flight or completed. It calls `on_end` once, unless `wait` is used."""
 
     __slots__ = (
-        "_asked",
         "_error",
         "_on_end",
+        "_pending_request",
         "_response",
         "_waiter",
         "address",
@@ -101,14 +101,14 @@ class Attempt:
         self.address = address
         self.began = began  # on the loop's clock
         self._on_end = on_end
-        self._asked: PendingRequest | None = None
+        self._pending_request: PendingRequest | None = None
         self._waiter: asyncio.Future[Command] | None = None
         self._response: Command | None = None
         self._error: DLedgerError | None = None
 
-    def sent(self, asked: PendingRequest) -> None:
+    def sent(self, request: PendingRequest) -> None:
         """Record the handle of the request in flight."""
-        self._asked = asked
+        self._pending_request = request
 
     def end(self, response: Command | None, error: DLedgerError | None) -> None:
         """Complete the attempt with a response or an error."""
@@ -123,7 +123,7 @@ class Attempt:
         waiter = self._waiter = asyncio.get_running_loop().create_future()
         if self._response is not None or self._error is not None:
             self._resolve(waiter)
-        elif self._asked is not None:
+        elif self._pending_request is not None:
             waiter.add_done_callback(self._given_up)
         return waiter
 
@@ -136,8 +136,8 @@ class Attempt:
             waiter.set_exception(self._error)
 
     def _given_up(self, _waiter: asyncio.Future[Command]) -> None:
-        if self._asked is not None:
-            self._asked.cancel()  # no effect if the request has completed
+        if self._pending_request is not None:
+            self._pending_request.cancel()  # no effect if the request has completed
 
 
 # Loop iterations from a response to the next request: callers wake and send, their messages are
@@ -184,7 +184,7 @@ class Isolation:
     def __repr__(self) -> str:
         return f"<Isolation {sorted(self._until)}>"
 
-    def note(self, broker_name: str, took_s: float, now_s: float) -> None:
+    def record(self, broker_name: str, took_s: float, now_s: float) -> None:
         """Record the latency of a response from a broker group's leader.
 
         A fast response, for example to a message with a shard key, ends the isolation.
@@ -328,7 +328,7 @@ class BatchSender:
         attempt = Attempt(queue, batch, request, address, now, self._attempt_ended)
         self._attempts[attempt] = ended
         try:
-            attempt.sent(connection.ask(*request, attempt.end))
+            attempt.sent(connection.send_request(*request, attempt.end))
         except DLedgerError as error:
             attempt.end(None, error)
         if not self._timer_running:
@@ -433,9 +433,9 @@ class BatchSender:
                     return self._succeed(queue, batch, response)
                 error = response_error(response, address)
             except DLedgerError as exc:
-                self._session.note_failure(queue.broker_name, address, exc)
+                self._session.record_failure(queue.broker_name, address, exc)
                 if isinstance(exc, RequestTimeoutError):
-                    self._isolation.note(queue.broker_name, NO_RESPONSE_S, loop.time())
+                    self._isolation.record(queue.broker_name, NO_RESPONSE_S, loop.time())
                 error = exc
             failures += 1
             self.hindrance = str(error)
@@ -483,11 +483,11 @@ class BatchSender:
         began = now if attempt is None else attempt.began
         left = min(self._config.attempt_timeout_s, deadline - began)
         if attempt is None:
-            response = await session.ask_leader(name, address, *request, timeout_s=left)
+            response = await session.request_leader(name, address, *request, timeout_s=left)
         else:
             try:
                 async with asyncio.timeout_at(began + left):
-                    response = await session.await_answer(
+                    response = await session.await_response(
                         name, address, attempt.wait(), silent_s=now - began
                     )
             except TimeoutError:
@@ -500,16 +500,16 @@ class BatchSender:
         self, queue: MessageQueue, address: str, response: Command, began: float
     ) -> None:
         now = asyncio.get_running_loop().time()
-        self._session.note_answer(queue.broker_name, address, response)
-        self._isolation.note(queue.broker_name, now - began, now)
+        self._session.record_response(queue.broker_name, address, response)
+        self._isolation.record(queue.broker_name, now - began, now)
         self.latency_s[queue.broker_name] = now - began
 
     def _count_rejection(self, batch: list[Pending]) -> bool:
         """Count a rejection and return whether `refusals_max` allows another attempt."""
-        if max(item.refusals for item in batch) >= self._config.refusals_max:
+        if max(item.rejections for item in batch) >= self._config.refusals_max:
             return False
         for item in batch:
-            item.refusals += 1
+            item.rejections += 1
         return True
 
     def is_healthy(self, broker_name: str) -> bool:
@@ -560,7 +560,7 @@ class BatchSender:
                     await self._pause(first.attempts, deadline)
                 return leader is None
             # The leader accepts no writes, for example because its disk is full.
-            self._isolation.note(name, NO_RESPONSE_S, asyncio.get_running_loop().time())
+            self._isolation.record(name, NO_RESPONSE_S, asyncio.get_running_loop().time())
         elif step is Step.ELSEWHERE:
             self._session.refresh_soon(queue.topic)
         await self._pause(first.attempts, deadline)
@@ -615,11 +615,11 @@ class BatchSender:
         ordinary = len(batch) > 1 and not any(map(_keys, batch))
         if ordinary and not again and not any(map(_attempts, batch)):
             # Fast path: an automatic batch on its first attempt. Other fields keep their defaults.
-            places = range(offset, offset + count)
-            for item, name, place in zip(batch, ids, places, strict=True):
+            offsets = range(offset, offset + count)
+            for item, name, queue_offset in zip(batch, ids, offsets, strict=True):
                 future = item.future
                 if not future.done():
-                    future.set_result(SendResult(item.key, name, stored, place, status))
+                    future.set_result(SendResult(item.key, name, stored, queue_offset, status))
                 elif not future.cancelled():
                     count -= 1  # the future was already resolved
             return Outcome(sent=count, done=batch)

@@ -436,7 +436,7 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
                 else:
                     result = hooked.call(handler, delivery)
             except (Exception, asyncio.CancelledError) as error:  # threads are never cancelled
-                self._inner.failures.note(delivery.message, error)
+                self._inner.failures.record(delivery.message, error)
                 source.fail(delivery, error)
             except BaseException:
                 source.requeue(delivery)

@@ -217,6 +217,6 @@ def decode_timers(data: bytes) -> TimerList:
     return decode_json(data, TimerList)
 
 
-def decode_halves(data: bytes) -> HalfList:
+def decode_half_list(data: bytes) -> HalfList:
     """Decode the response body of LIST_HALVES."""
     return decode_json(data, HalfList)

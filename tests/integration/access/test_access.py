@@ -451,7 +451,7 @@ async def test_subscription_conflict_counts_need_get_on_the_cluster(tmp_path):
 async def test_a_forwarded_anonymous_request_stays_anonymous(tmp_path):
     """A follower with `report_only` forwards requests without a user to an enforcing leader."""
     async with Cluster(tmp_path) as cluster:
-        forwarded = SimpleNamespace(asker=Principal(None, "10.0.0.1"))
+        forwarded = SimpleNamespace(principal=Principal(None, "10.0.0.1"))
         for claimed in ({}, {"dlAsker": "root"}):
             fields = {**claimed, "dlForwarded": "1", **on_behalf_of(forwarded)}
             response = await cluster.root.call(Code.GET_BROKER_CONFIG, fields)

@@ -226,7 +226,7 @@ def test_a_late_unlock_does_not_release_a_reacquired_lock(tmp_path, monkeypatch,
             await session.route("t")
             locks = ordering.QueueLocks(session, "g", valid_s=30, now_s=lambda: 1.0)
             assert await locks.lock(queues) == set(queues)
-            ask = session.ask_leader
+            ask = session.request_leader
 
             async def time_out_request(name, address, code, ext, body, **more):
                 if len(late) >= lost:
@@ -235,7 +235,7 @@ def test_a_late_unlock_does_not_release_a_reacquired_lock(tmp_path, monkeypatch,
                 raise RequestTimeoutError("still on its way")
 
             with monkeypatch.context() as patch:
-                patch.setattr(session, "ask_leader", time_out_request)
+                patch.setattr(session, "request_leader", time_out_request)
                 patch.setattr(ordering, "_UNLOCK_S", 0.5)
                 await locks.unlock(queues[:1])
             assert await locks.lock(queues) == set(queues)

@@ -118,7 +118,7 @@ def test_one_probe_timeout_does_not_mark_a_broker_group_unreachable(
 
     async def run() -> None:
         async with FakeCluster() as cluster, PartialAdmin(nameserver=cluster.nameserver) as admin:
-            assert await admin.look() == {}
+            assert await admin.find_unavailable() == {}
             assert failed, "the first look was in vain"
 
     asyncio.run(run())

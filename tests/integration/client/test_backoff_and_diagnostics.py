@@ -119,7 +119,7 @@ def test_a_client_logs_nameserver_loss_and_recovery(
             await until(1)
             async with cluster:
                 with pytest.raises(BrokerResponseError):
-                    await client._session.ask_nameserver(RequestCode.GET_KV_CONFIG)
+                    await client._session.request_nameserver(RequestCode.GET_KV_CONFIG)
                 await until(2)
                 await client.close()  # before the nameserver stops again
 

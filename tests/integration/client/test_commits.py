@@ -79,7 +79,7 @@ async def test_a_commit_failure_is_definite_only_if_no_attempt_was_sent(
 
             with monkeypatch.context() as patched:
                 patched.setattr(ClientSession, "leader", leader)
-                patched.setattr(ClientSession, "ask_leader", silent)
+                patched.setattr(ClientSession, "request_leader", silent)
                 with pytest.raises(DLedgerError, match="nobody leads") as caught:
                     await Offsets(session).commit("g", MessageQueue("t", "broker-a", 0), 1)
             assert caught.value.definite is not is_asked

@@ -264,12 +264,13 @@ with Producer("web", nameserver=nameserver.replace("127.0.0.1", "localhost")) as
 
 def test_the_celery_transport_works_if_imported_before_patching(cluster, library):
     program = """
-from dledger.celery.cluster_client import LINKS
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.celery.options import Cluster
 
 signal.alarm(60)
 links, named = [], Cluster((nameserver,), None, None, None)
-jobs = [threading.Thread(target=lambda: links.append(LINKS.take(named))) for _ in range(5)]
+take = CLUSTER_CLIENTS.take
+jobs = [threading.Thread(target=lambda: links.append(take(named))) for _ in range(5)]
 for job in jobs:
     job.start()
 for job in jobs:

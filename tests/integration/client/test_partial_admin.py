@@ -23,13 +23,13 @@ def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) 
             partial_cluster.PartialAdmin(nameserver=cluster.nameserver) as admin,
         ):
             cluster.create_topic("t", 2)
-            assert await admin.look() == {}
+            assert await admin.find_unavailable() == {}
             dead = cluster.groups["dead"]
             cluster.stale_leader["dead"] = dead.replicas[0].address
             for replica in dead.replicas:
                 await replica.kill()
             cluster.groups["leaderless"].leader = None
-            assert await admin.look() == {
+            assert await admin.find_unavailable() == {
                 "dead": "none of its replicas responds",
                 "leaderless": "it has no leader",
             }
@@ -38,7 +38,7 @@ def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) 
             await admin.create_topic("new", queue_count=1)
             assert "new" in cluster.groups["serves"].topics
             cluster.groups["serves"].leader = None
-            await admin.look()
+            await admin.find_unavailable()
             with pytest.raises(ConnectFailedError, match="no broker group is available"):
                 await admin.create_topic("newer")
 

@@ -490,18 +490,18 @@ def test_callback_receives_the_response_or_the_error(fast_loop):
             def note(*what):
                 ended.append(what)
 
-            connection.ask(10, None, b"x", note)
+            connection.send_request(10, None, b"x", note)
             await until(lambda: ended)
             [(response, error)] = ended
             assert (response.body, error) == (b"x", None)
-            cancelled = connection.ask(1, None, b"", note)
-            lost = connection.ask(1, None, b"", note)
+            cancelled = connection.send_request(1, None, b"", note)
+            lost = connection.send_request(1, None, b"", note)
             assert connection._inflight == 2
             cancelled.cancel()
             assert cancelled.done()
             assert connection._inflight == 1
             with pytest.raises(LocalProtocolError):
-                connection.ask(10, None, bytes(17 * 1024 * 1024), note)
+                connection.send_request(10, None, bytes(17 * 1024 * 1024), note)
             assert connection._inflight == 1
             await until(lambda: len(handler.requests) == 3)
             handler.requests[-1][0]._transport.abort()
@@ -520,7 +520,7 @@ def test_connection_at_its_in_flight_limit_is_not_ready(fast_loop):
         handler = ScriptedHandler()
         async with serving(handler) as (_, address), client_of(inflight_max=2) as client:
             connection = await client.connect(address)
-            asked = [connection.ask(1, None, b"", lambda *_: None) for _ in range(2)]
+            asked = [connection.send_request(1, None, b"", lambda *_: None) for _ in range(2)]
             assert client.ready(address) is None
             waiting = asyncio.ensure_future(client.request(address, 1))
             await asyncio.sleep(0)

@@ -319,7 +319,9 @@ def test_in_flight_requests_are_limited_per_connection(fast_loop):
                 await until(lambda: len(handler.requests) == 4)
 
             def waiting():
-                return [(c, r) for c, r in handler.requests if r.opaque < 100 and not r.answered]
+                return [
+                    (c, r) for c, r in handler.requests if r.opaque < 100 and not r.has_response
+                ]
 
             for _ in range(10):
                 await until(waiting)

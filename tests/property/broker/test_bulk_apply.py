@@ -156,7 +156,7 @@ def applied(log: list[LogEntry], sizes: list[int]) -> tuple[object, ...]:
             tables.digest,
             tables.checkpoints,
             dict(tables.bounds),
-            list(tables.lanes.items()),  # in eviction order
+            list(tables.producers.items()),  # in eviction order
             results,
         )
         store.close(clean=False)

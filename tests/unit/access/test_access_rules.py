@@ -148,16 +148,16 @@ def test_each_handler_declares_its_required_permissions():
     answers = every_answer()
     assert len(answers) > 80
     for code, method in answers.items():
-        assert method.needs, code.name
-        assert all(touch.text for touch in method.needs), code.name
+        assert method.requires, code.name
+        assert all(touch.text for touch in method.requires), code.name
 
 
 def test_a_missing_resource_name_requires_a_wildcard_rule():
-    def needs(*touches):
+    def requires(*touches):
         return needs_of(touches, Command(RequestCode.PULL_MESSAGE, 1))
 
     for touch in (on_topic(SUB), on_group(SUB), on_user(SUB), published()):
-        (need,) = needs(touch)
+        (need,) = requires(touch)
         kind = str(need.kind)
         assert need.name == "*"
         assert not decide([make_rule(f"{kind}:a*", ["All"])], need, "")

@@ -489,7 +489,7 @@ def test_a_producer_sequence_is_recorded_in_its_entry() -> None:
         await run_pending()
 
     limits = DeduplicationLimits(lanes_max=3, idle_s=4, batches_max=5)
-    bench = scripted(script, lanes=limits)
+    bench = scripted(script, deduplication=limits)
     command = decode_messages(bench.raft.bodies[0])
     (send,) = command.sends
     assert send[:6] == (7, 10, 1, 0, 6, 2)

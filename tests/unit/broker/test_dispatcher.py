@@ -25,11 +25,11 @@ class RecordingConnection:
         self.responses = []
 
     def reply(self, command, code=0, ext=None, remark=None, body=b""):
-        command.answered = True
+        command.has_response = True
         self.responses.append((code, remark))
 
     def reply_error(self, command, error):
-        command.answered = True
+        command.has_response = True
         self.responses.append(error)
 
 

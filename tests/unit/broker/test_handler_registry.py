@@ -6,7 +6,7 @@ from dledger.codes import RequestCode
 
 def test_an_override_inherits_the_handler_registration():
     class First:
-        @handles(RequestCode.GET_MAX_OFFSET, at=HandledBy.LEADER, needs=[])
+        @handles(RequestCode.GET_MAX_OFFSET, at=HandledBy.LEADER, requires=[])
         def answer(self, connection, command):
             return "first"
 

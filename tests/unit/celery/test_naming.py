@@ -20,10 +20,10 @@ def test_mapped_names_are_distinct_and_valid():
     places = [each.queue(name) for each in names for name in ALL]
     places += [each.exchange(name) for each in names for name in ALL]
     assert len(set(places)) == len(places)
-    for place in filter(None, places):
-        validate_topic(place)
-        validate_group(place)
-        assert not place.startswith("%RETRY%")
+    for destination in filter(None, places):
+        validate_topic(destination)
+        validate_group(destination)
+        assert not destination.startswith("%RETRY%")
 
 
 def test_a_redis_style_database_number_is_ignored():
@@ -46,40 +46,40 @@ def test_topic_exchange_bindings_match_wildcard_patterns():
         "a.b.c.#": True,
     }.items():
         binding = names.bound("q", "logs", "topic", pattern)
-        assert binding.place.topic == published.topic
-        assert binding.wants("logs", "a.b.c") is wanted, pattern
+        assert binding.destination.topic == published.topic
+        assert binding.matches("logs", "a.b.c") is wanted, pattern
         if wanted:
-            assert binding.place.tag in ("", published.tag)
+            assert binding.destination.tag in ("", published.tag)
 
 
 def test_direct_exchanges_match_the_whole_key():
     names = Names()
     binding = names.bound("q", "media", "direct", "video.*")
-    assert binding.wants("media", "video.*")
-    assert not binding.wants("media", "video.x")
-    assert binding.place == names.sent_to("media", "direct", "video.*")
+    assert binding.matches("media", "video.*")
+    assert not binding.matches("media", "video.x")
+    assert binding.destination == names.sent_to("media", "direct", "video.*")
 
 
 def test_the_default_binding_needs_no_extra_topic():
     names = Names()
     assert names.bound("celery", "celery", "direct", "celery") is None
-    assert names.sent_to("celery", "direct", "celery") == names.own("celery").place
+    assert names.sent_to("celery", "direct", "celery") == names.own("celery").destination
 
 
 def test_a_second_queue_on_an_exchange_skips_messages_sent_by_queue_name():
     """Celery binds queues without an exchange to the default queue's exchange."""
     names = Names()
     own, copy = names.own("celery"), names.bound("copy", "celery", "direct", "celery")
-    assert copy.place == own.place
-    assert own.wants("", "celery") and own.wants("celery", "celery")
-    assert copy.wants("celery", "celery") and not copy.wants("", "celery")
+    assert copy.destination == own.destination
+    assert own.matches("", "celery") and own.matches("celery", "celery")
+    assert copy.matches("celery", "celery") and not copy.matches("", "celery")
 
 
 def test_replies_share_one_topic():
     names = Names()
-    place = names.sent_to("", "direct", UUID)
-    assert place == names.own(UUID).place
-    assert place.topic == names.own(UUID.replace("0b2f", "0b20")).place.topic
+    destination = names.sent_to("", "direct", UUID)
+    assert destination == names.own(UUID).destination
+    assert destination.topic == names.own(UUID.replace("0b2f", "0b20")).destination.topic
     assert is_for_replies(UUID)
     assert not is_for_replies(f"tenant-{UUID}")
 
@@ -148,7 +148,7 @@ def received(message, **more):
 
 def test_a_payload_round_trips():
     given = payload(id="1 2", task="shop.pay", when=datetime.date(2026, 1, 1))
-    message, deliver_at = to_message(given, Names().own("q").place)
+    message, deliver_at = to_message(given, Names().own("q").destination)
     assert (message.topic, message.tags, list(message.keys), deliver_at) == (
         "q",
         "shop%2Epay",
@@ -171,11 +171,11 @@ def test_a_task_with_an_eta_waits_in_the_broker():
     due_s = time.time() + 3600
     eta = datetime.datetime.fromtimestamp(due_s, datetime.UTC)
     for text in (eta.isoformat(), eta.replace(tzinfo=None).isoformat(), eta):
-        message, deliver_at = to_message(payload(id="i", eta=text), Names().own("q").place)
+        message, deliver_at = to_message(payload(id="i", eta=text), Names().own("q").destination)
         assert deliver_at == pytest.approx(due_s, abs=0.001)
         assert "i" in message.properties.values()  # the task ID is the key for recall
     past = "2020-01-01T00:00:00Z"
-    assert to_message(payload(id="i", eta=past), Names().own("q").place)[1] is None
+    assert to_message(payload(id="i", eta=past), Names().own("q").destination)[1] is None
     with pytest.raises(MessageRejectedError, match="soon"):
         due({"eta": "soon"})
 

@@ -51,12 +51,12 @@ class Worker:
     def __init__(self, prefetch):
         self.prefetch = prefetch
         self.has = []
-        self.link = Link()
+        self.cluster_client = Link()
         self.receiver = Receiver()
-        self.arrivals = Inbox()
+        self.inbox = Inbox()
         self.supply = PrefetchBuffer(
-            self.link,
-            self.arrivals,
+            self.cluster_client,
+            self.inbox,
             lease_s=15.0,
             allowed=lambda: self.prefetch - len(self.has),
             failed=lambda error: None,
@@ -72,7 +72,7 @@ class Worker:
         ]
         leases = [self.supply.leases.add(self.receiver, message) for message in found]
         self.supply.put([BufferedMessage(self, {}, held) for held in leases])
-        self.arrivals.run_callbacks()
+        self.inbox.run_callbacks()
 
     def deliver(self, payload, held):
         self.has.append(held)
@@ -81,7 +81,7 @@ class Worker:
         for _ in range(count):
             held = self.has.pop(0)
             self.supply.end(held, Disposition.ACK)
-        self.arrivals.run_callbacks()
+        self.inbox.run_callbacks()
 
     def numbers(self):
         return [held.message.queue_offset for held in self.has]
@@ -116,7 +116,7 @@ def test_a_worker_that_runs_tasks_inline_regains_control_between_batches():
         worker.deliver = run
         worker.arrive(range(3))
         assert len(ran) == 3
-        assert worker.arrivals.run_callbacks()
+        assert worker.inbox.run_callbacks()
         assert len(ran) == 6
         await worker.supply.close(1)
 
@@ -130,9 +130,9 @@ def test_acks_in_quick_succession_are_batched():
         worker.end(1)
         await asyncio.sleep(0.001)
         assert worker.receiver.done == [0]  # the first ack is not delayed
-        woken = worker.link.woken
+        woken = worker.cluster_client.woken
         worker.end(40)
-        assert worker.link.woken <= woken + 2
+        assert worker.cluster_client.woken <= woken + 2
         await asyncio.sleep(ACK_INTERVAL_S / 2)
         assert worker.receiver.done == [0]
         await asyncio.sleep(ACK_INTERVAL_S)

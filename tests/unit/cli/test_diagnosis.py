@@ -159,7 +159,7 @@ def test_a_cluster_without_brokers_is_a_problem():
 
 def test_a_replica_that_denies_access_is_not_reported_as_down():
     why = "user mon needs Get on Cluster:*"
-    hidden = replace(replica(2, silent=True), refusal=why)
+    hidden = replace(replica(2, silent=True), denial=why)
     found = bad([replica(0, leader=True), replica(1), hidden])
     assert found[("rights", Level.WARNING)] == f"broker-a: h:2 was not checked: {why}"
     assert Level.PROBLEM not in {level for _, level in found}
@@ -174,7 +174,7 @@ def test_a_nameserver_that_denies_access_is_not_reported_as_down():
 
 
 def test_no_visible_leader_is_a_warning_if_a_replica_denies_access():
-    hidden = replace(replica(0, silent=True), refusal="no")
+    hidden = replace(replica(0, silent=True), denial="no")
     found = bad([hidden, replica(1), replica(2)])
     assert ("leader", Level.WARNING) in found
 
@@ -221,7 +221,7 @@ def test_settings_that_could_not_be_read_are_not_reported_as_equal():
 
 def test_the_verdict_is_not_healthy_while_a_replica_could_not_be_checked(monkeypatch, capsys):
     async def look(*_):
-        hidden = replace(replica(0, silent=True), refusal="no")
+        hidden = replace(replica(0, silent=True), denial="no")
         return ClusterStatus(nameservers=routes(), replicas=[hidden, replica(1), replica(2)])
 
     monkeypatch.setattr(doctor, "_run_checks", look)

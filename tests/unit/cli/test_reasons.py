@@ -132,7 +132,7 @@ def moment(value):
 @pytest.mark.parametrize(("group", "expected"), CASES)
 def test_the_state_of_a_queue_is_explained(group, expected):
     reason = Reasons(group).of_queue("b", group.backlogs.found["b"].queues[0])
-    assert (reason.state, reason.say(moment)) == expected
+    assert (reason.state, reason.to_text(moment)) == expected
 
 
 def message(offset=4, **properties):
@@ -163,7 +163,7 @@ def test_the_outcome_of_a_message_is_explained():
     timer = TimerInfo(topic="%RETRY%g", deliver_ms=7, unique_key="A", reconsume_times=7)
 
     def text(group, seen, asked=None):
-        return Reasons(group).of_message(asked or message(), seen).say(moment)
+        return Reasons(group).of_message(asked or message(), seen).to_text(moment)
 
     assert text(consumer_status(held={"c": assigned_info(0)}), view(passed=True)) == "consumed"
     assert text(consumer_status(), view(passed=True)) == "passed: consumed, or left out by its tag"
@@ -189,7 +189,7 @@ def test_the_outcome_of_a_message_is_explained():
 def test_user_text_is_not_interpreted_as_a_format_field():
     hostile = "{since}{0}<b>"
     reason = Reasons(consumer_status(held={hostile: assigned_info(0)})).of_queue("b", WAITS)
-    assert reason.say(moment).startswith(hostile)
+    assert reason.to_text(moment).startswith(hostile)
     assert [value for _, value in reason.pieces() if value is not None] == [hostile]
 
 
@@ -200,6 +200,6 @@ def test_timestamp_fields_have_their_own_type():
 
 def test_a_dead_letter_shows_the_reason_given_by_its_consumer():
     letter = message(DL_RETRY_REASON="the card has expired")
-    assert Reasons(consumer_status()).of_message(message(), view(letters=[letter])).say(moment) == (
-        "among the dead letters since <5>; its consumer said: the card has expired"
-    )
+    assert Reasons(consumer_status()).of_message(message(), view(letters=[letter])).to_text(
+        moment
+    ) == ("among the dead letters since <5>; its consumer said: the card has expired")

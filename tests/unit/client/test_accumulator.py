@@ -99,7 +99,7 @@ def test_explicit_batches_share_a_request_and_count_by_message() -> None:
 def test_the_shared_buffer_counts_messages_and_keeps_explicit_batches_whole() -> None:
     topic = TopicAccumulator("t")
     for _ in range(7):
-        topic.place(user_batch(100), None, None)
+        topic.assign(user_batch(100), None, None)
     assert topic.waiting == 700
     batch = topic.take_batch(count_max=175, bytes_max=10**6)  # 700 messages over 4 queues
     assert [item.count for item in batch] == [100, 100]

@@ -93,9 +93,9 @@ def test_failure_logging_is_rate_limited_and_counts_suppressed_failures(caplog, 
     log = FailureLog("g")
     with caplog.at_level(logging.ERROR):
         for number in range(50):
-            log.note(message(number), ValueError(number))
+            log.record(message(number), ValueError(number))
         now += 2
-        log.note(message(50), ValueError(50))
+        log.record(message(50), ValueError(50))
     assert [record.exc_info[1].args for record in caplog.records] == [
         (n,) for n in (*range(10), 50)
     ]
@@ -104,6 +104,6 @@ def test_failure_logging_is_rate_limited_and_counts_suppressed_failures(caplog, 
 
 
 def test_a_lone_surrogate_in_an_exception_can_be_logged(caplog):
-    FailureLog("g").note(message(0), ValueError("half: \ud83d"))
+    FailureLog("g").record(message(0), ValueError("half: \ud83d"))
     assert "half: \\ud83d" in caplog.text
     assert caplog.text.encode()

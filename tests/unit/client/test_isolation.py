@@ -30,12 +30,12 @@ def test_isolation_time_grows_with_latency():
 def test_isolation_ends_after_its_duration_or_a_fast_response():
     isolation = Isolation()
     assert isolation.is_free("a", 0.0)
-    isolation.note("a", 0.6, now_s=10.0)
+    isolation.record("a", 0.6, now_s=10.0)
     assert not isolation.is_free("a", 11.9)
     assert isolation.is_free("b", 11.9)
     assert isolation.is_free("a", 12.0)
-    isolation.note("a", 20.0, now_s=20.0)
-    isolation.note("a", 0.01, now_s=21.0)
+    isolation.record("a", 20.0, now_s=20.0)
+    isolation.record("a", 0.01, now_s=21.0)
     assert isolation.is_free("a", 21.0)
 
 

@@ -131,8 +131,8 @@ def test_an_explicit_queue_must_be_in_the_route() -> None:
             publish.explicit(wanted)
         with pytest.raises(InvalidParameterError):
             PublishList("t").explicit(wanted)
-    assert [publish.place(queue) for queue in QUEUES] == [0, 1, 2, 3, 4, 5]
-    assert publish.place(MessageQueue("t", "c", 0)) is None
+    assert [publish.index_of(queue) for queue in QUEUES] == [0, 1, 2, 3, 4, 5]
+    assert publish.index_of(MessageQueue("t", "c", 0)) is None
     assert publish.broker_names == ("a", "b")
 
 

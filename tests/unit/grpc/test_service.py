@@ -51,13 +51,13 @@ class FakeHandlers:
     def __init__(self):
         self.seen = []
 
-    @rpc("Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse, needs=[])
+    @rpc("Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse, requires=[])
     def at_once(self, call, request):
         self.seen.append((call.client, request.group.name))
         raise_named_error(request.group.name)
         call.reply(pb.HeartbeatResponse(status=OK))
 
-    @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, needs=[])
+    @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, requires=[])
     async def later(self, call, request):
         await asyncio.sleep(0)
         raise_named_error(request.topic.name)

@@ -173,7 +173,7 @@ def test_cache_size_is_bounded():
     names = Resolver(lambda _host: ["10.0.0.1"])
     for number in range(NAMES_MAX + 10):
         names.find_blocking(f"h{number}")
-    assert len(names._answers) == NAMES_MAX
+    assert len(names._cache) == NAMES_MAX
 
 
 def test_invalid_names_raise_os_error():

@@ -178,11 +178,11 @@ class Shelf:
 
 
 def test_a_message_that_is_sent_again_keeps_what_its_producer_gave_it():
-    async def look():
+    async def find_unavailable():
         values = {"id": "x", "topic": "t", "body": "a\r\nb", "key": "k", "tag": "t"}
         return await SEND.preview(Shelf(b"a\nb"), values)
 
-    words = shlex.split(asyncio.run(look()).command)
+    words = shlex.split(asyncio.run(find_unavailable()).command)
     assert words[:3] == ["printf", "%b", "a\\0012b"]
     assert words[-2:] == ["--property", "colour=red & blue"]
     assert "UNIQ_KEY" not in str(words)
