@@ -166,7 +166,7 @@ class TransactionSource(IntEnum):
 
 
 class QueryOffsetPolicy(IntEnum):
-    """The queue offset to query."""
+    """Which offset of a queue to query: the first, the last, or the offset at a timestamp."""
 
     BEGINNING = 0
     END = 1

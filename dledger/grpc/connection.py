@@ -139,7 +139,10 @@ class Stream:
         return size
 
     def take_last(self) -> bytes:
-        """Return the final frame once, after all data has been sent. Otherwise return `b""`."""
+        """Return the stream's final frame if all data has been sent, otherwise `b""`.
+
+        The frame is returned only once.
+        """
         if self._waiting:
             return b""
         last, self._last = self._last, b""
@@ -246,7 +249,9 @@ class Connection(asyncio.Protocol, Generic[S]):
 
     def _on_long_headers(self, stream_id: int, size: int, is_last: bool) -> None:
         """Handle a header block that exceeds `HEADER_BYTES_MAX`."""
-        raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, f"a header block of {size} bytes")
+        raise Http2Error(
+            ErrorCode.ENHANCE_YOUR_CALM, (f"a header block of {size} bytes exceeds the size limit")
+        )
 
     def _on_data(self, stream: S, data: bytes, is_last: bool) -> None:
         """Handle data on an open stream."""
@@ -335,7 +340,9 @@ class Connection(asyncio.Protocol, Generic[S]):
             if at > end:
                 return data[start - HEAD_BYTES :]
             if self._block is not None and kind != _CONTINUATION:
-                raise Http2Error(ErrorCode.PROTOCOL_ERROR, "a header block was interrupted")
+                raise Http2Error(
+                    ErrorCode.PROTOCOL_ERROR, ("a header block was interrupted by another frame")
+                )
             if not self._may_continue():
                 return data[start - HEAD_BYTES :]
             if kind == _DATA:
@@ -355,17 +362,25 @@ class Connection(asyncio.Protocol, Generic[S]):
         self._received += len(data)
         if self._received >= CONNECTION_WINDOW // 2:
             if self._received > CONNECTION_WINDOW:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, "more data than the window allows")
+                raise Http2Error(
+                    ErrorCode.FLOW_CONTROL_ERROR,
+                    ("the peer sent more data than the flow-control window allows"),
+                )
             self._write(encode_window_update(0, self._received))
             self._received = 0
         stream = self.streams.get(stream_id)
         if stream is None:
             if stream_id > self._last_id or not stream_id:
-                raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"data on stream {stream_id}, not open")
+                raise Http2Error(
+                    ErrorCode.PROTOCOL_ERROR,
+                    (f"received data on stream {stream_id}, which is not open"),
+                )
             self._count_idle()
             return  # closed locally before the peer learned of it
         if stream.is_remote_closed:
-            raise Http2Error(ErrorCode.STREAM_CLOSED, f"data after the end of stream {stream_id}")
+            raise Http2Error(
+                ErrorCode.STREAM_CLOSED, (f"received data after the end of stream {stream_id}")
+            )
         size = len(data)
         if flags & PADDED:
             data = without_padding(data)
@@ -422,7 +437,7 @@ class Connection(asyncio.Protocol, Generic[S]):
     def _count_idle(self) -> None:
         self._idle_frames += 1
         if self._idle_frames > _IDLE_FRAMES_MAX:
-            text = f"more than {_IDLE_FRAMES_MAX} control or empty frames in a second"
+            text = f"the peer sent more than {_IDLE_FRAMES_MAX} control or empty frames in a second"
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, text)
 
     def _begin_block(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -462,7 +477,9 @@ class Connection(asyncio.Protocol, Generic[S]):
         if not stream_id:
             self._window += size
             if not size or self._window > WINDOW_MAX:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, f"invalid window increment {size}")
+                raise Http2Error(
+                    ErrorCode.FLOW_CONTROL_ERROR, (f"invalid flow-control window increment {size}")
+                )
         else:
             stream = self.streams.get(stream_id)
             if stream is None:

@@ -126,7 +126,7 @@ class HeaderDecoder:
         if capacity == 0x1F:
             capacity, at = _integer(block, at, 0x1F)
         if not is_first:
-            raise ValueError("dynamic table size update after a field")
+            raise ValueError("a dynamic table size update must precede all header fields")
         if capacity > TABLE_BYTES:
             raise ValueError(f"dynamic table size {capacity} exceeds the limit of {TABLE_BYTES}")
         self._capacity = capacity

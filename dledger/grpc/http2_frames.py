@@ -127,5 +127,7 @@ def without_padding(payload: bytes) -> bytes:
         Http2Error: The padding is longer than the payload.
     """
     if not payload or payload[0] >= len(payload):
-        raise Http2Error(ErrorCode.PROTOCOL_ERROR, "a frame with more padding than content")
+        raise Http2Error(
+            ErrorCode.PROTOCOL_ERROR, ("the padding of a frame is longer than its payload")
+        )
     return payload[1 : len(payload) - payload[0]]

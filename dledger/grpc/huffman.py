@@ -47,7 +47,7 @@ class _State(dict[int, "tuple[_State, str]"]):
             if symbol is None:
                 continue
             if symbol == _EOS:
-                raise ValueError("EOS symbol within a string")
+                raise ValueError("a Huffman-coded string contains the end-of-string symbol")
             text += chr(symbol)
             node = _ROOT
         transition = self[byte] = (_state(node), text)
@@ -75,5 +75,5 @@ def decode_huffman(data: bytes) -> str:
         state, text = state[byte]
         pieces.append(text)
     if not state.may_end:
-        raise ValueError("a string ends within a symbol")
+        raise ValueError("a Huffman-coded string ends in the middle of a symbol")
     return "".join(pieces)

@@ -36,7 +36,10 @@ _FRAMES_PER_CLOCK_CHECK: Final = 16  # frames between clock readings
 
 
 class FrameBudget:
-    """Budget of frames per loop iteration, shared by all connections. Use on the event loop."""
+    """Limit on the HTTP/2 frames that all connections together process per loop iteration.
+
+    Use only on the event loop.
+    """
 
     def __init__(
         self, frames_max: int = FRAMES_PER_ITERATION, iteration_s: float = ITERATION_S
@@ -277,10 +280,10 @@ class GrpcServer:
         try:
             service.connection_lost(connection)
         except Exception:
-            logger.exception("handling a lost connection failed: peer=%s", connection.peer)
+            logger.exception("cannot clean up after a closed connection: peer=%s", connection.peer)
 
     def call_over(self, request_bytes: int) -> None:
-        """Release the bytes counted for a call that has ended."""
+        """Subtract an ended call's request size from the total of in-flight bytes."""
         self.inflight_bytes -= request_bytes
         if self._changed is not None:
             self._changed.set()
@@ -308,7 +311,10 @@ class GrpcServer:
         if unread > self.limits.unread_bytes_total_max:
             most = max(self._connections, key=lambda connection: connection.waiting_bytes)
             logger.warning(
-                "connection closed: clients have %d unread bytes, this one %d peer=%s",
+                (
+                    "connection closed: all clients together have %d unread bytes, over "
+                    "the limit, and this client has the most: %d peer=%s"
+                ),
                 unread,
                 most.waiting_bytes,
                 most.peer,

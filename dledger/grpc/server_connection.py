@@ -149,7 +149,7 @@ _OK_TRAILERS = struct.Struct(f">5sL{len(_OK_BLOCK)}s")
 
 
 class ServerCall(Stream):
-    """Implementation of `calls.Call`."""
+    """Server-side state of one gRPC call. Implements `calls.Call`."""
 
     connection: ServerConnection
     on_closed: Callable[[], None] | None = None
@@ -181,7 +181,7 @@ class ServerCall(Stream):
         return f"<ServerCall {self.method} {self.peer} stream={self.id}>"
 
     def reply(self, message: bytes) -> None:
-        """See `calls.Call.reply`."""
+        """Send one response message and end the call with OK."""
         self.on_closed = None
         connection = self.connection
         size = len(message) + PREFIX_BYTES
@@ -204,11 +204,11 @@ class ServerCall(Stream):
         connection.finished(self)
 
     def flush(self) -> None:
-        """See `calls.Call.flush`."""
+        """Write the connection's output now instead of at the end of the loop iteration."""
         self.connection.flush()
 
     def write(self, message: bytes) -> None:
-        """See `calls.Call.write`."""
+        """Send one response message. It is buffered until flow control allows sending."""
         if self.is_over:
             return
         if not self._has_headers:
@@ -218,7 +218,7 @@ class ServerCall(Stream):
         self.connection.check_unread(self)
 
     def end(self, status: int = GrpcStatus.OK, text: str = "") -> None:
-        """See `calls.Call.end`."""
+        """End the call after all buffered messages."""
         if self.is_over:
             return
         block = _OK_BLOCK if status == GrpcStatus.OK else encode_status(status, text)
@@ -264,7 +264,7 @@ class ServerConnection(Connection[ServerCall]):
     # --- for calls --------------------------------------------------------------------------
 
     def take_window(self, size: int) -> bool:
-        """Reserve `size` bytes of the send window. Return False if they cannot be sent now."""
+        """Reserve `size` bytes of the flow-control window. Return False if unavailable now."""
         if size > self._window or self._is_write_paused or self._block_prefix:
             return False
         self._window -= size
@@ -282,7 +282,7 @@ class ServerConnection(Connection[ServerCall]):
         out += (head, message, end)
 
     def check_unread(self, call: ServerCall) -> None:
-        """Reset a call if the connection's unread data exceeds the limit."""
+        """Reset a call if its connection buffers more than `unread_bytes_max` of responses."""
         if self.waiting_bytes > self._limits.unread_bytes_max:
             limit = self._limits.unread_bytes_max
             logger.warning(
@@ -319,7 +319,7 @@ class ServerConnection(Connection[ServerCall]):
         self._server.joined(self, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Ends all calls."""
+        """End all calls of the closed connection."""
         super().connection_lost(exc)
         for stream in list(self.streams.values()):
             stream.cut()
@@ -377,7 +377,7 @@ class ServerConnection(Connection[ServerCall]):
         return False
 
     def _resume(self) -> None:
-        """Process the input that exceeded an earlier iteration's frame budget."""
+        """Process input that had to wait because of the limit on frames per loop iteration."""
         self._is_waiting = False
         if self._transport is None or self.is_closing:
             return
@@ -432,7 +432,9 @@ class ServerConnection(Connection[ServerCall]):
 
     def _on_long_headers(self, stream_id: int, size: int, is_last: bool) -> None:
         if stream_id <= self._last_id or not stream_id & 1:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"a header block of {size} bytes")
+            raise Http2Error(
+                ErrorCode.PROTOCOL_ERROR, (f"a header block of {size} bytes exceeds the size limit")
+            )
         self._last_id = stream_id
         self._count_idle()
         text = f"metadata of {size} bytes exceed the limit of {HEADER_BYTES_MAX}"
@@ -452,13 +454,16 @@ class ServerConnection(Connection[ServerCall]):
 
     def _on_trailers(self, stream_id: int, is_last: bool) -> None:
         if not stream_id:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "header fields on stream 0")
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "header fields on stream 0 are not allowed")
         stream = self.streams.get(stream_id)
         if stream is None:
             self._count_idle()
             return
         if not is_last or stream.is_remote_closed:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "header fields in the middle of a stream")
+            raise Http2Error(
+                ErrorCode.PROTOCOL_ERROR,
+                ("header fields in the middle of a stream are not allowed"),
+            )
         self._on_data(stream, b"", is_last=True)
 
     def _on_data(self, stream: ServerCall, data: bytes, is_last: bool) -> None:
@@ -493,7 +498,10 @@ class ServerConnection(Connection[ServerCall]):
             elif call.message is None:
                 call.message = message
             else:
-                raise GrpcError(GrpcStatus.INVALID_ARGUMENT, f"{call.method} takes one message")
+                raise GrpcError(
+                    GrpcStatus.INVALID_ARGUMENT,
+                    (f"{call.method} takes one message, but the client sent more"),
+                )
         held = decoder.held_bytes + len(call.message or b"")
         if not call.is_over:
             self._server.inflight_bytes += held - call.request_bytes
@@ -598,4 +606,6 @@ def _notify_closed(call: ServerCall) -> None:
     except InvariantError:
         raise
     except Exception:
-        logger.exception("ending a call failed: method=%s peer=%s", call.method, call.peer)
+        logger.exception(
+            "the on_closed callback of a call failed: method=%s peer=%s", call.method, call.peer
+        )

@@ -233,5 +233,8 @@ def _decode_uniform(
 
 @functools.lru_cache(maxsize=256)
 def _back(named_length: int, rest_length: int) -> struct.Struct:
-    """Return the layout after a body: all bytes before the unique key, the key, and the rest."""
+    """Return the struct that unpacks the bytes after a stored message's body.
+
+    Its three fields are the bytes before the unique key, the unique key, and the remaining bytes.
+    """
     return struct.Struct(f">{named_length}s{KEY_BYTES}s{rest_length}s")

@@ -56,7 +56,9 @@ def decompress_body(
     except (zlib.error, RuntimeError, zstandard.ZstdError, EOFError) as exc:
         raise RemoteProtocolError(f"compressed message body is damaged: {exc}") from exc
     if len(result) > bytes_max:
-        raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
+        raise RemoteProtocolError(
+            f"compressed message body exceeds {bytes_max} bytes when decompressed"
+        )
     return result
 
 
@@ -79,7 +81,9 @@ def _from_lz4(body: bytes | memoryview, bytes_max: int) -> bytes:
 def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
     size = zstandard.frame_content_size(body)
     if size > bytes_max:
-        raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
+        raise RemoteProtocolError(
+            f"compressed message body exceeds {bytes_max} bytes when decompressed"
+        )
     inflater = zstandard.ZstdDecompressor()
     if size >= 0:
         return inflater.decompress(body)
@@ -91,7 +95,9 @@ def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
         while size <= bytes_max and (piece := reader.read(1 << 18)):
             size += len(piece)
     if size > bytes_max:
-        raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
+        raise RemoteProtocolError(
+            f"compressed message body exceeds {bytes_max} bytes when decompressed"
+        )
     whole = inflater.decompressobj()
     result = whole.decompress(body)
     if not whole.eof:

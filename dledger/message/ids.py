@@ -82,20 +82,25 @@ def unpack_host(host: bytes) -> tuple[str, int]:
         InvalidParameterError: The length is neither 8 (IPv4) nor 20 (IPv6).
     """
     if len(host) not in (8, 20):
-        raise InvalidParameterError(f"a packed host has 8 or 20 bytes, not {len(host)}")
+        raise InvalidParameterError(
+            f"an encoded host address must have 8 or 20 bytes, not {len(host)}"
+        )
     family = socket.AF_INET if len(host) == 8 else socket.AF_INET6
     return socket.inet_ntop(family, host[:-4]), _PORT.unpack_from(host, len(host) - 4)[0]
 
 
 @functools.lru_cache(maxsize=4096)
 def format_host(host: bytes) -> str:
-    """Return `ip:port`, with brackets around IPv6, of a packed host."""
+    """Format a host from `pack_host` as `ip:port`, with brackets around an IPv6 address."""
     ip, port = unpack_host(host)
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
 
 def offset_message_id(host: bytes, physical_offset: int) -> str:
-    """Return the id made of a packed store host and a physical offset, in upper-case hex."""
+    """Return a message id that encodes the broker's address and the CommitLog offset.
+
+    `host` comes from `pack_host`. The id is uppercase hexadecimal.
+    """
     return (host + _OFFSET.pack(physical_offset)).hex().upper()
 
 
@@ -107,12 +112,13 @@ def offset_message_ids(host: bytes, physical_offsets: Sequence[int]) -> str:
 
 
 def parse_offset_message_id(text: str) -> tuple[str, int, int]:
-    """Return the IP address, port and physical offset of an offset message id.
+    """Return the broker's IP address, its port and the CommitLog offset in a message id.
 
-    A unique key has the same shape, so success does not prove that the text is an offset id.
+    A producer-generated id (unique key) has the same format, so success does not prove that the
+    text is an offset message id.
 
     Raises:
-        InvalidParameterError: Not 32 or 56 hexadecimal digits.
+        InvalidParameterError: The text is not 32 or 56 hexadecimal digits.
     """
     if len(text) not in (32, 56) or _HEX.fullmatch(text) is None:
         raise InvalidParameterError(f"{text!r} is not a message id of 32 or 56 hexadecimal digits")

@@ -164,13 +164,15 @@ class PropertiesCache:
         return decode_properties(raw)
 
     def for_suffix(self, rest: bytes) -> dict[str, str]:
-        """Return the cached properties, with an empty unique key first. Do not modify the result.
+        """Decode and cache the properties that follow a leading unique key.
 
         Args:
-            rest: The bytes after the key and its separator.
+            rest: The bytes after the unique key and its separator.
 
         Returns:
-            An empty dict if `rest` contains another unique key.
+            The properties, starting with an empty placeholder for the unique key, or an empty dict
+            if
+            `rest` contains another unique key. Do not modify the result.
         """
         known = self._known.get(rest)
         return self._learn(rest) if known is None else known

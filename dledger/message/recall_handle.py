@@ -19,7 +19,7 @@ _NUMBER = re.compile(r"-?[0-9]{1,18}")
 
 
 class RecallHandle(NamedTuple):
-    """Client-visible identifier of a pending delayed message."""
+    """Identifier with which a client can cancel a delayed message before its delivery."""
 
     topic: str
     broker_name: str

@@ -79,19 +79,22 @@ def decode_receipt(text: str, offset: int | None = None) -> ReceiptHandle:
 
 
 def retry_mark(topic: str) -> str:
-    """Return a topic's retry mark, as used in handles and pop responses."""
+    """Return the code that identifies a topic's kind in receipt handles and pop responses.
+
+    It is "0" for a normal topic, and "1" or "2" for the two naming schemes of retry topics.
+    """
     if not topic.startswith(RETRY_PREFIX):
         return NORMAL_MARK
     return RETRY_MARK_V2 if "+" in topic else RETRY_MARK
 
 
 def encode_start_offsets(queues: Iterable[tuple[str, int, int]]) -> str:
-    """Return `startOffsetInfo` of (topic, queue id, start)."""
+    """Encode a pop response's `startOffsetInfo` from (topic, queue id, start offset) tuples."""
     return ";".join(f"{retry_mark(topic)} {queue} {start}" for topic, queue, start in queues)
 
 
 def encode_message_offsets(queues: Iterable[tuple[str, int, Sequence[int]]]) -> str:
-    """Return `msgOffsetInfo` of (topic, queue id, queue offsets, ascending)."""
+    """Encode a pop response's `msgOffsetInfo` from (topic, queue id, sorted offsets) tuples."""
     return ";".join(
         f"{retry_mark(topic)} {queue} {','.join(map(str, offsets))}"
         for topic, queue, offsets in queues
@@ -99,7 +102,10 @@ def encode_message_offsets(queues: Iterable[tuple[str, int, Sequence[int]]]) -> 
 
 
 def encode_order_counts(messages: Iterable[tuple[str, int, int, int]]) -> str:
-    """Return `orderCountInfo` of (topic, queue id, queue offset, failures so far)."""
+    """Encode a pop response's `orderCountInfo`.
+
+    Each item of `messages` is (topic, queue id, queue offset, number of failed deliveries).
+    """
     return ";".join(
         f"{retry_mark(topic)} qo{queue}%{offset} {count}"
         for topic, queue, offset, count in messages
@@ -107,10 +113,13 @@ def encode_order_counts(messages: Iterable[tuple[str, int, int, int]]) -> str:
 
 
 def decode_start_offsets(text: str) -> dict[tuple[str, int], int]:
-    """Return the starts of `startOffsetInfo` by (retry mark, queue id).
+    """Decode a pop response's `startOffsetInfo`.
+
+    Returns:
+        The start offsets, keyed by (`retry_mark` of the topic, queue id).
 
     Raises:
-        InvalidParameterError: It is malformed.
+        InvalidParameterError: The text is malformed.
     """
     starts: dict[tuple[str, int], int] = {}
     for part in text.split(";") if text else ():

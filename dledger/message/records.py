@@ -165,7 +165,10 @@ class ReceivedMessage(msgspec.Struct, gc=False):
 
     @property
     def offset_message_id(self) -> str:
-        """The id made of the store host and the physical offset; empty without a store host."""
+        """The id that encodes the broker's address and the CommitLog offset.
+
+        Empty if `store_host` is not set.
+        """
         ip, _, port = self.store_host.rpartition(":")
         if not port.isdigit() or int(port) > 0xFFFF:
             return ""
@@ -173,7 +176,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
 
     @property
     def message_id(self) -> str:
-        """The unique key if there is one, else the offset message id."""
+        """The producer-generated id (`unique_key`) if there is one, else `offset_message_id`."""
         return self.unique_key or self.offset_message_id
 
 
@@ -255,7 +258,7 @@ def encode_stored(
     head = STORED_HEAD
     if len(born_host) != 8 or len(store_host) != 8:
         if len(born_host) not in (8, 20) or len(store_host) not in (8, 20):
-            raise MessageRejectedError("a packed host has 8 or 20 bytes")
+            raise MessageRejectedError("an encoded host address must have 8 or 20 bytes")
         sys_flag |= _BORN_V6 if len(born_host) == 20 else 0
         sys_flag |= _STORE_V6 if len(store_host) == 20 else 0
         head = _HEADS[(sys_flag & _ANY_V6) >> _V6_SHIFT]
@@ -279,7 +282,9 @@ def encode_stored(
             body_length,
         )
     except struct.error as exc:
-        raise MessageRejectedError(f"a number does not fit its field: {exc}") from exc
+        raise MessageRejectedError(
+            f"a numeric field of the message is out of range: {exc}"
+        ) from exc
     return b"".join((front, body, topic_prefix, topic, _U16.pack(properties_length), properties))
 
 
@@ -300,10 +305,12 @@ class StoredTemplate:
         store_host: bytes,
         reconsume_times: int,
     ) -> None:
-        """Build a template for messages whose offsets and store timestamp are patched later.
+        """Pre-encode the fields that the messages share.
+
+        Offsets and the store timestamp are filled in after encoding.
 
         Args:
-            born_host_bytes: Length of the producers' packed addresses.
+            born_host_bytes: Length of the producers' addresses from `pack_host`.
             topic, sys_flag, store_host, reconsume_times: As for `encode_stored`.
 
         Raises:
@@ -334,7 +341,7 @@ class StoredTemplate:
         self.topic = empty[topic_at : -_U16.size]  # including its length prefix
 
     def born(self, timestamp_ms: int, host: bytes) -> bytes:
-        """Return the `born` argument of `encode` for a born timestamp and packed born host.
+        """Encode a message's creation time and producer address, for passing to `encode`.
 
         Raises:
             MessageRejectedError: The timestamp exceeds 64 bits.
@@ -342,12 +349,14 @@ class StoredTemplate:
         try:
             return self._before_time + _I64.pack(timestamp_ms) + host + self._after_host
         except struct.error as exc:
-            raise MessageRejectedError(f"a number does not fit its field: {exc}") from exc
+            raise MessageRejectedError(
+                f"a numeric field of the message is out of range: {exc}"
+            ) from exc
 
     def middle(self, born: bytes, store_timestamp_ms: int) -> bytes:
-        """Return the bytes between the physical offset and the body length.
+        """Return a stored message's bytes between the physical offset and the body length.
 
-        `born` is the eight-byte born timestamp followed by the packed born host.
+        `born` is the eight-byte creation time followed by the producer's packed address.
         """
         return b"".join(
             (
@@ -388,7 +397,9 @@ class StoredTemplate:
                 )
             )
         except struct.error as exc:
-            raise MessageRejectedError(f"a number does not fit its field: {exc}") from exc
+            raise MessageRejectedError(
+                f"a numeric field of the message is out of range: {exc}"
+            ) from exc
 
 
 def stored_size(buffer: _Buffer, start: int = 0) -> int:
@@ -405,7 +416,8 @@ def stored_size(buffer: _Buffer, start: int = 0) -> int:
     size: int = _U32.unpack_from(buffer, start)[0]
     if not STORED_SIZE_MIN <= size <= available:
         raise RemoteProtocolError(
-            f"stored message at byte {start} announces {size} bytes where {available} are left"
+            f"stored message at byte {start} declares an invalid size of {size} "
+            f"bytes: {available} bytes are left"
         )
     return size
 
@@ -617,4 +629,6 @@ def _body_and_topic(buffer: _Buffer, start: int, body_at: int, stop: int) -> tup
                 and properties_at + _U16.unpack_from(buffer, properties_at - 2)[0] == stop
             ):
                 return body_at, topic_at, properties_at
-    raise RemoteProtocolError(f"stored message at byte {start} has lengths that disagree")
+    raise RemoteProtocolError(
+        f"stored message at byte {start} has field lengths that do not match its size"
+    )

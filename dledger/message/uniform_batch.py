@@ -26,7 +26,7 @@ _CHECKSUM_BITS = 0x7FFFFFFF
 
 
 class UniformBatch(NamedTuple):
-    """A uniform batch in columnar form.
+    """A batch whose messages differ only in body and unique key, stored as parallel lists.
 
     Attributes:
         flag: The flag of every message.
@@ -49,7 +49,7 @@ class UniformBatch(NamedTuple):
 
 
 def decode_uniform_batch(buffer: bytes) -> UniformBatch | None:
-    """Decode a batch body into columns, or return None if it is not clearly uniform.
+    """Decode a batch whose messages differ only in body and unique key, or return None.
 
     None does not mean that the batch is invalid. `iter_batch` decodes any batch and reports errors.
 
@@ -85,7 +85,7 @@ def decode_uniform_batch(buffer: bytes) -> UniformBatch | None:
 def _equally_long(
     buffer: bytes, size: int, body_bytes: int, lead_bytes: int, key_bytes: int
 ) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
-    """Return the bodies and keys if all other bytes are identical in every element."""
+    """Return a batch's bodies and unique keys if its messages are identical in all else."""
     count, rest = divmod(len(buffer), size)
     if rest:
         return None
@@ -101,7 +101,10 @@ def _equally_long(
 def _by_one(
     buffer: bytes, fixed_bytes: int, lead: bytes, after: bytes
 ) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
-    """Return the bodies and keys if the elements otherwise differ only in body length."""
+    """Return a batch's bodies and unique keys, allowing bodies of different lengths.
+
+    The messages must be identical in all other fields.
+    """
     bodies: list[bytes] = []
     keys: list[bytes] = []
     flag_of_all: int = _HEAD.unpack_from(buffer)[1]
@@ -131,7 +134,9 @@ def _by_one(
 
 
 class StoredBatch:
-    """A uniform batch in stored form, except for the offsets and store time that `pieces` adds.
+    """A `UniformBatch` encoded for the CommitLog, except for its offsets and store time.
+
+    `pieces` adds those fields.
 
     Attributes:
         sizes: Stored size of each message.

@@ -31,9 +31,10 @@ def raise_limit() -> int:
 
 
 def is_reserved(descriptor: int) -> bool:
-    """Return whether a descriptor is in the reserved range at the top of the limit.
+    """Return whether a file descriptor is one of those that connections may not use.
 
-    The kernel assigns the lowest free number, so a high number means that few are left.
+    The highest numbers below the open-file limit, at most `RESERVED`, are left for storage. The
+    kernel assigns the lowest free number, so a high number means that few descriptors are left.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:

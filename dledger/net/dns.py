@@ -136,7 +136,11 @@ class Resolver:
         return () if known is None else known.addresses, lookup
 
     def _start_thread(self) -> None:
-        """Start a worker. Call unlocked: green threads switch here, and the lock may be native."""
+        """Start a lookup thread. Call without holding the lock.
+
+        Starting a thread can switch green threads, and the lock may be a native lock that would
+        block all of them.
+        """
         try:
             DaemonThread(self._work, "look-up").start()
         except RuntimeError as error:  # out of threads

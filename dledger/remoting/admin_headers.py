@@ -13,14 +13,14 @@ from dledger.remoting.headers import CreateTopicHeader, Int32, Int64
 
 
 class ViewStatisticsHeader(Struct, kw_only=True):
-    """VIEW_BROKER_STATS_DATA."""
+    """Header of the VIEW_BROKER_STATS_DATA request."""
 
     name: str = field(name="statsName")
     key: str = field(name="statsKey")
 
 
 class ConsumeTimeSpanHeader(Struct, kw_only=True):
-    """QUERY_CONSUME_TIME_SPAN."""
+    """Header of the QUERY_CONSUME_TIME_SPAN request."""
 
     topic: str
     group: str
@@ -37,13 +37,13 @@ class QueryConsumeQueueHeader(Struct, kw_only=True):
 
 
 class QueryTopicsOfGroupHeader(Struct, kw_only=True):
-    """QUERY_TOPICS_BY_CONSUMER."""
+    """Header of the QUERY_TOPICS_BY_CONSUMER request."""
 
     group: str
 
 
 class QuerySubscriptionHeader(Struct, kw_only=True):
-    """QUERY_SUBSCRIPTION_BY_CONSUMER."""
+    """Header of the QUERY_SUBSCRIPTION_BY_CONSUMER request."""
 
     group: str
     topic: str
@@ -78,13 +78,16 @@ class ConsumeDirectlyHeader(Struct, kw_only=True):
 
 
 class SubscriptionDifferencesHeader(Struct, kw_only=True):
-    """GET_SUBSCRIPTION_DIFFERENCES (dledger extension). An empty `group` selects all groups."""
+    """Header of GET_SUBSCRIPTION_DIFFERENCES (dledger extension).
+
+    An empty `group` selects all consumer groups.
+    """
 
     group: str = ""
 
 
 class BacklogHeader(Struct, kw_only=True):
-    """GET_BACKLOG (dledger extension)."""
+    """Header of GET_BACKLOG (dledger extension), which reports a consumer group's progress."""
 
     group: str
 
@@ -135,10 +138,7 @@ class LocateMessageResponse(Struct, kw_only=True):
 
 
 class ResetOffsetHeader(Struct, kw_only=True):
-    """INVOKE_BROKER_TO_RESET_OFFSET.
-
-    A `timestamp_ms` of -1 means the end of the queue. A `queue_id` of -1 means all queues.
-    """
+    """Header of the INVOKE_BROKER_TO_RESET_OFFSET request."""
 
     group: str
     topic: str

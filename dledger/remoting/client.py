@@ -92,7 +92,7 @@ class ClientConnection(Link):
         return f"<ClientConnection {self.address} inflight={self._inflight}>"
 
     async def exchange(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
-        """Wait for a free slot, send a request and return its response."""
+        """Wait until the in-flight limit allows it, send a request and return its response."""
         reads = self._reads
         try:
             if code in LONG_POLLS:
@@ -125,7 +125,9 @@ class ClientConnection(Link):
             self._reads_at_request, self._requested_at = self._reads, self._loop.time()
         try:
             if timeout_s <= 0:
-                raise FlowControlError(f"no time left to send a request to {self.address}")
+                raise FlowControlError(
+                    f"the request to {self.address} timed out before it could be sent"
+                )
             return await self.request(code, ext, body, timeout_s)
         finally:
             self._inflight -= 1
@@ -134,7 +136,10 @@ class ClientConnection(Link):
 
     @property
     def _silent_s(self) -> float:
-        """Seconds without a read since a request other than a long poll was sent."""
+        """Seconds since the first request sent after data last arrived, or 0 if there is none.
+
+        Long polls do not count, because the server may delay their responses.
+        """
         return (
             self._loop.time() - self._requested_at if self._reads_at_request == self._reads else 0.0
         )
@@ -145,7 +150,7 @@ class ClientConnection(Link):
 
     @property
     def has_free_slot(self) -> bool:
-        """Whether a request can be sent without waiting for a slot."""
+        """Whether the in-flight limit and flow control allow sending a request now."""
         return (
             not self._closing
             and self._inflight < self._inflight_max
@@ -156,7 +161,7 @@ class ClientConnection(Link):
     def send_request(
         self, code: int, ext: Ext, body: Body, callback: ResponseCallback
     ) -> PendingRequest:
-        """Send a request without waiting for a slot. Check `has_free_slot` first."""
+        """Send a request now, ignoring the in-flight limit. Check `has_free_slot` first."""
         pending = super().send_request(code, ext, body, callback)
         self._inflight += 1
         return pending
@@ -189,7 +194,8 @@ class ClientConnection(Link):
                 self._grant_slots()
             if isinstance(exc, TimeoutError):
                 raise FlowControlError(
-                    f"{self._inflight} requests to {self.address} are in flight; nothing was sent"
+                    f"{self._inflight} requests to {self.address} are in flight, and "
+                    "the wait to send another timed out; nothing was sent"
                 ) from exc
             raise
 
@@ -227,7 +233,9 @@ class ClientConnection(Link):
         except InvariantError:
             raise
         except Exception as exc:
-            logger.exception("request from server failed: code=%d peer=%s", command.code, self.peer)
+            logger.exception(
+                "cannot handle a request from the server: code=%d peer=%s", command.code, self.peer
+            )
             if not command.has_response:
                 self.reply_error(command, exc)
 
@@ -436,7 +444,11 @@ class RemotingClient:
                 with contextlib.suppress(DLedgerError):
                     await connection.identify(held, self.config.connect_timeout_s)
             except DLedgerError as exc:
-                logger.debug("login not renewed: address=%s error=%s", address, exc)
+                logger.debug(
+                    "cannot log in again with the new credentials: address=%s error=%s",
+                    address,
+                    exc,
+                )
 
     def give_up(self, address: str, reason: str) -> None:
         """Abort the connection to an address, if there is one.

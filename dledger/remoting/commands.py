@@ -148,7 +148,8 @@ class FrameDecoder:
             return RemoteProtocolError(f"frame of {total} bytes cannot hold a header")
         if word & _HEADER_LENGTH_MAX > total - 4:
             return RemoteProtocolError(
-                f"frame of {total} bytes announces a header of {word & _HEADER_LENGTH_MAX}"
+                f"frame of {total} bytes is too short for its header of "
+                f"{word & _HEADER_LENGTH_MAX} bytes"
             )
         return RemoteProtocolError(f"unknown header type {word >> 24}")
 
@@ -365,7 +366,9 @@ def _decode_odd_header(data: bytes) -> _AnyHeader:
     try:
         return _JSON_HEADER.decode(sanitize_json(data))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
-        raise RemoteProtocolError(f"header is not a command: {exc}") from exc
+        raise RemoteProtocolError(
+            f"frame header is not a valid request or response header: {exc}"
+        ) from exc
 
 
 def encode_request(
@@ -548,7 +551,7 @@ def _decode_binary(frame: Frame) -> Command:
         (table_length,) = _I32.unpack_from(data, at)
         at += _I32.size
         if table_length < 0 or at + table_length > len(data):
-            raise ValueError(f"extension fields of {table_length} bytes")
+            raise ValueError(f"invalid length of the extension fields: {table_length} bytes")
         stop = at + table_length
         ext: dict[str, str] = {}
         while at < stop:
@@ -591,7 +594,11 @@ def _header_decoder(type_: type[T]) -> msgspec.json.Decoder[T]:
 
 
 def _convert_header(ext: Mapping[str, str], type_: type[T]) -> T:
-    """Convert each field separately. Slower, but accepts the spellings of all clients."""
+    """Convert extension fields to a typed header, one field at a time.
+
+    This is slower than decoding the header in one step, but accepts the value formats of all
+    clients.
+    """
     values: dict[str, object] = {}
     for name, kind in _field_kinds(type_):
         text = ext.get(name)

@@ -293,11 +293,17 @@ class Link(asyncio.Protocol):
         return pending
 
     def _begin(self) -> int:
-        """Check the limits and allocate an opaque (request id). The caller registers the waiter."""
+        """Check that a request may be sent now, and return a new request id (`opaque`).
+
+        The caller must register the future or callback that waits for the response.
+        """
         if self._closing:
             raise self._closed_error()
         if len(self._waiters) >= self._limits.waiters_max:
-            raise FlowControlError(f"{len(self._waiters)} requests to {self.peer} are in flight")
+            raise FlowControlError(
+                f"cannot send another request: {len(self._waiters)} requests to "
+                f"{self.peer} are in flight"
+            )
         if self._is_full:
             raise FlowControlError(f"send buffer to {self.peer} is full: the peer is not reading")
         opaque = self._next_opaque()
@@ -354,7 +360,10 @@ class Link(asyncio.Protocol):
         raise NotImplementedError
 
     def _try_fast_path(self, frames: deque[Frame]) -> bool:
-        """Consume leading frames that have a fast path. Return whether any were consumed."""
+        """Handle the leading frames that can bypass general request dispatch.
+
+        Return whether any frames were consumed.
+        """
         return False
 
     def _on_lost(self) -> None:
@@ -415,7 +424,7 @@ class Link(asyncio.Protocol):
         self._on_writable()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Dispatch deferred frames, then fail all requests still in flight."""
+        """Dispatch frames that were received but not handled, then fail all requests in flight."""
         while self._read_paused == _DEFERRED:
             self._catch_up()
         self._closing = True
@@ -574,7 +583,7 @@ class Link(asyncio.Protocol):
             self._update_reading()
 
     def _flush_held(self, transport: asyncio.Transport, *, everything: bool = False) -> None:
-        """Write backlogged output in chunks until the transport pauses writing."""
+        """Write output buffered during backpressure, in chunks, until the transport pauses."""
         while self._out and (everything or not self._write_paused):
             out = self._out
             size = count = 0
@@ -600,7 +609,10 @@ class Link(asyncio.Protocol):
             self._stall = self._loop.call_later(stall_s, self._check_stalled, transport, waiting)
 
     def _check_stalled(self, transport: asyncio.Transport, waiting_before: int) -> None:
-        """Abort the connection if the peer read nothing since the last check. Slow is allowed."""
+        """Abort the connection if the peer has read nothing since the last check.
+
+        A peer that reads slowly stays connected.
+        """
         self._stall = None
         if self._closing:
             return
@@ -608,7 +620,7 @@ class Link(asyncio.Protocol):
             self._watch_stall(transport)
             return
         logger.warning(
-            "connection closed: the peer does not read %d waiting bytes peer=%s",
+            ("connection closed: the peer stopped reading, with %d bytes still to send peer=%s"),
             self.write_buffered_bytes,
             self.peer,
         )
@@ -638,5 +650,5 @@ class Link(asyncio.Protocol):
 
 
 def _following(opaque: int) -> int:
-    """Return the next opaque, wrapping around as a signed 32-bit integer."""
+    """Return the next request id (`opaque`), wrapping around as a signed 32-bit integer."""
     return -(2**31) if opaque == 2**31 - 1 else opaque + 1

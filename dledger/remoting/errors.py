@@ -22,8 +22,9 @@ def error_to_response(error: BaseException) -> tuple[int, dict[str, object], str
 def response_error(response: Command, address: str = "") -> BrokerResponseError:
     """Return the exception for an error response.
 
-    If the response has no outcome field, the request is assumed to have had no effect. The
-    exception is SYSTEM_ERROR, which can also mean that replication timed out.
+    dledger servers state in an extension field whether the request may have taken effect. Without
+    that field, the request is assumed to have had no effect, unless the code is SYSTEM_ERROR, which
+    can also mean that replication timed out.
     """
     try:
         outcome = response.ext.get(EXT_OUTCOME)

@@ -29,7 +29,10 @@ _TRANSIENT_CODES: Final = frozenset(
 
 
 def should_suppress(command: Command, code: int, ext: object) -> bool:
-    """Return whether to suppress the response with this `code` and `ext` to `command`."""
+    """Return whether to drop an error response that RocketMQ's Go client would misinterpret.
+
+    `command` is the request. `code` and `ext` belong to the response.
+    """
     if command.language != _GO or command.code not in _REQUESTS:
         return False
     is_unknown = isinstance(ext, Mapping) and ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN

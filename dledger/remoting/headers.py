@@ -23,7 +23,7 @@ Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 
 
 class SendMessageHeader(Struct, kw_only=True):
-    """SEND_MESSAGE, long field names."""
+    """Header of SEND_MESSAGE, with full field names."""
 
     producer_group: str = field(name="producerGroup")
     topic: str
@@ -44,7 +44,7 @@ class SendMessageHeader(Struct, kw_only=True):
 
 
 class SendMessageHeaderV2(Struct, kw_only=True):
-    """SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE: `SendMessageHeader` with one-letter names."""
+    """Header of SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE, with one-letter field names."""
 
     producer_group: str = field(name="a")
     topic: str = field(name="b")
@@ -148,7 +148,7 @@ class PullMessageResponse(Struct, kw_only=True):
 
 
 class QueryConsumerOffsetHeader(Struct, kw_only=True):
-    """QUERY_CONSUMER_OFFSET."""
+    """Header of the QUERY_CONSUMER_OFFSET request."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -166,7 +166,7 @@ class UpdateConsumerOffsetHeader(Struct, kw_only=True):
 
 
 class SearchOffsetHeader(Struct, kw_only=True):
-    """SEARCH_OFFSET_BY_TIMESTAMP."""
+    """Header of the SEARCH_OFFSET_BY_TIMESTAMP request."""
 
     topic: str
     queue_id: Int32 = field(name="queueId")
@@ -190,7 +190,7 @@ class GetMinOffsetHeader(Struct, kw_only=True):
 
 
 class GetEarliestStoreTimeHeader(Struct, kw_only=True):
-    """GET_EARLIEST_MESSAGE_STORE_TIME."""
+    """Header of the GET_EARLIEST_MESSAGE_STORE_TIME request."""
 
     topic: str
     queue_id: Int32 = field(name="queueId")
@@ -217,7 +217,7 @@ class QueryMessageHeader(Struct, kw_only=True):
 
 
 class ViewMessageHeader(Struct, kw_only=True):
-    """VIEW_MESSAGE_BY_ID."""
+    """Header of the VIEW_MESSAGE_BY_ID request."""
 
     physical_offset: Int64 = field(name="offset")
     topic: str = ""
@@ -227,7 +227,7 @@ class ViewMessageHeader(Struct, kw_only=True):
 
 
 class UnregisterClientHeader(Struct, kw_only=True):
-    """UNREGISTER_CLIENT."""
+    """Header of the UNREGISTER_CLIENT request."""
 
     client_id: str = field(name="clientID")
     producer_group: str = field(name="producerGroup", default="")
@@ -279,13 +279,13 @@ class CreateTopicHeader(Struct, kw_only=True):
 
 
 class DeleteTopicHeader(Struct, kw_only=True):
-    """DELETE_TOPIC_IN_BROKER."""
+    """Header of the DELETE_TOPIC_IN_BROKER request."""
 
     topic: str
 
 
 class GetTopicConfigHeader(Struct, kw_only=True):
-    """GET_TOPIC_CONFIG."""
+    """Header of the GET_TOPIC_CONFIG request."""
 
     topic: str
 
@@ -299,16 +299,13 @@ class GetAllTopicConfigHeader(Struct, kw_only=True):
 
 
 class GetTopicStatsHeader(Struct, kw_only=True):
-    """GET_TOPIC_STATS_INFO."""
+    """Header of the GET_TOPIC_STATS_INFO request."""
 
     topic: str
 
 
 class QueryTopicConsumersHeader(Struct, kw_only=True):
-    """QUERY_TOPIC_CONSUME_BY_WHO.
-
-    `sharing_only` (dledger extension) excludes broadcasting consumer groups.
-    """
+    """Header of the QUERY_TOPIC_CONSUME_BY_WHO request."""
 
     topic: str
     sharing_only: bool = field(name="dlSharingOnly", default=False)
@@ -318,26 +315,26 @@ class QueryTopicConsumersHeader(Struct, kw_only=True):
 
 
 class GetGroupConfigHeader(Struct, kw_only=True):
-    """GET_SUBSCRIPTION_GROUP_CONFIG."""
+    """Header of the GET_SUBSCRIPTION_GROUP_CONFIG request."""
 
     group: str
 
 
 class DeleteGroupHeader(Struct, kw_only=True):
-    """DELETE_SUBSCRIPTION_GROUP."""
+    """Header of the DELETE_SUBSCRIPTION_GROUP request."""
 
     group: str = field(name="groupName")
     clean_offset: bool = field(name="cleanOffset", default=False)
 
 
 class GetConsumerConnectionsHeader(Struct, kw_only=True):
-    """GET_CONSUMER_CONNECTION_LIST."""
+    """Header of the GET_CONSUMER_CONNECTION_LIST request."""
 
     consumer_group: str = field(name="consumerGroup")
 
 
 class GetProducerConnectionsHeader(Struct, kw_only=True):
-    """GET_PRODUCER_CONNECTION_LIST."""
+    """Header of the GET_PRODUCER_CONNECTION_LIST request."""
 
     producer_group: str = field(name="producerGroup")
 
@@ -374,7 +371,7 @@ class AddReplicaHeader(Struct, kw_only=True):
 
 
 class RemoveReplicaHeader(Struct, kw_only=True):
-    """REMOVE_REPLICA."""
+    """Header of the REMOVE_REPLICA request."""
 
     replica_id: str = field(name="replicaId")
 

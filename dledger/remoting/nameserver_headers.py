@@ -8,15 +8,15 @@ from dledger.remoting.headers import Int32, Int64
 
 
 class RegisterBrokerHeader(Struct, kw_only=True):
-    """REGISTER_BROKER. The attributes below are dledger extensions.
+    """Header of REGISTER_BROKER. The attributes below are dledger extensions.
 
     Attributes:
         term: Raft term. The registration with the highest term gets broker id 0.
-        shared_address: Address that the leader took over from the previous leader.
+        shared_address: Additional client address on which the current leader listens.
         has_users: Whether the broker authenticates clients. None if it does not report this.
-        incarnation: Run id, which changes at every start of the replica.
-        number: Sequence number of the registration within the run. A registration that arrives
-            after a newer one is rejected.
+        incarnation: Id of the replica's process, which changes at every start.
+        number: Sequence number of the registration since the process started. A registration
+            that arrives after a newer one is rejected.
     """
 
     broker_name: str = field(name="brokerName")
@@ -36,11 +36,11 @@ class RegisterBrokerHeader(Struct, kw_only=True):
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):
-    """Response to REGISTER_BROKER, with the group's leader as known to the nameserver.
+    """Response to REGISTER_BROKER, with the broker group's leader as known to the nameserver.
 
     Attributes:
-        takes_changes: Whether the next registration may contain only the changes since this one
-            (dledger extension).
+        takes_changes: Whether the next registration may contain only the changes since this
+            registration (dledger extension).
         knows_users: Whether the nameserver has the broker group's users, or None if it does not
             need them (dledger extension).
     """
@@ -59,7 +59,11 @@ class PutUsersHeader(Struct, kw_only=True):
 
 
 class UnregisterBrokerHeader(Struct, kw_only=True):
-    """UNREGISTER_BROKER. A replica with another `incarnation` is not removed."""
+    """Header of UNREGISTER_BROKER.
+
+    `incarnation` identifies the replica's process. A registration made by another process, for
+    example after a restart, is not removed.
+    """
 
     broker_name: str = field(name="brokerName")
     broker_address: str = field(name="brokerAddr")
@@ -69,9 +73,10 @@ class UnregisterBrokerHeader(Struct, kw_only=True):
 
 
 class GetRouteHeader(Struct, kw_only=True):
-    """GET_ROUTEINFO_BY_TOPIC.
+    """Header of GET_ROUTEINFO_BY_TOPIC.
 
-    `own_addresses` (dledger extension) requests each replica's own address, never a shared one.
+    `own_addresses` (dledger extension) requests each replica's own address instead of the
+    `shared_address` that moves with the leader.
     """
 
     topic: str
@@ -80,20 +85,20 @@ class GetRouteHeader(Struct, kw_only=True):
 
 
 class GetTopicsByClusterHeader(Struct, kw_only=True):
-    """GET_TOPICS_BY_CLUSTER."""
+    """Header of the GET_TOPICS_BY_CLUSTER request."""
 
     cluster: str
 
 
 class DeleteTopicInNameserverHeader(Struct, kw_only=True):
-    """DELETE_TOPIC_IN_NAMESRV."""
+    """Header of the DELETE_TOPIC_IN_NAMESRV request."""
 
     topic: str
     cluster_name: str = field(name="clusterName", default="")
 
 
 class PutKvConfigHeader(Struct, kw_only=True):
-    """PUT_KV_CONFIG."""
+    """Header of the PUT_KV_CONFIG request."""
 
     namespace: str
     key: str
@@ -101,33 +106,33 @@ class PutKvConfigHeader(Struct, kw_only=True):
 
 
 class GetKvConfigHeader(Struct, kw_only=True):
-    """GET_KV_CONFIG."""
+    """Header of the GET_KV_CONFIG request."""
 
     namespace: str
     key: str
 
 
 class GetKvConfigResponse(Struct, kw_only=True):
-    """The value of one key."""
+    """Response to GET_KV_CONFIG: the value of the requested key."""
 
     value: str
 
 
 class DeleteKvConfigHeader(Struct, kw_only=True):
-    """DELETE_KV_CONFIG."""
+    """Header of the DELETE_KV_CONFIG request."""
 
     namespace: str
     key: str
 
 
 class GetKvListHeader(Struct, kw_only=True):
-    """GET_KVLIST_BY_NAMESPACE."""
+    """Header of the GET_KVLIST_BY_NAMESPACE request."""
 
     namespace: str
 
 
 class BrokerHeartbeatHeader(Struct, kw_only=True):
-    """BROKER_HEARTBEAT."""
+    """Header of the BROKER_HEARTBEAT request."""
 
     cluster_name: str = field(name="clusterName")
     broker_address: str = field(name="brokerAddr")
@@ -141,14 +146,14 @@ class BrokerHeartbeatHeader(Struct, kw_only=True):
 
 
 class GetBrokerMemberGroupHeader(Struct, kw_only=True):
-    """GET_BROKER_MEMBER_GROUP."""
+    """Header of the GET_BROKER_MEMBER_GROUP request."""
 
     cluster_name: str = field(name="clusterName")
     broker_name: str = field(name="brokerName")
 
 
 class QueryDataVersionHeader(Struct, kw_only=True):
-    """QUERY_DATA_VERSION."""
+    """Header of the QUERY_DATA_VERSION request."""
 
     broker_name: str = field(name="brokerName")
     broker_address: str = field(name="brokerAddr")
@@ -157,7 +162,7 @@ class QueryDataVersionHeader(Struct, kw_only=True):
 
 
 class QueryDataVersionResponse(Struct, kw_only=True):
-    """Whether the broker should register again."""
+    """Response to QUERY_DATA_VERSION: whether the broker should register again."""
 
     changed: bool
 

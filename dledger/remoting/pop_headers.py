@@ -8,14 +8,7 @@ from dledger.remoting.headers import Int32, Int64
 
 
 class PopMessageHeader(Struct, kw_only=True):
-    """POP_MESSAGE.
-
-    Attributes:
-        queue_id: -1 selects any queue.
-        init_mode: Initial offset: 0 for the oldest message, 1 for the newest.
-        first_seen_ms: When the consumer group first appeared, if it starts at the newest message.
-            Set by a replica that forwards the request to the leader.
-    """
+    """Header of the POP_MESSAGE request."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -54,7 +47,7 @@ class PeekMessageHeader(Struct, kw_only=True):
 
 
 class AckMessageHeader(Struct, kw_only=True):
-    """ACK_MESSAGE."""
+    """Header of the ACK_MESSAGE request."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -64,7 +57,7 @@ class AckMessageHeader(Struct, kw_only=True):
 
 
 class ChangeInvisibleTimeHeader(Struct, kw_only=True):
-    """CHANGE_MESSAGE_INVISIBLETIME."""
+    """Header of the CHANGE_MESSAGE_INVISIBLETIME request."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -75,7 +68,10 @@ class ChangeInvisibleTimeHeader(Struct, kw_only=True):
 
 
 class ChangeInvisibleTimeResponse(Struct, kw_only=True):
-    """Fields for building the new receipt handle, whose start is the message's offset."""
+    """Response to CHANGE_MESSAGE_INVISIBLETIME, from which the client builds a receipt handle.
+
+    The start offset of the new handle is the message's own queue offset.
+    """
 
     pop_ms: Int64 = field(name="popTime")
     invisible_ms: Int64 = field(name="invisibleTime")

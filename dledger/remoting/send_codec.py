@@ -60,9 +60,9 @@ def may_be_send(frame: Frame) -> bool:
 
 
 def decode_send(frame: Frame) -> tuple[int, SendHeader] | None:
-    """Return the opaque and header of a single-message send that expects a response.
+    """Return the request id and header of a single-message send that expects a response.
 
-    None means that the frame must take the general path. It may still be such a send.
+    None means that the frame must be decoded with `decode_command`. It may still be such a send.
     """
     header = frame.header
     found = _DECODERS.get(header[:_START_BYTES])
@@ -90,7 +90,7 @@ _decode_signed = msgspec.json.Decoder(_Signed).decode
 def signed_fields(frame: Frame) -> tuple[dict[str, str], int]:
     """Return a send's extension fields as they were signed, and the sender's version.
 
-    Empty fields mean that the frame must take the general path.
+    Empty fields mean that the frame must be decoded with `decode_command`.
     """
     try:
         request = _decode_signed(frame.header)
@@ -100,12 +100,12 @@ def signed_fields(frame: Frame) -> tuple[dict[str, str], int]:
 
 
 class SendResponseEncoder:
-    """Template-based encoder of send responses, which differ in only five values."""
+    """Encoder of send responses that fills the per-message values into a pre-encoded frame."""
 
     __slots__ = ("_template",)
 
     def __init__(self, host: str, fixed: Mapping[str, str]) -> None:
-        """Build the template with the general encoder.
+        """Pre-encode the parts that all send responses share.
 
         Args:
             host: Prefix of the message ids: the broker's packed address in hexadecimal.

@@ -1,9 +1,9 @@
 """Asyncio remoting server.
 
-A connection is pending until its first frame is complete. Without a limit, pending connections
-could exhaust memory with unfinished frames of up to 16 MiB. Therefore only a few large first frames
-per source address are read at a time, the others wait, and all of them time out. The restriction
-ends with the first request.
+A connection is called pending until its first frame is complete. Without a limit, pending
+connections could exhaust memory with unfinished frames of up to 16 MiB. The server therefore reads
+only a few large first frames per source address at a time. Further connections wait, and every
+pending connection has a timeout. These limits end with the connection's first request.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _TOTAL_BYTES = 4  # size of a frame's length prefix
 
 
 class FirstFrames:
-    """Admission control for the large first frames of one server."""
+    """Limit on how many new connections per address may send a large first frame at once."""
 
     def __init__(
         self, pending_connections: PendingConnections[PendingConnection], frame_bytes_max: int
@@ -53,7 +53,7 @@ class FirstFrames:
         self._waiting: dict[str, dict[FirstFrame, None]] = {}  # in arrival order
 
     def begin_large(self, frame: FirstFrame, source: str) -> bool:
-        """Acquire a slot for a large frame. If none is free, queue the frame and return False."""
+        """Return whether a connection's large first frame may be read now. If not, queue it."""
         if self._large.get(source, 0) >= LARGE_MAX:
             self._waiting.setdefault(source, {})[frame] = None
             return False
@@ -61,7 +61,7 @@ class FirstFrames:
         return True
 
     def end_large(self, source: str) -> None:
-        """Release a slot, passing it to the next waiting frame from the same source."""
+        """Stop counting a large first frame, and resume the next one from the same address."""
         waiting = self._waiting.get(source)
         if waiting:
             following = next(iter(waiting))
@@ -73,7 +73,7 @@ class FirstFrames:
             del self._large[source]
 
     def forget(self, frame: FirstFrame, source: str) -> None:
-        """Remove a frame from the wait queue."""
+        """Remove a connection from the queue of those waiting to send a large first frame."""
         waiting = self._waiting[source]
         del waiting[frame]
         if not waiting:
@@ -96,7 +96,7 @@ class FirstFrame(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register as a pending connection and start the timeout."""
+        """Register as a connection that has not sent a request yet, and start the timeout."""
         self._transport = transport
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if isinstance(peer, (tuple, list)) and peer else ""
@@ -127,7 +127,7 @@ class FirstFrame(asyncio.Protocol):
                 self._transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Release the slot and the timer."""
+        """Cancel the timeout and stop counting this connection against the limits."""
         self._leave()
 
     def abort(self) -> None:
@@ -136,7 +136,7 @@ class FirstFrame(asyncio.Protocol):
         self._transport.abort()
 
     def resume(self) -> None:
-        """Resume reading after being granted a large-frame slot."""
+        """Resume reading, now that this connection may send its large first frame."""
         self._is_waiting = False
         self._is_large = True
         self._transport.resume_reading()
@@ -251,7 +251,7 @@ class Connection(Link):
 
     @property
     def takes_reserved_descriptor(self) -> bool:
-        """Whether this connection uses a file descriptor reserved for other purposes."""
+        """Whether this connection uses one of the file descriptors reserved for storage."""
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         return sock is not None and is_reserved(sock.fileno())
 
@@ -267,8 +267,8 @@ class Connection(Link):
     def refuse(self, why: str) -> None:
         """Reject all requests, and close the connection after `REJECT_LINGER_S`.
 
-        After an immediate close, the peer would not know the outcome of its request and would
-        reconnect sooner.
+        The close is delayed so that the peer receives the rejection. Otherwise the peer would not
+        know the outcome of its request, and would reconnect sooner.
         """
         self._rejection_remark = why
         self._has_fast_path = False
@@ -346,9 +346,9 @@ class Connection(Link):
         return should_suppress(command, code, ext)
 
     def park(self, command: Command) -> None:
-        """Release the in-flight slot of a long poll, so that later requests are still read.
+        """Stop counting a long poll against the in-flight limit, so later requests are read.
 
-        The caller must bound the number of parked requests. Idempotent.
+        The caller must bound the number of such long polls. Idempotent.
         """
         if not command.is_long_poll and not command.has_response:
             self._release(1, len(command.body))
@@ -499,7 +499,9 @@ class RemotingServer:
             self._idle = loop.create_future()
             await asyncio.wait({self._idle}, timeout=drain_s)
             if self.inflight:
-                logger.warning("stopped with %d requests in flight", self.inflight)
+                logger.warning(
+                    "server stopped with %d requests in flight; they get no response", self.inflight
+                )
         open_connections = [*self.connections, *self._refused]
         for connection in open_connections:
             connection.close()
@@ -574,7 +576,7 @@ class RemotingServer:
         try:
             self.handler.connection_lost(connection)
         except Exception:
-            logger.exception("handling a lost connection failed: peer=%s", connection.peer)
+            logger.exception("cannot clean up after a closed connection: peer=%s", connection.peer)
 
     def _released(self, count: int, size_bytes: int) -> None:
         self.inflight -= count

@@ -2,6 +2,6 @@
 
 `config` defines the settings, and `contexts` turns them into `ssl` contexts that reload when files
 change. `stream` implements TLS over any asyncio transport. `acceptor` handles incoming connections
-and `connector` outgoing ones. `diagnostics` explains handshake failures. Only `certificates` and
-`pem` need the `cryptography` package.
+and `dialer` outgoing ones. `diagnostics` explains handshake failures. Only `certificates` and `pem`
+need the `cryptography` package.
 """

@@ -47,7 +47,10 @@ class PendingConnection(Protocol):
 
 
 class Acceptor:
-    """Acceptor for all ports of one server. Use on one event loop."""
+    """Handler of PROXY headers and TLS handshakes for new connections on a server's ports.
+
+    Use on one event loop.
+    """
 
     def __init__(
         self,
@@ -134,7 +137,10 @@ class Acceptor:
         return lambda: _DetectingProtocol(door)
 
     async def close_pending(self, port: str) -> None:
-        """Abort a port's pending connections. Call after closing its listener."""
+        """Abort a port's connections that have not completed their handshake or first request.
+
+        Call after closing the port's listener.
+        """
         for connection in [one for one in self.pending_connections if one.port == port]:
             connection.abort()
         await asyncio.sleep(0)  # transports close their sockets in the next loop iteration
@@ -198,7 +204,10 @@ class _Certificates:
             self._renewed = ReloadingContext(partial(self._make, tls.certificate), files)
 
     def context(self) -> ssl.SSLContext | None:
-        """Return the context for the next handshake, or None if `make_own` must run first."""
+        """Return the TLS context for the next handshake.
+
+        None means that `make_own` must first generate a self-signed certificate.
+        """
         return self._made if self._renewed is None else self._renewed.context()
 
     async def make_own(self) -> ssl.SSLContext:
@@ -237,7 +246,7 @@ class _DetectingProtocol(asyncio.Protocol):
         self._header: bytes | None = None  # partial PROXY header; None if none is expected
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register as a pending connection, which may evict an older one."""
+        """Count the new connection against the limits, which may abort an older one."""
         self._transport = transport
         peer = transport.get_extra_info("peername")
         if isinstance(peer, (tuple, list)) and len(peer) >= 2:
@@ -276,7 +285,7 @@ class _DetectingProtocol(asyncio.Protocol):
                 self._switch_protocol(door.make_rejection(), data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregister and cancel a delayed handshake."""
+        """Stop tracking the connection, and cancel its handshake if that is still waiting."""
         self._leave()
         if self._making is not None:
             self._making.cancel()

@@ -1,4 +1,4 @@
-"""Limits on pending connections, before their handshake or first request. No I/O.
+"""Limits on connections that have not completed their handshake or first request. No I/O.
 
 Limits apply per source address, so that one client cannot lock out the others. An IPv6 /64 network
 counts as one source, since a single host can own it.
@@ -46,7 +46,7 @@ class PendingConnectionLimits:
 
 
 def source_of(host: str) -> str:
-    """Return the source that a host counts as: its IPv4 address or its IPv6 /64 prefix."""
+    """Return the key under which a host is rate-limited: its IPv4 address or IPv6 /64 prefix."""
     if ":" not in host:
         return host
     try:
@@ -59,7 +59,10 @@ def source_of(host: str) -> str:
 
 
 class PendingConnections(Generic[T]):
-    """Pending connections by source, oldest first."""
+    """Connections that have not completed their handshake or first request.
+
+    They are grouped by source address, oldest first.
+    """
 
     def __init__(self, limits: PendingConnectionLimits) -> None:
         self.limits = limits
@@ -75,7 +78,7 @@ class PendingConnections(Generic[T]):
         return (connection for of_source in self._sources.values() for connection in of_source)
 
     def add(self, connection: T, host: str) -> T | None:
-        """Add a connection. Return the evicted connection, if any, for the caller to abort."""
+        """Add a connection. If a limit is reached, return an older one for the caller to abort."""
         evicted: T | None = None
         source = source_of(host)
         of_source = self._sources.setdefault(source, {})
@@ -95,7 +98,10 @@ class PendingConnections(Generic[T]):
             self._remove(source, connection)
 
     def handshake_wait_s(self, host: str, now_s: float) -> float:
-        """Count a handshake from `host` and return its delay in seconds. `now_s` is monotonic."""
+        """Count a TLS handshake from `host`, and return the seconds that rate limiting delays it.
+
+        `now_s` is monotonic time.
+        """
         rate = self.limits.handshakes_per_address_s
         source = source_of(host)
         until_s = max(self._busy_until_s.get(source, now_s), now_s) + 1 / rate

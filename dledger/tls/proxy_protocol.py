@@ -132,7 +132,10 @@ def _read_binary(data: bytes) -> Header | None:
     _, command, family, length = _BINARY_HEAD.unpack_from(data)
     size = _BINARY_HEAD.size + length
     if command not in (_LOCAL, _PROXY) or size > HEADER_BYTES_MAX:
-        raise ProtocolError(f"sends a PROXY header of command {command:#x} and {size} bytes")
+        raise ProtocolError(
+            "sends a PROXY header with an unknown command or excessive size: command "
+            f"{command:#x}, {size} bytes"
+        )
     if len(data) < size:
         return None
     if command == _LOCAL or family == _UNKNOWN:

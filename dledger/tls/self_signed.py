@@ -50,7 +50,9 @@ class SelfSignedCertificate:
             try:
                 return make(self._path)
             except ConfigError as error:
-                logger.warning("creating a new certificate for this server: %s", error)
+                logger.warning(
+                    ("cannot use the stored self-signed certificate, creating a new one: %s"), error
+                )
         if self._pem is None:
             self._pem = self._make_pem()
         try:

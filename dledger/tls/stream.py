@@ -337,7 +337,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return bool(self._app.eof_received())
 
     def _break(self, error: ssl.SSLError) -> None:
-        """Abort after a TLS error that follows the local end of the handshake.
+        """Abort the connection on a TLS error that occurs after this side finished its handshake.
 
         In TLS 1.3 this is where a client learns that its certificate was rejected. In that case the
         server has processed none of its data.

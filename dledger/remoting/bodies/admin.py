@@ -28,7 +28,7 @@ class StatisticsWindow(Struct, kw_only=True):
 
 
 class BrokerStatistics(Struct, kw_only=True):
-    """One statistic over three windows."""
+    """One broker statistic, aggregated over a minute, an hour and a day."""
 
     minute: StatisticsWindow = field(name="statsMinute", default_factory=StatisticsWindow)
     hour: StatisticsWindow = field(name="statsHour", default_factory=StatisticsWindow)
@@ -225,7 +225,10 @@ def encode_consume_queue(
 
 
 def encode_consumer_offsets(offsets: Mapping[tuple[str, str], Mapping[int, int]]) -> bytes:
-    """Encode the GET_ALL_CONSUMER_OFFSET response from offsets by (topic, group) and queue id."""
+    """Encode the response body of GET_ALL_CONSUMER_OFFSET.
+
+    `offsets` is keyed by (topic, consumer group), then by queue id.
+    """
     table = {
         f"{topic}@{group}": {str(queue_id): offset for queue_id, offset in queues.items()}
         for (topic, group), queues in offsets.items()

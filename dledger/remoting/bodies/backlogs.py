@@ -122,7 +122,7 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
 
 
 class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """A pending delayed message.
+    """A delayed message that has not been delivered yet.
 
     Attributes:
         topic, queue_id: Destination queue.
@@ -132,8 +132,8 @@ class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
         size_bytes: Size of the body.
         stored_ms: Store time.
         reconsume_times: Number of failed deliveries.
-        origin_id: For a redelivery, the offset message id of the copy that was sent back.
-        origin_topic: Topic of that copy.
+        origin_id: For a redelivery, the offset message id of the message that failed.
+        origin_topic: Topic of the message that failed.
     """
 
     topic: str
@@ -191,7 +191,7 @@ class HalfInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=
 
 
 class HalfList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """Open transactions, oldest first; `is_whole` as in `TimerList`."""
+    """Open transactions, oldest first. `is_whole` is False if the list was truncated."""
 
     halves: list[HalfInfo] = []
     is_whole: bool = True

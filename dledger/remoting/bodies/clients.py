@@ -35,7 +35,10 @@ class ConsumerData(Struct, kw_only=True):
 
 
 class HeartbeatData(Struct, kw_only=True):
-    """Heartbeat that a client sends to every broker it uses. `producers` are group names."""
+    """Heartbeat that a client sends to every broker it uses.
+
+    `producers` holds the names of the client's producer groups.
+    """
 
     client_id: str
     producers: list[str] = []
@@ -91,9 +94,10 @@ class ConnectionInfo(Struct, kw_only=True):
 
 
 class ConnectionList(Struct, kw_only=True):
-    """The connected members of a producer or consumer group.
+    """The connected members of a producer group or consumer group.
 
-    The last four fields are set for consumer groups only.
+    `subscriptions`, `consume_type`, `message_model` and `consume_from` are set for consumer groups
+    only.
     """
 
     connections: list[ConnectionInfo] = field(name="connectionSet", default_factory=list)
@@ -116,7 +120,7 @@ def decode_connection_list(data: bytes) -> ConnectionList:
 
 
 class LockBatchBody(Struct, kw_only=True):
-    """The queues that a client wants to lock or unlock for its group."""
+    """The queues that a client wants to lock or unlock for its consumer group."""
 
     consumer_group: str
     client_id: str

@@ -36,9 +36,9 @@ class GroupTable(Struct, kw_only=True):
 class RegisterBrokerBody(Struct, kw_only=True):
     """The topics that a broker registers with a nameserver.
 
-    If `since` is set, the registration is a delta: `topics` changed after that version, and
-    `removed` were deleted. Deltas are a dledger extension, sent only to nameservers that accept
-    them.
+    If `since` is set, the registration is a delta: `topics` holds the topics changed after version
+    `since`, and `removed` names the deleted topics. Deltas are a dledger extension, sent only to
+    nameservers that accept them.
     """
 
     topics: dict[str, TopicConfig] = {}

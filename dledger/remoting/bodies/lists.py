@@ -11,7 +11,7 @@ from dledger.remoting.bodies.codec import decode_json, encode_without_nulls
 
 
 class ConsumerIdList(Struct, kw_only=True):
-    """The client ids of a group's members."""
+    """The client ids of a consumer group's members."""
 
     consumer_ids: list[str] = field(name="consumerIdList", default_factory=list)
 

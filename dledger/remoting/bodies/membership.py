@@ -67,4 +67,6 @@ def decode_group_configuration(body: bytes) -> GroupConfiguration:
     try:
         return _decode(body)
     except msgspec.DecodeError as error:
-        raise MalformedBodyError(f"not a group configuration: {error}") from error
+        raise MalformedBodyError(
+            f"the body is not a broker group configuration: {error}"
+        ) from error

@@ -18,7 +18,10 @@ _BITS_TEXT_MAX = 4096
 
 
 class BatchAckEntry(Struct, kw_only=True):
-    """Messages of one queue that were popped together. Bit n of `bits` is offset `start` + n."""
+    """Acknowledgement of messages of one queue that were popped together.
+
+    Bit n of `bits` acknowledges the message at queue offset `start` + n.
+    """
 
     group: str = field(name="c")
     topic: str = field(name="t")
@@ -47,7 +50,7 @@ class BatchAckEntry(Struct, kw_only=True):
 
 
 class BatchAck(Struct, kw_only=True):
-    """BATCH_ACK_MESSAGE."""
+    """Body of a BATCH_ACK_MESSAGE request."""
 
     broker_name: str = field(name="brokerName", default="")
     acks: list[BatchAckEntry] = []
@@ -85,7 +88,7 @@ class Assignments(Struct, kw_only=True):
 
 
 class RequestMode(Struct, kw_only=True):
-    """SET_MESSAGE_REQUEST_MODE: `mode` is PULL or POP."""
+    """Body of SET_MESSAGE_REQUEST_MODE, which switches a consumer group to PULL or POP mode."""
 
     topic: str
     group: str = field(name="consumerGroup")
@@ -101,7 +104,9 @@ def decode_batch_ack(data: bytes) -> BatchAck:
     """
     body = decode_json(data, BatchAck)
     if len(body.acks) > ACKS_MAX:
-        raise MalformedBodyError(f"{len(body.acks)} acknowledgements; at most {ACKS_MAX}")
+        raise MalformedBodyError(
+            f"the batch has {len(body.acks)} acknowledgements; the limit is {ACKS_MAX}"
+        )
     return body
 
 

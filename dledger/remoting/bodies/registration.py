@@ -91,7 +91,7 @@ class _Reader:
         (value,) = _LENGTH.unpack_from(self._data, self._at)
         if not 0 <= value <= left:
             raise MalformedBodyError(
-                f"registration body announces {value} where {left} bytes are left"
+                f"registration body has an invalid length or count {value}: {left} bytes are left"
             )
         self._at += _LENGTH.size
         return int(value)
@@ -115,7 +115,9 @@ def _inflate(data: bytes) -> bytes:
     except zlib.error as exc:
         raise MalformedBodyError(f"registration body is damaged: {exc}") from exc
     if len(result) > REGISTRATION_BYTES_MAX:
-        raise MalformedBodyError(f"registration body inflates to over {REGISTRATION_BYTES_MAX}")
+        raise MalformedBodyError(
+            f"registration body exceeds {REGISTRATION_BYTES_MAX} bytes when decompressed"
+        )
     if not inflater.eof:
         raise MalformedBodyError("registration body is truncated")
     return result

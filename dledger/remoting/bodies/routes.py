@@ -36,7 +36,7 @@ class TopicRouteData(Struct, kw_only=True):
 
 
 class ClusterInfo(Struct, kw_only=True):
-    """All broker groups by name, and the names of each cluster's groups."""
+    """All broker groups by name, and the names of each cluster's broker groups."""
 
     brokers: dict[str, BrokerData] = field(name="brokerAddrTable", default_factory=dict)
     clusters: dict[str, list[str]] = field(name="clusterAddrTable", default_factory=dict)
@@ -126,5 +126,5 @@ def encode_broker_member_group(group: BrokerData) -> bytes:
 
 
 def decode_broker_member_group(data: bytes) -> BrokerData | None:
-    """Decode the response body of GET_BROKER_MEMBER_GROUP; `None` if the group is unknown."""
+    """Decode the GET_BROKER_MEMBER_GROUP response. Return None for an unknown broker group."""
     return decode_json(data, _MemberGroupWire).group
