@@ -173,7 +173,7 @@ def _room(queue: MessageQueue) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """The queues that a rebalance revokes and adds, each list sorted."""
+    """The queues that a consumer loses and gains in a rebalance. Both lists are sorted."""
 
     revoked: list[MessageQueue]
     added: list[MessageQueue]

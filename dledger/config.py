@@ -77,7 +77,7 @@ def build_config(cls: type[T], values: Mapping[str, object]) -> T:
         key_path = find_key(cls, error.name)
         if key_path is None or key_path == error.field:
             raise
-        rule = f"is unknown here; it belongs to {key_path}"
+        rule = f"is in the wrong section; it belongs to {key_path}"
         raise ConfigError(error.field, error.value, rule) from error
 
 
@@ -95,7 +95,7 @@ def change_config(config: T, changes: Mapping[str, str]) -> T:
         head, _, rest = name.partition(".")
         record: Any = config
         if head not in {field.name for field in dataclasses.fields(record)}:
-            raise ConfigError(name, text, "is not known")
+            raise ConfigError(name, text, "is not known as a setting")
         if rest:
             value = change_config(getattr(config, head), {rest: text})
         else:
@@ -177,7 +177,7 @@ def render_toml(values: Mapping[str, object]) -> str:
 
 
 class _Text(str):
-    """A string from the environment or the command line, to be parsed by the field's type."""
+    """A string from the environment or the command line, still to be parsed to its field's type."""
 
     __slots__ = ()
 
@@ -201,7 +201,7 @@ def _put(into: dict[str, Any], names: list[str], value: object, source: str) -> 
     for name in names[:-1]:
         into = into.setdefault(name, {})
         if not isinstance(into, dict):
-            raise ConfigError(source, value, "names a value and a table at once")
+            raise ConfigError(source, value, ("uses one name for a setting and a section at once"))
     into[names[-1]] = value
 
 
@@ -212,7 +212,11 @@ def _from_environment(prefix: str, environ: Mapping[str, str]) -> dict[str, Any]
         if name.startswith(start):
             parts = name[len(start) :].lower().split("__")
             if not all(parts):
-                raise ConfigError(name, environ[name], "has an empty part in its name")
+                raise ConfigError(
+                    name,
+                    environ[name],
+                    ("has an empty part in its name: expected a name after each '__'"),
+                )
             _put(found, parts, _Text(environ[name]), name)
     return found
 
@@ -355,7 +359,7 @@ def _convert_list(kind: Any, value: object, at: str) -> object:
 
 
 def _parse(kind: Any, text: str, at: str) -> object:
-    """Parse a string according to the field's type. `str(text)` drops the marker class."""
+    """Parse a string from the environment or the command line as a value of type `kind`."""
     plain = str(text).strip()
     origin = typing.get_origin(kind)
     if origin in (typing.Union, types.UnionType):

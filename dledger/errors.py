@@ -169,7 +169,7 @@ class ReplicationError(DLedgerError):
 
 
 class NotLeaderError(ReplicationError):
-    """This replica is not the serving leader. Nothing was proposed."""
+    """This replica is not the leader, or is a new leader not yet ready. Nothing was proposed."""
 
     definite = True
     retryable = True
@@ -270,7 +270,10 @@ class MessageRejectedError(RequestError):
 
 
 class StaleSequenceError(RequestError):
-    """A send has a lower sequence number than the producer's stored sends. It stored nothing."""
+    """A send's sequence number is lower than that of a send already stored from its producer.
+
+    Nothing was stored.
+    """
 
     response_code = ResponseCode.MESSAGE_ILLEGAL
 
@@ -396,10 +399,10 @@ class PartlyDoneError(ClientError):
 
 
 class ReceiptHandleError(ClientError):
-    """The receipt handle of a popped message is no longer valid.
+    """The receipt handle, with which a received message is acknowledged, is no longer valid.
 
     `definite` is set per instance. It is False if an earlier attempt of the same operation may have
-    invalidated the handle.
+    taken effect and thereby invalidated the handle.
     """
 
     definite = True

@@ -40,7 +40,7 @@ class TopicConfig(msgspec.Struct, frozen=True, kw_only=True):
         topic_flags, order, filter_type: RocketMQ's `topicSysFlag`, `order` and `topicFilterType`.
         attributes: Additional settings by name, such as quotas.
         read_queue_goal: The value to which `read_queue_count` drops once the removed queues have
-            been consumed, or 0 if no reduction is pending.
+            been consumed, or 0 if no queues are being removed.
     """
 
     name: str
@@ -81,7 +81,7 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueUnit(NamedTuple):
-    """One ConsumeQueue entry: a message's physical offset, size and tag hash."""
+    """One entry of a queue's index (ConsumeQueue): a message's log offset, size and tag hash."""
 
     physical_offset: int
     size_bytes: int

@@ -258,7 +258,10 @@ def _attached(context: Context) -> Iterator[None]:
 
 
 def _with_context(message: Message, span: Span) -> Message:
-    """Add the span's context to a message, unless it already has a context or lacks space."""
+    """Add a span's trace context to a message's properties.
+
+    Do nothing if the message already has a trace context or the properties would become too large.
+    """
     own = message.properties
     if _TRACEPARENT in own or Property.TRACE_CONTEXT in own:
         return message
@@ -352,7 +355,7 @@ def _text(value: object) -> str:
 
 
 def _server_attributes(offset_message_id: str) -> _Attributes:
-    """Return the server address attributes encoded in an offset message id."""
+    """Return the broker's address as span attributes, decoded from a broker-assigned message id."""
     try:
         host, port, _ = parse_offset_message_id(offset_message_id.partition(",")[0])
     except (InvalidParameterError, ValueError):

@@ -41,8 +41,8 @@ class Requirement(NamedTuple):
         text: A description for the documentation and the audit log.
         need: Returns the permission required with `access = "reads"`. If None, any user may send
             the request, and the handler filters the response.
-        is_closed: With `access = "changes"`, the request requires the internal user.
-        servers_only: The request requires the internal user in every mode.
+        is_closed: With `access = "changes"`, the request requires the cluster's internal user.
+        servers_only: The request requires the cluster's internal user in every access mode.
         is_quiet: The request is periodic, so its successes are not audit-logged.
     """
 
@@ -113,14 +113,17 @@ _NEEDS_OWN: Final = "it needs the cluster's own user"
 
 
 class UndecidedError(DLedgerError):
-    """A provisional denial: the permission may just have been granted, so recheck shortly."""
+    """A request lacks a permission, but should be checked again after a short delay.
+
+    The permission may just have been granted on a broker and not have reached this nameserver yet.
+    """
 
     definite = True
 
 
 @dataclass(slots=True)
 class _Login:
-    """A connection's login proof and the cached principal that it resolves to."""
+    """A connection's login signature, and the cached principal that it authenticates."""
 
     name: str
     nonce: str
@@ -130,7 +133,7 @@ class _Login:
 
 
 class Authorizer:
-    """The authorizer for the internal user and for the users that brokers have sent."""
+    """Authorizer of nameserver requests, by the cluster's internal user or the brokers' users."""
 
     def __init__(self, credentials: Credentials, clock: Clock, access: Access = "changes") -> None:
         """Initialize the authorizer.
@@ -150,7 +153,12 @@ class Authorizer:
     # --- users ----------------------------------------------------------------------------------
 
     def registered(self, group: str, *, has_users: bool | None, leads: bool) -> bool | None:
-        """Record a registration. Return whether the group's users are known, or None if unused."""
+        """Record whether a registering broker group has users.
+
+        Returns:
+            Whether this nameserver has the broker group's current user list, or None if it needs no
+            list from this replica.
+        """
         if self._access == "changes":
             return None
         return self._users.registered(group, has_users=has_users, leads=leads)
@@ -175,7 +183,7 @@ class Authorizer:
         self._users.put(group, users, leads=leads)
 
     def keep_only(self, groups: Collection[str]) -> None:
-        """Remove the users of all broker groups that are not in `groups`."""
+        """Forget the user lists of all broker groups except those named in `groups`."""
         self._users.keep_only(groups)
 
     # --- authentication -------------------------------------------------------------------------
@@ -212,7 +220,11 @@ class Authorizer:
         )
 
     def _principal(self, connection: Connection, command: Command) -> Principal:
-        """Return a request's principal. A login is cached until users change or it expires."""
+        """Return a request's principal.
+
+        The principal of a logged-in connection is cached until a user list changes or the user's
+        secret expires.
+        """
         context, fields = connection.context, command.ext
         now_ms, readers = self._clock.wall_ms(), self._users
         name, source = fields.get(ACCESS_KEY, ""), connection.peer_host
@@ -276,7 +288,9 @@ class Authorizer:
         allowed: bool,
         permission: str,
     ) -> None:
-        """Enforce a handler's own permission check. In `report` mode, only log a denial.
+        """Deny a request unless `allowed`, the result of the handler's own check, is true.
+
+        With `access = "report"`, the denial is only logged.
 
         Raises:
             PermissionDeniedError: `allowed` is false.
@@ -285,12 +299,15 @@ class Authorizer:
             self._deny_principal(principal, connection, command, permission)
 
     def shown_to(self, principal: Principal) -> Principal:
-        """Return the principal to filter lists by: unrestricted unless the mode is `reads`."""
+        """Return the principal whose permissions decide which entries a listing includes.
+
+        That is `principal` with `access = "reads"`, and an unrestricted principal otherwise.
+        """
         return principal if self._access == "reads" else UNRESTRICTED
 
     @contextmanager
     def deciding(self) -> Iterator[None]:
-        """Make denials in the block final instead of raising `UndecidedError`."""
+        """Within the `with` block, deny requests at once instead of asking for a later recheck."""
         self._is_deciding = True
         try:
             yield
@@ -303,7 +320,10 @@ class Authorizer:
         if principal.name and not self._is_deciding and self._access == "reads":
             raise UndecidedError
         if principal.is_early and principal.name:
-            raise FlowControlError("no broker has sent its users yet; try again")
+            raise FlowControlError(
+                "cannot authenticate yet: no broker has sent its users to this "
+                "nameserver; try again"
+            )
         if not principal.name:
             why = "no user is named; this nameserver needs one"
         elif not principal.known:

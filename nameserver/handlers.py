@@ -148,7 +148,11 @@ class NameserverProcessor:
     # --- server interface -----------------------------------------------------------------------
 
     def handle(self, connection: Connection, command: Command) -> None:
-        """Handle a request. If a named user is denied, recheck once after a short delay."""
+        """Handle a request.
+
+        If a user is denied, check once more after a short delay, in case a broker is about to send
+        updated permissions.
+        """
         try:
             self._respond(connection, command)
         except UndecidedError:
@@ -296,7 +300,10 @@ class NameserverProcessor:
         if group is None or not self._routes.is_current_connection(
             header.broker_name, header.broker_address, connection.id
         ):
-            raise InvalidParameterError(f"{header.broker_address} has to register first")
+            raise InvalidParameterError(
+                f"broker {header.broker_address} must register on this connection before "
+                "sending its users"
+            )
         if self._authorizer is not None:
             leads = group.addresses.get(LEADER_ID) == header.broker_address
             self._authorizer.put_users(header.broker_name, command.body, leads=leads)
@@ -441,7 +448,9 @@ class NameserverProcessor:
         return None, text.encode()
 
     def _update_settings(self, connection: Connection, command: Command) -> Reply:
-        raise PermissionDeniedError("this nameserver takes its settings at start only")
+        raise PermissionDeniedError(
+            "this nameserver's settings cannot be changed while it runs; restart it to change them"
+        )
 
     # --- private --------------------------------------------------------------------------------
 

@@ -105,25 +105,25 @@ class KeyValueHandlers:
 
     @property
     def write_wiped(self) -> Mapping[str, str]:
-        """The broker groups whose write permission is wiped."""
+        """The broker groups that an administrator made read-only (write permission wiped)."""
         return self._table.tables().get(WRITE_WIPED_NAMESPACE, {})
 
     def order_topics(self) -> bytes:
-        """Encode all ordered topics' queue lists for brokers. Return b"" if there are none."""
+        """Encode every ordered topic's queue counts per broker group; b"" if there are none."""
         table = self._table.tables().get(ORDER_TOPIC_NAMESPACE)
         return bodies.encode_kv_table(table) if table else b""
 
     def order_of(self, topic: str) -> str:
-        """Return an ordered topic's queue list, or "" if the topic has none."""
+        """Return an ordered topic's queue counts per broker group, or "" if none are stored."""
         return self._table.find(ORDER_TOPIC_NAMESPACE, topic) or ""
 
     def forget_order(self, topic: str) -> None:
-        """Delete the queue list of a deleted ordered topic."""
+        """Delete the stored queue counts of an ordered topic that was deleted."""
         if self._table.delete(ORDER_TOPIC_NAMESPACE, topic):
             self._save()
 
     def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
-        """Persist whether a broker group's write permission is wiped."""
+        """Persist whether an administrator has made a broker group read-only."""
         if is_wiped:
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")
         elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
@@ -142,7 +142,12 @@ class KeyValueHandlers:
             self._save()
         except DLedgerError as error:
             logger.warning(
-                "cannot persist broker group broker_name=%s error=%s", broker_name, error
+                (
+                    "cannot save the broker group's name; tools may not list the broker "
+                    "group while it is down: broker_name=%s error=%s"
+                ),
+                broker_name,
+                error,
             )
 
     def _save(self) -> None:

@@ -49,7 +49,10 @@ class KeyValueTable:
             raise InvalidParameterError(f"value must have at most {VALUE_LENGTH_MAX} characters")
         is_new = key not in self._tables.get(namespace, {})
         if is_new and self._count >= ENTRIES_MAX:
-            raise FlowControlError(f"{ENTRIES_MAX} key-value entries reached")
+            raise FlowControlError(
+                "cannot add a key: the key-value table has reached its limit of "
+                f"{ENTRIES_MAX} entries"
+            )
         self._tables.setdefault(namespace, {})[key] = value
         self._count += is_new
 

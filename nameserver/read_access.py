@@ -41,7 +41,7 @@ class KnownUser(NamedTuple):
         return self.is_super or decide(self.rules, need, source)
 
     def sees(self, topic: str, source: str) -> bool:
-        """Return whether the user has any permission on `topic`, or Get on the cluster."""
+        """Return whether the user has any permission on `topic` or may read cluster state."""
         return self.may(SEE_ALL, source) or any(
             self.may(_of_topic(topic, action), source) for action in Action
         )
@@ -58,7 +58,7 @@ class _Group:
 
 @dataclass(frozen=True, kw_only=True)
 class Principal:
-    """The principal of a request, as authenticated by each broker group's users.
+    """The sender of a request, authenticated separately against each broker group's users.
 
     Attributes:
         name: The user name, or "" for an anonymous request.
@@ -66,8 +66,8 @@ class Principal:
         known: The user's record in each broker group that accepts the credentials.
         closed: The broker groups that require authentication.
         until_ms: The earliest expiry of the matching secrets, or 0 for never.
-        is_early: The principal is unknown, but the user lists are still incomplete, as happens
-            just after the nameserver starts.
+        is_early: The user is unknown, possibly because some broker groups have not sent their user
+            lists yet. This happens just after the nameserver starts.
     """
 
     name: str = ""
@@ -79,7 +79,7 @@ class Principal:
 
     @property
     def is_user(self) -> bool:
-        """Whether the principal is authenticated, or no broker group requires that."""
+        """Whether the sender is authenticated. Always true if no broker group has users."""
         return not self.closed or bool(self.known)
 
     def sees(self, group: str, cluster: str, topic: str) -> bool:
@@ -158,13 +158,13 @@ class UserDirectory:
         return f"<Readers groups={len(self._groups)}>"
 
     def registered(self, group: str, *, has_users: bool | None, leads: bool) -> bool | None:
-        """Record whether a broker group has users.
+        """Record whether a broker group has users, as reported in a replica's registration.
 
         The leader is authoritative. A follower may run another version or have outdated settings,
         so it can turn authentication on for a broker group but not off.
 
         Returns:
-            Whether the user list is up to date, or None if the replica has no users to send.
+            Whether the stored user list is up to date, or None if the replica has no users to send.
         """
         found = self._groups.get(group)
         if found is not None and leads:
@@ -183,14 +183,14 @@ class UserDirectory:
         return found.users is not None and not found.is_leader_silent
 
     def put(self, group: str, users: Mapping[str, KnownUser], *, leads: bool) -> None:
-        """Store a broker group's users. A follower's list is only a fallback for the leader's."""
+        """Store a broker group's users. Ignore a follower's list if the leader supplies one."""
         found = self._groups.setdefault(group, _Group())
         if leads or found.users is None or found.is_leader_silent:
             found.users = users
             self.version += 1
 
     def keep_only(self, groups: Collection[str]) -> None:
-        """Remove all broker groups that are not in `groups`."""
+        """Forget the user lists of all broker groups except those named in `groups`."""
         for name in [name for name in (*self._groups, *self._open) if name not in groups]:
             self._groups.pop(name, None)
             self._open.discard(name)
@@ -238,7 +238,11 @@ def _for_all_users(group: str, cluster: str) -> frozenset[str]:
 
 
 def _of_topic(topic: str, action: Action) -> RequiredPermission:
-    """Return the permission for a topic. Retry and dead-letter topics map to their group."""
+    """Return the permission required for an action on a topic.
+
+    For a retry or dead-letter topic, this is a permission on the consumer group that owns the
+    topic.
+    """
     for prefix in _GROUP_PREFIXES:
         if topic.startswith(prefix):
             return RequiredPermission(Kind.GROUP, topic[len(prefix) :], (action,))

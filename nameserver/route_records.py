@@ -16,7 +16,10 @@ LEADER_ID = 0
 
 
 class FullRegistrationRequiredError(RequestError):
-    """An incremental registration is based on a version that this nameserver does not have."""
+    """A broker sent only its topic changes, relative to a version that this nameserver lacks.
+
+    The broker must register again with all its topics.
+    """
 
 
 class SupersededRegistrationError(RequestError):
@@ -132,7 +135,7 @@ class GroupRoute:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TopicRoute:
-    """The broker groups that have a topic, and the topic's settings in each group."""
+    """The broker groups that have a topic, and the topic's settings in each broker group."""
 
     groups: tuple[GroupRoute, ...]
     topics: Mapping[str, TopicConfig]
@@ -189,7 +192,10 @@ class GroupRow:
         return GroupRoute(cluster=self.cluster, broker_name=self.broker_name, addresses=addresses)
 
     def shown(self, config: TopicConfig) -> TopicConfig:
-        """Return a topic's settings, without the write permission if that is wiped."""
+        """Return a topic's settings for clients: without write permission if that was revoked.
+
+        An administrator revokes ("wipes") the write permission of a whole broker group.
+        """
         if not self.is_write_wiped:
             return config
         return replace(config, permission=config.permission & ~Permission.WRITE)

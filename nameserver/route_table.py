@@ -234,7 +234,7 @@ class RouteTable:
     # --- administration -------------------------------------------------------------------------
 
     def set_write_wiped(self, broker_name: str, wiped: bool) -> int:
-        """Wipe or restore a broker group's write permission. Return its number of topics."""
+        """Make a broker group read-only if `wiped`, or undo that. Return its number of topics."""
         group = self._groups.get(broker_name)
         if not wiped:
             self._write_wiped.discard(broker_name)
@@ -246,19 +246,20 @@ class RouteTable:
         return len(group.topics)
 
     def remember_wiped(self, broker_names: Iterable[str]) -> None:
-        """Restore the wiped write permissions that were saved before a restart."""
+        """Restore the read-only state of the named broker groups after a nameserver restart."""
         self._write_wiped.update(broker_names)
 
     @property
     def write_wiped(self) -> frozenset[str]:
-        """The broker groups whose write permission is wiped, registered or not."""
+        """The broker groups that an administrator made read-only, registered or not."""
         return frozenset(self._write_wiped)
 
     def delete_topic(self, topic: str, cluster: str | None = None) -> bool:
-        """Remove a topic until a broker registers a changed table. Return whether it existed.
+        """Remove a topic from the routes and return whether it existed.
 
-        Brokers are the source of truth, so delete the topic there first. A broker that registers
-        incrementally is asked for a full registration, because it may have recreated the topic.
+        Delete the topic on the brokers first. Otherwise it reappears when a broker next registers a
+        changed topic table. A broker that registers incrementally is asked for a full registration,
+        because it may have recreated the topic.
         """
         found = False
         for group in self._groups.values():
@@ -276,7 +277,10 @@ class RouteTable:
         known = [(self._groups[name], configs[name]) for name in configs if name in self._groups]
         for group, _ in known:
             if topic not in group.topics and len(group.topics) >= self._limits.topics_max:
-                raise FlowControlError(f"topics_max = {self._limits.topics_max} reached")
+                raise FlowControlError(
+                    f"cannot add the topic: broker group {group.broker_name} has reached "
+                    f"the limit topics_max = {self._limits.topics_max}"
+                )
         for group, config in known:
             group.topics[topic] = config
         return len(known)
@@ -314,25 +318,35 @@ class RouteTable:
             and registration.number < known.number
         ):
             raise SupersededRegistrationError(
-                f"{registration.broker_name}: {registration.address} has registered again since"
+                f"outdated registration for broker group {registration.broker_name}: "
+                f"replica {registration.address} has registered again since sending it"
             )
 
     def _check_limits(self, group: GroupRow | None, registration: Registration) -> None:
         limits = self._limits
         if group is None and len(self._groups) >= limits.groups_max:
-            raise FlowControlError(f"groups_max = {limits.groups_max} broker groups reached")
+            raise FlowControlError(
+                "cannot register another broker group: the nameserver has reached the "
+                f"limit groups_max = {limits.groups_max}"
+            )
         if (
             group is not None
             and registration.broker_id not in group.members
             and len(group.members) >= limits.members_max
         ):
-            raise FlowControlError(f"members_max = {limits.members_max} replicas reached")
+            raise FlowControlError(
+                "cannot register another replica: the broker group has reached the limit "
+                f"members_max = {limits.members_max}"
+            )
         topic_count = len(registration.topics)
         if group is not None and registration.since is not None:
             new = sum(name not in group.topics for name in registration.topics)
             topic_count = len(group.topics) + new
         if topic_count > limits.topics_max:
-            raise FlowControlError(f"topics_max = {limits.topics_max} topics exceeded")
+            raise FlowControlError(
+                f"cannot register a broker group with {topic_count} topics: the limit is "
+                f"topics_max = {limits.topics_max}"
+            )
 
     def _check_changes(self, group: GroupRow | None, registration: Registration) -> None:
         """Reject an incremental registration whose base version is not the stored version."""
@@ -343,7 +357,8 @@ class RouteTable:
         versions = (registration.since, registration.data_version)  # a retry matches the second
         if group is None or group.topics_version not in [(registration.term, v) for v in versions]:
             raise FullRegistrationRequiredError(
-                f"{registration.broker_name}: all topics are needed"
+                "cannot apply the incremental registration of broker group "
+                f"{registration.broker_name}: register again with all topics"
             )
 
     def _is_recreated(self, group: GroupRow, registration: Registration, now_ms: int) -> bool:
@@ -356,14 +371,17 @@ class RouteTable:
         return is_lower and group.term_seen_ms + self._limits.expiry_ms // SILENCE_DIVISOR <= now_ms
 
     def _forget_lost(self, group: GroupRow, term: int) -> GroupRow | None:
-        """Remove the replicas of the old broker group, but keep the new group's followers."""
+        """Remove the replicas left over from before a broker group was recreated.
+
+        These are the replicas whose Raft term is higher than `term`, the new leader's term.
+        """
         for member in [member for member in group.members.values() if member.term > term]:
             self._remove(group, member)
         group.leader_term = 0
         return self._groups.get(group.broker_name)
 
     def _check_terms(self, group: GroupRow, registration: Registration) -> None:
-        """Reject a registration that an election has made stale."""
+        """Reject a registration that conflicts with a more recent leader election."""
         same_address = group.leader_address == registration.address
         if registration.broker_id != LEADER_ID:
             # A delayed registration as follower must not undo the same replica's later election.

@@ -58,7 +58,11 @@ class NameserverConfig:
         if not 1 <= self.expiry_seconds <= 3600:
             raise ConfigError("expiry_seconds", self.expiry_seconds, "must be from 1 to 3600")
         if self.access != "changes" and self.credentials is None:
-            raise ConfigError("access", self.access, "needs credentials: the cluster's own user")
+            raise ConfigError(
+                "access",
+                self.access,
+                ("needs credentials: set `credentials` to the file of the cluster's internal user"),
+            )
 
 
 def _authorizer(config: NameserverConfig, clock: Clock) -> Authorizer | None:

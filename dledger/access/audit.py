@@ -56,7 +56,7 @@ _NAME_MAX: Final = 64
 
 @dataclass(slots=True)
 class _Window:
-    """The period after a throttled line in which identical lines are only counted."""
+    """The period after an audit line is written during which duplicates are only counted."""
 
     level: int
     line: str  # the latest occurrence
@@ -73,7 +73,10 @@ class Audit:
         self._timer: asyncio.TimerHandle | None = None
 
     def refused(self, user: str, source: str, request: str, why: str, *, passes: bool) -> None:
-        """Record a denial. `passes` means that the request was only reported, not blocked."""
+        """Record a request that failed the permission check.
+
+        `passes` is true if the server only logs the denial and still executes the request.
+        """
         kind = "would be refused" if passes else "refused"
         self._write_throttled(
             logging.WARNING,
@@ -91,8 +94,8 @@ class Audit:
     ) -> None:
         """Record an administrative request that passed the permission check.
 
-        Replays are throttled like denials, because a line per dead letter could rotate the log
-        away.
+        Repeated records of dead-letter replays are suppressed and counted. A line for every
+        replayed message could push older records out of the rotating log.
         """
         text = _shown("; ".join(map(str, needs)), _TEXT_MAX)
         fields = {"request": request, **(details or {})}
@@ -171,7 +174,7 @@ def shown_name(name: str) -> str:
 
 
 def _word(text: str) -> str:
-    """Return a field value without spaces, so that it cannot forge the fields after it."""
+    """Escape an audit field's value, including spaces, so that it cannot forge other fields."""
     return _shown(text, _NAME_MAX).replace(" ", "\\x20")
 
 

@@ -33,7 +33,8 @@ class Credentials:
     Attributes:
         access_key: The user name.
         secret_key: The secret. It is never displayed, logged or sent.
-        seal_key: Key with which a cluster's servers encrypt user secrets. Empty for other users.
+        seal_key: Key with which a cluster's servers encrypt user secrets. Empty except for the
+            cluster's internal user.
     """
 
     access_key: str
@@ -67,7 +68,7 @@ def make_secret() -> str:
 
 
 def make_credentials(access_key: str = "cluster") -> Credentials:
-    """Generate credentials, including a seal key, for a cluster's own user."""
+    """Generate the servers' shared credentials, including the key that encrypts user secrets."""
     return Credentials(
         access_key=access_key,
         secret_key=make_secret(),

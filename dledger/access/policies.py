@@ -95,10 +95,13 @@ def make_rule(
         if known is None or not colon or not name:
             raise InvalidParameterError(
                 f"{resource[:80]!r} is not a resource; write Topic:NAME, Group:NAME, "
-                "User:NAME, Cluster:* or *; a * at the end matches all names that begin so"
+                "User:NAME, Cluster:* or *; a trailing * matches all names with that "
+                "prefix"
             )
         if "*" in name[:-1] or len(name) > RESOURCE_MAX or not name.isprintable():
-            raise InvalidParameterError(f"{resource[:80]!r}: * may only stand at the end")
+            raise InvalidParameterError(
+                f"invalid resource {resource[:80]!r}: * is allowed only at the end"
+            )
         resource = f"{known}:{name}"
     found = []
     for action in actions:
@@ -148,7 +151,8 @@ def _allows(
 def applies_to_source(rule: Rule, source: str) -> bool:
     """Return whether a rule applies to requests from an address.
 
-    If the address is unknown, denials apply and grants that are limited by address do not.
+    If the address is unknown, every Deny rule applies. An Allow rule then applies only if it is not
+    restricted to certain addresses.
     """
     if not source and not rule.allow:
         return True
@@ -158,7 +162,8 @@ def applies_to_source(rule: Rule, source: str) -> bool:
 def covers(held: Collection[Rule], granted: Rule) -> bool:
     """Return whether the rules in `held` allow everything that `granted` allows.
 
-    Any overlapping Deny rule makes the result False, even if a more specific rule allows.
+    The result is False if a Deny rule in `held` overlaps `granted`, even if a more specific Allow
+    rule overrides that Deny rule.
     """
     if any(
         not rule.allow
@@ -177,7 +182,11 @@ def covers(held: Collection[Rule], granted: Rule) -> bool:
 
 
 def gains(before: Collection[Rule], after: Collection[Rule]) -> list[Rule]:
-    """Return the Allow rules that are new in `after`, or that overlap a removed Deny rule."""
+    """Return the Allow rules through which a user may gain access when the rules change.
+
+    These are the Allow rules in `after` that are not in `before` or that overlap a removed Deny
+    rule.
+    """
     lifted = [rule for rule in before if not rule.allow and rule not in after]
     return [
         rule

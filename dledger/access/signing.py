@@ -69,7 +69,10 @@ def _without(fields: Mapping[str, str], names: Collection[str]) -> Mapping[str, 
 
 @lru_cache(maxsize=1024)
 def _keyed(secret: str) -> hmac.HMAC:
-    """Return a keyed HMAC to copy. Keying costs as much as the rest of a signature."""
+    """Return a cached HMAC object initialized with `secret`. Callers must copy it.
+
+    Initializing the object costs as much as the rest of a signature.
+    """
     return hmac.new(secret.encode(), digestmod="sha1")
 
 

@@ -195,7 +195,9 @@ async def _until(done: asyncio.Event, tasks: list[asyncio.Task[None]], messages:
                 return_when=asyncio.FIRST_COMPLETED,
             )
             if not ended:
-                raise RequestTimeoutError(f"not all of {messages} messages arrived in time")
+                raise RequestTimeoutError(
+                    f"timed out before all {messages} benchmark messages were received"
+                )
             for task in ended:
                 task.result()
     finally:

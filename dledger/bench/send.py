@@ -69,7 +69,10 @@ async def _send_from_tasks(case: str, load: Load, tasks: int) -> Figures:
 
 
 async def send_batches(load: Load) -> Figures:
-    """Measure explicit batches, with enough in flight to fill the window, or two per queue."""
+    """Measure the throughput of batch sends.
+
+    About `load.window` messages are in flight, but at least two batches per queue.
+    """
     messages = [Message(load.topic, b"x" * load.size_bytes) for _ in range(load.batch)]
     tasks = max(2 * load.queues, load.window // load.batch)
     left = max(1, load.messages // load.batch)

@@ -3,7 +3,7 @@
 An entry point registers the URL scheme when kombu is imported (`registration`), so no other setup
 is needed.
 
-`transport` and `channel` implement kombu's interfaces. `naming`, `options` and `payload` convert
+`transport` and `channel` implement kombu's interfaces. `routing`, `options` and `payload` convert
 names, settings and messages without I/O. `cluster_client` runs the event loop on which `fetcher`
 and `mailboxes` receive messages, and `prefetch` and `inbox` pass them to kombu's thread.
 """

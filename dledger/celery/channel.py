@@ -49,7 +49,7 @@ class PublishBatch:
             self.flush()
 
     def flush(self) -> None:
-        """Send the pending messages and wait until they are committed.
+        """Send the messages collected in this batch and wait until they are committed.
 
         Raises:
             BatchPublishError: Some sends failed or have an unknown outcome; others may have
@@ -78,7 +78,7 @@ class PublishBatch:
                 raise result
 
     def discard(self) -> None:
-        """Discard the pending messages."""
+        """Discard the messages in this batch that have not been sent yet."""
         self._waiting.clear()
 
     def close(self) -> None:
@@ -140,9 +140,9 @@ class Channel(virtual.Channel):
     def route(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> Destination:
-        """Add the delivery information to a message and return its destination.
+        """Add kombu's `delivery_info` to a message and return the topic and tag to send it to.
 
-        A revoke command also recalls the delayed tasks that it names.
+        If the message is a Celery revoke command, also cancel the delayed tasks that it names.
         """
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self.typeof(exchange).type if exchange else "direct"
@@ -193,7 +193,8 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
         """Create a queue or, with `passive`, return the size of an existing one.
 
-        Only `passive` queries the size, since a publisher may lack the permission to read it.
+        The size is queried only if `passive` is true, because a publisher may lack the permission
+        to read it.
         """
         if passive:
             return super().queue_declare(queue, passive=True, **kwargs)
@@ -240,7 +241,7 @@ class Channel(virtual.Channel):
         self.connection.bindings.setdefault(queue, []).append(binding)
 
     def _topics(self, queue: str) -> dict[str, list[Binding]]:
-        """Return the bindings of a shared queue, grouped by topic."""
+        """Return the bindings of a queue that workers share, grouped by topic."""
         found: dict[str, list[Binding]] = {}
         own = self._names.own(queue)
         for binding in [own, *self.connection.bindings.get(queue, ())]:
@@ -396,7 +397,7 @@ class Channel(virtual.Channel):
             logger.warning(text, disposition.value)
 
     def close(self) -> None:
-        """Send the pending acknowledgements and requeue the unacknowledged messages."""
+        """Flush buffered acks, requeue unacknowledged messages and close the channel."""
         if self.closed:
             return
         super().close()

@@ -128,7 +128,7 @@ class ClusterClient:
     ) -> None:
         """Send a message from another thread and block until it is committed.
 
-        This takes fewer loop iterations than running `send`.
+        This is faster than `run(send(...))`, because it needs fewer event loop iterations.
         """
         if is_exchange and message.topic not in self._known:
             self._loop.run(self.ensure_topic(message.topic, is_exchange=True))
@@ -213,7 +213,7 @@ class ClusterClient:
         self._known.add(name)
 
     async def limit_deliveries(self, group: str, count: int) -> None:
-        """Configure `group` to dead-letter a message after `count` deliveries."""
+        """Configure a consumer group to dead-letter a message after `count` deliveries."""
         name = f"{group} {count}"
         if name in self._known:
             return
@@ -225,15 +225,15 @@ class ClusterClient:
         self._known.add(name)
 
     def is_known(self, name: str) -> bool:
-        """Return whether a resource is cached as existing."""
+        """Return whether the named topic, consumer group or setting is cached as existing."""
         return name in self._known
 
     def mark_known(self, name: str) -> None:
-        """Cache that a resource exists."""
+        """Record in the cache that the named topic, consumer group or setting exists."""
         self._known.add(name)
 
     def forget(self, name: str) -> None:
-        """Remove a deleted queue, its group and its settings from the cache."""
+        """Remove a deleted queue, its consumer group and its settings from the cache."""
         self._known = {known for known in self._known if known.partition(" ")[0] != name}
 
 

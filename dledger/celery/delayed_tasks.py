@@ -49,7 +49,7 @@ async def waiting_tasks(
 
 
 async def recall(cluster_client: ClusterClient, task_ids: Iterable[str]) -> list[str]:
-    """Recall delayed tasks and return the ids of those that are now certain not to run."""
+    """Cancel tasks that wait in the broker. Return the ids of those now certain not to run."""
     recalled = []
     for task_id in task_ids:
         key = encode_key(task_id)
@@ -90,7 +90,9 @@ def revoke(cluster_client: ClusterClient, payload: Mapping[str, Any]) -> None:
     try:
         recalled = cluster_client.run(recall(cluster_client, task_ids))
     except DLedgerError as error:
-        logger.warning("revoked tasks may still wait in the broker: %s", error)
+        logger.warning(
+            ("cannot cancel revoked tasks in the broker; they may still be delivered: %s"), error
+        )
         return
     for task_id in recalled:
         _mark_as_revoked(task_id)
@@ -103,4 +105,8 @@ def _mark_as_revoked(task_id: str) -> None:
     try:
         current_app.backend.mark_as_revoked(task_id, "revoked")
     except Exception as error:  # each backend has its own exceptions
-        logger.warning("result not marked as revoked: task=%s error=%r", task_id, error)
+        logger.warning(
+            "cannot mark the task as revoked in the result backend: task=%s error=%r",
+            task_id,
+            error,
+        )

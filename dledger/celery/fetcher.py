@@ -1,7 +1,8 @@
-"""The fetch loop of a shared queue, limited by the channel's prefetch credit.
+"""The fetch loop of a Celery queue that workers share.
 
-A fetcher long-polls without leasing anything. When messages are available, it leases as many as the
-credit allows. The queues of a channel share the credit and fetch one at a time.
+A fetcher long-polls until messages are available, without taking any. It then leases messages,
+which hides them from other workers for a time. The channel's prefetch credit limits how many it
+leases. The queues of a channel share the credit and fetch one at a time.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _COMPLAINT_FAILURES: Final = 5
 
 
 class Credit(Protocol):
-    """The prefetch credit that all queues of a channel share."""
+    """The number of messages that a channel may still prefetch, shared by all its queues."""
 
     def left(self) -> int:
         """Return the number of messages that may be fetched now."""
@@ -39,7 +40,7 @@ class Credit(Protocol):
 
 
 class FetchScheduler:
-    """Serializes the fetches of a channel's queues and wakes them when there is credit."""
+    """Scheduler that lets a channel's queues fetch one at a time, within the prefetch limit."""
 
     def __init__(self, credit: Credit) -> None:
         self.credit = credit
@@ -48,12 +49,12 @@ class FetchScheduler:
         self._has_credit = asyncio.Event()
 
     def changed(self) -> None:
-        """Wake the fetchers that wait for credit."""
+        """Wake the fetchers that are blocked by the channel's prefetch limit."""
         self.is_waiting = False
         self._has_credit.set()
 
     async def wait_for_credit(self) -> None:
-        """Wait until there is credit for another message."""
+        """Wait until the channel's prefetch limit allows another message."""
         while self.credit.left() <= 0:
             self._has_credit.clear()
             self.is_waiting = True  # set before the check, to avoid a lost wake-up
@@ -62,7 +63,7 @@ class FetchScheduler:
 
 
 class QueueReceiver:
-    """The simple consumer of one shared queue.
+    """The `AsyncSimpleConsumer` through which a worker receives from one Celery queue.
 
     Args:
         group: The queue's consumer group.
@@ -91,7 +92,7 @@ class QueueReceiver:
         await self.consumer.close()
 
     async def take(self, count: int, lease_s: float) -> list[ReceivedMessage]:
-        """Lease up to `count` messages without waiting."""
+        """Receive up to `count` messages without waiting, hiding them from others for `lease_s`."""
         return await self.consumer.receive(min(count, FETCH_MAX), invisible_s=lease_s, wait_s=0)
 
 
@@ -133,7 +134,7 @@ class Fetcher:
             self._task = asyncio.get_running_loop().create_task(self._run(), name="celery-feeder")
 
     async def stop(self) -> None:
-        """Stop fetching. Leased messages can still be acknowledged."""
+        """Stop fetching. Messages that were already fetched can still be acknowledged."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -165,7 +166,7 @@ class Fetcher:
                 await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
 
     async def _fetch(self) -> bool:
-        """Fetch as many messages as the credit allows; return `False` if the queue was empty."""
+        """Fetch messages up to the prefetch limit; return `False` if the queue was empty."""
         scheduler = self._scheduler
         await scheduler.wait_for_credit()
         async with scheduler.taking:

@@ -41,7 +41,8 @@ _POLL_S: Final = 0.05
 class _Reader(AsyncPullConsumer):
     """A pull consumer that announces no subscriptions.
 
-    Otherwise brokers would warn that the members of `GROUP` have inconsistent subscriptions.
+    All mailboxes use the same consumer group but read different topics. If they announced their
+    subscriptions, brokers would warn that the subscriptions are inconsistent.
     """
 
     def _announced(self, topics: list[str]) -> list[SubscriptionData]:
@@ -49,7 +50,7 @@ class _Reader(AsyncPullConsumer):
 
 
 class TopicCursor:
-    """A mailbox's bindings and read positions in one topic."""
+    """The bindings and next offsets of a process-private queue in one topic."""
 
     __slots__ = ("bindings", "positions")
 
@@ -116,7 +117,7 @@ class TopicTailer:
             self._tasks.append(loop.create_task(self._run(queue, cursor), name=name))
 
     def restart_pulls(self, topic: str) -> None:
-        """Restart a topic's pulls in flight, after a new binding has widened the filter."""
+        """Restart a topic's pulls, so that they use a tag filter that includes a new binding."""
         for queue, position in self._cursors[topic].positions.items():
             self._puller.seek(queue, position)
 
@@ -235,7 +236,7 @@ class Mailbox:
         )
 
     def cancel(self) -> None:
-        """Detach the consumer. The next one continues with the undelivered messages."""
+        """Remove the mailbox's consumer. Undelivered messages remain for the next consumer."""
         self._reader = self._inbox = None
         self.idle_since_s = time.monotonic()
         self._cluster_client.run(self._close())
@@ -292,7 +293,11 @@ class Mailbox:
 
 
 def open_mailbox(cluster_client: ClusterClient, name: str, idle_max_s: float | None) -> Mailbox:
-    """Return the named mailbox. Creating a new one first evicts those that are idle."""
+    """Return the named process-private queue, creating it if necessary.
+
+    Before a queue is created, the queues that have been without a consumer for too long are
+    removed.
+    """
     mailboxes = cluster_client.mailboxes
     found = mailboxes.get(name)
     if found is None:

@@ -64,15 +64,17 @@ def to_payload(message: ReceivedMessage) -> dict[str, Any]:
     """Convert a received message to a payload for kombu's virtual channel.
 
     Raises:
-        ValueError: The message is malformed; kombu or the functions below would fail on it.
+        ValueError: The message is malformed, so kombu or this transport could not process it.
     """
     head, _, body = message.body.partition(b"\n")
     try:
         payload = loads(head.decode()) if _MARK in head else json.loads(head.decode())
     except Exception as error:  # also from the decoders of custom types, and RecursionError
-        raise ValueError(f"the envelope cannot be decoded: {error!r}") from error
+        raise ValueError(
+            f"cannot decode the kombu envelope in the message body: {error!r}"
+        ) from error
     if not isinstance(payload, dict) or not isinstance(payload.get("properties"), dict):
-        raise ValueError("the envelope has no properties")
+        raise ValueError("the kombu envelope in the message body has no properties")
     properties = payload["properties"]
     info = properties.setdefault("delivery_info", {})
     if not isinstance(info, dict) or not isinstance(payload.get("headers") or {}, dict):

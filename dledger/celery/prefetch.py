@@ -29,7 +29,10 @@ _WINDOW_S: Final = 0.2  # for measuring the rate; longer than filling an idle po
 
 
 class ReadAhead:
-    """The read-ahead size, derived from the worker's recent completion rate. No I/O."""
+    """Estimator of how many messages to fetch beyond the worker's prefetch count. No I/O.
+
+    The estimate follows the rate at which the worker has recently completed tasks.
+    """
 
     def __init__(self) -> None:
         self.ahead = 0  # messages
@@ -77,7 +80,7 @@ class BufferedMessage(NamedTuple):
 
 
 class PrefetchBuffer:
-    """The prefetch buffer and pending acknowledgements of one channel.
+    """A channel's fetched but undelivered messages, and its unsent acknowledgements.
 
     Args:
         inbox: Runs callbacks on kombu's thread.
@@ -123,7 +126,10 @@ class PrefetchBuffer:
     # --- fetching -------------------------------------------------------------------------------
 
     def left(self) -> int:
-        """Return how many messages may be fetched; 0 until a worthwhile batch fits."""
+        """Return how many more messages may be fetched into the buffer.
+
+        To avoid small fetches, return 0 until more than half of the read-ahead size is free.
+        """
         allowed = self._allowed()
         if allowed is None:
             return UNLIMITED - len(self._buffer)
@@ -141,7 +147,7 @@ class PrefetchBuffer:
             )
 
     async def _watch(self) -> None:
-        """Requeue the read-ahead messages if the worker stalls."""
+        """Requeue the messages fetched beyond the prefetch count if the worker stalls."""
         delivered = -1
         while self._buffer:
             if delivered == self._delivered:
@@ -222,7 +228,7 @@ class PrefetchBuffer:
                 self._buffer.append(arrived)
 
     def changed(self) -> None:
-        """Resume delivering and fetching after a change in capacity. Thread-safe."""
+        """Resume delivering and fetching, as the worker may accept more messages. Thread-safe."""
         self._schedule_delivery()
         self.cluster_client.call_soon(self.scheduler.changed)
 
@@ -252,7 +258,7 @@ class PrefetchBuffer:
             self.flush()
 
     def flush(self) -> None:
-        """Send the pending dispositions to the brokers. Call on the event loop."""
+        """Send buffered acks, requeues and rejections to the brokers. Call on the event loop."""
         self._is_flush_scheduled = False
         self._flushed_s = asyncio.get_running_loop().time()
         processed = []
@@ -266,7 +272,7 @@ class PrefetchBuffer:
         self.scheduler.changed()
 
     async def close(self, timeout_s: float) -> None:
-        """Send the pending dispositions and requeue all other messages. Call on the event loop."""
+        """Flush buffered acks and rejections, and requeue the rest. Call on the event loop."""
         self.flush()
         if self._watching is not None:
             self._watching.cancel()

@@ -35,7 +35,8 @@ class Destination:
 
     Attributes:
         tag: The tag of the messages. In a binding, an empty tag matches all.
-        is_shared: Whether the topic belongs to an exchange or to the replies, not to one queue.
+        is_shared: Whether several queues read the topic. That is true of an exchange's topic and of
+            the topic for all reply queues.
     """
 
     topic: str
@@ -68,7 +69,10 @@ class Binding:
 
 
 def expression_of(bindings: Iterable[Binding]) -> str:
-    """Return a tag expression that covers `bindings`; `Binding.matches` filters exactly."""
+    """Return a tag filter expression that selects all messages that match `bindings`.
+
+    It may select other messages too, so check each message with `Binding.matches`.
+    """
     tags = dict.fromkeys(binding.destination.tag for binding in bindings)
     return "*" if not tags or "" in tags else " || ".join(tags)
 
@@ -93,7 +97,7 @@ def is_process_private(queue: str) -> bool:
 
 
 class Names:
-    """The name mapping of one application, with its virtual host and prefix."""
+    """The mapping of an application's queue and exchange names to topic names."""
 
     def __init__(self, virtual_host: str = "", prefix: str = "") -> None:
         host = virtual_host.strip("/")
@@ -128,7 +132,10 @@ class Names:
         return Destination(self.exchange(exchange), _tag(routing_key), is_shared=True)
 
     def bound(self, queue: str, exchange: str, kind: str, routing_key: str) -> Binding | None:
-        """Return the binding, or `None` if it adds nothing to the queue's default binding."""
+        """Return the binding of a queue to an exchange.
+
+        Return `None` if the exchange routes these messages to the queue's own topic anyway.
+        """
         if kind == "topic":
             has_wildcards = not {"*", "#"}.isdisjoint(routing_key.split("."))
             tag = "" if has_wildcards else _tag(routing_key)

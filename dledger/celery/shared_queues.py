@@ -92,8 +92,9 @@ class SharedQueue:
     def _open(self, lease: Lease) -> dict[str, Any] | None:
         """Decode a message, or dispose of it and return `None`. Call on the event loop.
 
-        A malformed message is dead-lettered, an expired or unmatched one is acknowledged, and an
-        early one is rescheduled.
+        A malformed message is dead-lettered. A message that has expired or matches no binding is
+        acknowledged and dropped. A task whose ETA is still in the future is sent again with a
+        delay.
         """
         message = lease.message
         try:
@@ -112,14 +113,19 @@ class SharedQueue:
         return payload
 
     async def _reschedule(self, lease: Lease, payload: dict[str, Any]) -> None:
-        """Send a task again whose ETA is beyond the broker's maximum delay."""
+        """Resend a task that arrived early because its ETA exceeded the broker's maximum delay."""
         topic = lease.message.topic
         message, deliver_at = to_message(payload, Destination(topic, lease.message.tags))
         try:
             await self._cluster_client.send(message, deliver_at)
         except DLedgerError as error:
             logger.warning(
-                "cannot reschedule an early task, requeuing it: id=%s error=%s", message.keys, error
+                (
+                    "cannot reschedule a task that arrived before its ETA, requeuing it: "
+                    "id=%s error=%s"
+                ),
+                message.keys,
+                error,
             )
             self._prefetch.leases.end(lease, Disposition.REQUEUE)
         else:
@@ -147,7 +153,7 @@ class SharedQueue:
 
 
 async def size(cluster_client: ClusterClient, group: str, topics: list[str]) -> int:
-    """Return a group's backlog in `topics`, including the messages that are leased."""
+    """Return a consumer group's backlog in `topics`, including unacknowledged messages."""
     return sum([await _size(cluster_client.admin, group, topic) for topic in topics])
 
 
@@ -173,7 +179,7 @@ async def _committed(admin: AsyncAdmin, group: str, queue: MessageQueue) -> int 
 
 
 async def purge(cluster_client: ClusterClient, group: str, topics: list[str]) -> int:
-    """Skip a group's backlog and return its size."""
+    """Skip a consumer group's backlog in `topics` and return the number of skipped messages."""
     count = await size(cluster_client, group, topics)
     if count:
         await _ensure_group(cluster_client, group)
@@ -183,7 +189,7 @@ async def purge(cluster_client: ClusterClient, group: str, topics: list[str]) ->
 
 
 async def begin(cluster_client: ClusterClient, group: str, topic: str) -> None:
-    """Start a group at the end of an exchange's topic, unless it already has offsets there."""
+    """Set a consumer group's offsets to the end of a topic, unless it has offsets there."""
     await cluster_client.ensure_topic(topic, is_exchange=True)
     await _ensure_group(cluster_client, group)
     for queue in await cluster_client.admin.queues(topic):

@@ -104,11 +104,11 @@ class Transport(virtual.Transport):
     # --- mailboxes ------------------------------------------------------------------------------
 
     def mailbox(self, queue: str) -> Mailbox | None:
-        """Return the mailbox for `queue`, or `None` if the queue is not a mailbox."""
+        """Return the process-private queue with the given name, or `None` if there is none."""
         return self.cluster_client.mailboxes.get(self.names.queue(queue))
 
     def declare_mailbox(self, queue: str, declared: dict[str, Any]) -> bool:
-        """Create a mailbox if the queue is private to this process; return whether it is."""
+        """Create a `Mailbox` if the queue is private to this process; return whether it is."""
         is_for_one = declared.get("exclusive") or (
             is_process_private(queue) and declared.get("auto_delete")
         )

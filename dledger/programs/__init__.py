@@ -24,9 +24,9 @@ def main() -> None:
 
 
 def find(name: str) -> ModuleSpec | None:
-    """Find one of the packages by its top-level name, for compatibility with released versions.
+    """Find a server or CLI package by its top-level name, such as `broker`.
 
-    The wheel's `.pth` file (see `setup.py`) makes Python call this function if no other finder has
-    the package.
+    Released versions import the packages by these names. The wheel's `.pth` file (see `setup.py`)
+    makes Python call this function if no other finder has the package.
     """
     return PathFinder.find_spec(name, [str(HOME)])

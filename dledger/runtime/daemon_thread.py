@@ -43,19 +43,19 @@ def is_outside_hub() -> bool:
 
 
 def is_green() -> bool:
-    """Return whether threads started from the calling thread are green."""
+    """Return whether threads started from the calling thread are gevent or eventlet greenlets."""
     return has_eventlet() or (has_gevent() and not is_outside_hub())
 
 
 def for_this_thread(module: str, name: str) -> Any:
-    """Return a standard library function, unpatched if the caller is outside gevent's hub."""
+    """Return `module.name`, bypassing gevent's patches if called outside gevent's main thread."""
     if is_outside_hub():
         return sys.modules["gevent.monkey"].get_original(module, name)
     return getattr(import_module(module), name)
 
 
 async def in_thread(work: Callable[[], T], name: str) -> T:
-    """Run `work` like `asyncio.to_thread`, but in a native thread when outside gevent's hub."""
+    """Run `work` like `asyncio.to_thread`, using a native thread outside gevent's main thread."""
     if not is_outside_hub():
         return await asyncio.to_thread(work)
     context, outcome = contextvars.copy_context(), Future[T]()

@@ -37,10 +37,10 @@ def register_fork_handler(owner: Forked) -> None:
 
 
 def release_descriptor(descriptor: int) -> None:
-    """Release a descriptor in the child, leaving the parent's copy open.
+    """Release an inherited file descriptor in a forked child, leaving the parent's copy open.
 
-    A connection closes only when every process has closed it. The number is redirected to the null
-    device instead of being freed, because its original owner may still close it.
+    A connection closes only when every process has closed it. The descriptor is redirected to the
+    null device instead of being closed, because the object that owns it may still close it later.
     """
     null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     try:

@@ -81,8 +81,9 @@ THREAD_STATE: Final = _ThreadState()
 def start_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
     """Start a task that is hidden from `asyncio.all_tasks`. The caller must end it.
 
-    On exit, `asyncio.run` cancels all tasks at once. The application's tasks then close their
-    clients, which need their background tasks to finish outstanding work.
+    Hiding the task keeps `asyncio.run` from cancelling it on exit, together with the application's
+    tasks. Those tasks close their clients when cancelled, and a closing client still needs its
+    background tasks.
     """
     task = asyncio.get_running_loop().create_task(work, name=name)
     if not THREAD_STATE.ends_tasks_last:
@@ -117,7 +118,7 @@ def shielded(work: asyncio.Task[T]) -> asyncio.Future[T]:
 
 
 class LoopEnd:
-    """Cleanup that runs when the event loop shuts down, unless it is disarmed first.
+    """A cleanup hook that runs when the event loop shuts down, unless `disarm` is called first.
 
     asyncio finalizes asynchronous generators after it has cancelled all tasks. A suspended
     generator therefore serves as a shutdown hook.

@@ -151,7 +151,10 @@ def rotate_if_full(path: Path) -> None:
 
 
 class TextFormatter(logging.Formatter):
-    """One escaped line per record. Traceback lines are indented, so none can pass for a record."""
+    """Log formatter that writes one escaped line per record.
+
+    Traceback lines are indented, so that they cannot be mistaken for records.
+    """
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Return the record's first line."""
@@ -181,7 +184,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class LogFileHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Handler for standard error that rotates the file it is redirected to."""
+    """Log handler that writes to standard error and rotates the file behind that stream."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()

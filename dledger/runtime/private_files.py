@@ -41,10 +41,10 @@ def make_folder(path: Path, *, exist_ok: bool = True) -> None:
 
 
 def open_private(path: Path, mode: str, *, encoding: str | None = None) -> IO[Any]:
-    """Open a file for writing, and make it private if other users have access.
+    """Open a file for writing. If it is world-accessible, restrict it to its owner.
 
-    World access is assumed to come from a umask. Group-only access is kept, because it is
-    deliberate: logrotate sets it, for example.
+    World access is assumed to be an accident of the umask. If only the file's Unix group has
+    access, the mode is unchanged, because tools such as logrotate set that deliberately.
 
     Raises:
         OSError: The file cannot be opened.
@@ -130,8 +130,8 @@ def chown_to_parent(path: Path) -> None:
 def close_to_others(folder: Path) -> None:
     """Remove world permissions from a directory.
 
-    Earlier versions created it according to the umask. Group access is kept, as it may be
-    deliberate.
+    Earlier versions of dledger created directories with the umask's permissions. Access for the
+    directory's Unix group is unchanged, as it may be deliberate.
     """
     _clear_mode_bits(folder, _OTHERS)
 

@@ -65,7 +65,7 @@ class AsyncLocalCluster(AsyncLifetime):
         return await self._run(self.cluster.leader, group, timeout_s=timeout_s)
 
     async def wait_until_serving(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until the nameserver knows the leader of every broker group with a majority."""
+        """Wait until the nameserver knows the leader of every broker group that has a quorum."""
         await self._run(self.cluster.wait_until_serving, timeout_s)
 
     async def kill(self, replica_id: str) -> None:
@@ -93,7 +93,7 @@ class AsyncLocalCluster(AsyncLifetime):
         self.cluster.resume(*replica_ids)
 
     def partition(self, *islands: Sequence[str]) -> Partition:
-        """Partition the replicas. The result is a context manager that heals the partition."""
+        """Cut the network between sets of replicas. Return a context manager that restores it."""
         return self.cluster.partition(*islands)
 
     def heal(self) -> None:

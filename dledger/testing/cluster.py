@@ -194,7 +194,7 @@ class LocalCluster(Lifetime):
                 ends.callback(host.crash)  # no graceful stop needed: the data is deleted
 
     def forked(self) -> None:
-        """Detach from the cluster in a forked child, leaving the servers to the parent."""
+        """Drop a forked child's references to the cluster. The parent keeps the servers."""
         if self._home is not None:
             atexit.unregister(self.close)
             release_server_descriptors(self._ports.taken, self._home.path)
@@ -257,7 +257,7 @@ class LocalCluster(Lifetime):
         )
 
     def wait_until_serving(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until the nameserver knows the leader of every broker group with a majority.
+        """Wait until the nameserver knows the leader of every broker group that has a quorum.
 
         Raises:
             TimeoutError: The cluster did not become ready in time. The message gives the reason.
@@ -385,7 +385,9 @@ class LocalCluster(Lifetime):
         _check_size(replicas)
         self._running()
         if len(self._groups) >= GROUPS_MAX:
-            raise InvalidParameterError(f"a cluster has at most {GROUPS_MAX} groups")
+            raise InvalidParameterError(
+                f"cannot add a broker group: a cluster has at most {GROUPS_MAX} broker groups"
+            )
         name = self._make_group(replicas)
         for replica_id in self._groups[name]:
             self._hosts[replica_id].start()
@@ -430,7 +432,9 @@ class LocalCluster(Lifetime):
         if name is None:
             return next(iter(self._groups.values()))
         if name not in self._groups:
-            raise InvalidParameterError(f"the cluster has no group {name}: {self.groups}")
+            raise InvalidParameterError(
+                f"the cluster has no broker group {name}: expected one of {self.groups}"
+            )
         return self._groups[name]
 
     def _host(self, replica_id: str) -> ReplicaHost:
@@ -438,7 +442,9 @@ class LocalCluster(Lifetime):
         if host is None:
             self._running()
             known = list(self._hosts)
-            raise InvalidParameterError(f"the cluster has no replica {replica_id}: {known}")
+            raise InvalidParameterError(
+                f"the cluster has no replica {replica_id}: expected one of {known}"
+            )
         return host
 
     def _leader_of(self, members: Sequence[str]) -> str | None:
@@ -479,7 +485,9 @@ class LocalCluster(Lifetime):
         deadline = time.monotonic() + timeout_s
         while not (value := poll()):
             if time.monotonic() >= deadline:
-                raise TimeoutError(f"not within {timeout_s:g} s: {describe()}")
+                raise TimeoutError(
+                    f"the cluster was not ready within {timeout_s:g} s: {describe()}"
+                )
             if self.interrupted.wait(_POLL_S):
                 raise InterruptedError("the wait for the cluster was interrupted")
         return value
@@ -487,7 +495,7 @@ class LocalCluster(Lifetime):
 
 def _check_size(replicas: int) -> None:
     if replicas not in (1, 3, 5):
-        raise InvalidParameterError(f"a group has 1, 3 or 5 replicas, not {replicas}")
+        raise InvalidParameterError(f"a broker group has 1, 3 or 5 replicas, not {replicas}")
 
 
 def _merged(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,7 @@ class Links:
         return bool(self._cut) and frozenset((one, other)) in self._cut
 
     def cut(self, islands: Iterable[Iterable[str]], replica_ids: Iterable[str]) -> None:
-        """Cut every link between different islands, and heal all other links.
+        """Partition the network into `islands`, replacing any earlier partition.
 
         Args:
             islands: Sets of replica ids that stay connected to each other.
@@ -48,7 +48,7 @@ class Links:
 def links_between(
     islands: Iterable[Iterable[str]], replica_ids: Iterable[str]
 ) -> frozenset[frozenset[str]]:
-    """Return the pairs of replicas that are in different islands. See `Links.cut`."""
+    """Return the pairs of replicas that a partition into the sets in `islands` separates."""
     known = set(replica_ids)
     island_of: dict[str, int] = {}
     for number, island in enumerate(islands):
@@ -56,7 +56,9 @@ def links_between(
             if replica_id not in known:
                 raise InvalidParameterError(f"the cluster has no replica {replica_id}")
             if replica_id in island_of:
-                raise InvalidParameterError(f"{replica_id} is named in two islands")
+                raise InvalidParameterError(
+                    f"invalid network partition: replica {replica_id} is listed in two islands"
+                )
             island_of[replica_id] = number
     return frozenset(
         frozenset((one, other))

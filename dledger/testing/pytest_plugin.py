@@ -64,7 +64,7 @@ def _scope(fixture_name: str, config: pytest.Config) -> str:
 def _number(config: pytest.Config, name: str) -> int:
     text = str(config.getini(name))
     if not text.isascii() or not text.isdigit() or int(text) < 1:
-        raise pytest.UsageError(f"{name} must be a number from 1, not {text!r}")
+        raise pytest.UsageError(f"{name} must be an integer of at least 1, not {text!r}")
     return int(text)
 
 

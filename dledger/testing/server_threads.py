@@ -1,4 +1,4 @@
-"""Hosts that run each server in its own thread and event loop, in place of a process."""
+"""Runners for a test cluster's servers, each in its own thread and event loop."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class ReplicaState(Enum):
 
 
 class NameserverHost:
-    """Host of one nameserver. It can be started and stopped only once."""
+    """Runner of one nameserver in a thread. It can be started and stopped only once."""
 
     def __init__(self, config: NameserverConfig) -> None:
         self._config = config
@@ -73,7 +73,7 @@ class NameserverHost:
 
 
 class ReplicaHost:
-    """Host of one replica, which can be stopped and restarted. Not thread-safe."""
+    """Runner of one replica in a thread. It can be stopped and restarted. Not thread-safe."""
 
     def __init__(self, config: BrokerConfig, links: Links) -> None:
         self.config = config
@@ -102,7 +102,10 @@ class ReplicaHost:
 
     @property
     def serving_term(self) -> int | None:
-        """The term in which the replica serves as leader, or None if it does not or is paused."""
+        """The Raft term in which the replica is leader and accepts writes, or None.
+
+        The value is also None while the replica is paused.
+        """
         broker = self._broker
         if broker is None or self.state is not ReplicaState.RUNNING:
             return None
