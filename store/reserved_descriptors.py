@@ -16,7 +16,10 @@ _TOO_MANY: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class ReservedDescriptors:
-    """Placeholder descriptors that are closed when the process runs out. Thread-safe."""
+    """File descriptors held open in reserve, and freed when the process has no others left.
+
+    Thread-safe.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -26,7 +26,7 @@ class _Barrier:
 
 
 class ApplyBarriers:
-    """A leader's pending apply barriers, in log order."""
+    """A leader's waits for its followers to apply given log indexes, in log order."""
 
     def __init__(self) -> None:
         self._waiting: deque[_Barrier] = deque()
@@ -41,12 +41,12 @@ class ApplyBarriers:
         return barrier.passed
 
     def paused(self, seconds: float) -> None:
-        """Extend the deadlines by the time during which the leader did not run."""
+        """Extend the deadlines by `seconds`, during which the leader's process was stalled."""
         for barrier in self._waiting:
             barrier.deadline += seconds
 
     def release(self, followers: Sequence[Progress], now: float) -> None:
-        """Complete the barriers that have expired or that all given followers have passed."""
+        """End each wait that has timed out or whose index all given followers have applied."""
         while self._waiting:
             first = self._waiting[0]
             behind = [each for each in followers if each.missed <= each.applied < first.index]
@@ -57,7 +57,7 @@ class ApplyBarriers:
             self._release_first()
 
     def release_all(self) -> None:
-        """Complete all barriers, because this replica is no longer the leader."""
+        """End all waits for followers, because this replica is no longer the leader."""
         while self._waiting:
             self._release_first()
 

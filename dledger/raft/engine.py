@@ -330,7 +330,10 @@ class Engine(SyncObjAdapter):
         return bool(self.role == LEADER or silent_ms < self._config.election_timeout_max_ms)
 
     def no_op_applied(self) -> bool:
-        """Return whether the leader has applied its no-op, and thus all earlier terms' entries."""
+        """Return whether this leader has applied the no-op entry that began its term.
+
+        If so, it has also applied all entries of earlier terms.
+        """
         no_op = self.no_op_index
         return no_op is not None and self.last_applied >= no_op
 
@@ -514,7 +517,7 @@ class Engine(SyncObjAdapter):
             self._membership.save_if_dirty()
         except DiskFullError as error:
             # A leader that cannot write the no-op of its term could never commit anything.
-            logger.warning("cannot become leader: %s", error)
+            logger.warning("cannot become leader, because the disk is full: %s", error)
             self._set_role(FOLLOWER)
             return
         now = self._time.now
@@ -656,7 +659,7 @@ class Engine(SyncObjAdapter):
             self._send_to(peer)
 
     def _send_to(self, node: Peer) -> bool:
-        """Send entries until the follower's window is full. Return whether any were sent."""
+        """Send entries to a follower, up to `window_bytes` unacknowledged. Return True if any."""
         if node not in self.connected_peers or node.id in self._outgoing:
             return False
         if node.id not in self._targets:
@@ -761,17 +764,17 @@ class Engine(SyncObjAdapter):
             self._host.wake()
 
     def _is_current(self, message: dict[str, Any]) -> bool:
-        """Return whether a response belongs to the current term (rule e)."""
+        """Return whether a response belongs to the current term (rule e of this module)."""
         return bool(message["term"] == self.current_term)
 
     def _record_response(self, node: Peer, number: int, now: float) -> None:
-        """Record a follower's response for the quorum check and for read barriers."""
+        """Record that a follower has responded, which confirms this replica's leadership."""
         self.last_response_time[node] = now
         progress = self._progress[node.id]
         progress.round = max(progress.round, number)
 
     def _on_success(self, node: Peer, progress: Progress, index: int, now: float) -> None:
-        """Record an acknowledgement without ever lowering an index (rule a)."""
+        """Record a follower's acknowledgement, never lowering `match_index` or `next_index`."""
         progress.confirmed(index, now)
         self._advance_match_index(node)
         next_index = self.next_index
@@ -828,10 +831,12 @@ class Engine(SyncObjAdapter):
                 self._send_ack()
 
     def _append(self, node: Peer, message: dict[str, Any]) -> bool:
-        """Write the entries of an append, without acknowledging them (rules b, d and f).
+        """Write the entries of an AppendEntries request, without acknowledging them.
+
+        Implements rules b, d and f of the module docstring.
 
         Returns:
-            False if the append was rejected or dropped.
+            False if the request was rejected or dropped.
         """
         log = self._log
         previous = message.get("prevLogIdx")
@@ -874,7 +879,9 @@ class Engine(SyncObjAdapter):
             except DiskFullError as error:
                 # Do not acknowledge. The leader resends later, and the other replicas can still
                 # commit.
-                logger.warning("entries from the leader not stored: %s", error)
+                logger.warning(
+                    "cannot store entries from the leader, which will resend them: %s", error
+                )
                 self._rejected = RejectedAppend(
                     term=message["term"],
                     session=message["session"],
@@ -891,7 +898,10 @@ class Engine(SyncObjAdapter):
         return True
 
     def _has_space_for(self, rejection: RejectedAppend) -> bool:
-        """Return whether the rejected entries now fit. Check at most once per heartbeat."""
+        """Return whether entries that were dropped on a full disk would now fit.
+
+        The disk is checked at most once per heartbeat.
+        """
         if self._time.now < rejection.next_check_at:
             return False
         rejection.next_check_at = self._next_space_check()
@@ -905,7 +915,7 @@ class Engine(SyncObjAdapter):
         return self._time.now + self._config.heartbeat_ms / 1000
 
     def _entries_to_write(self, entries: Sequence[Any]) -> Sequence[Any]:
-        """Return the entries starting at the first one that the log lacks (rule b)."""
+        """Return the given entries from the first one that the log lacks or that conflicts."""
         return entries_to_append(self._log, entries)
 
     def _truncate_log(self, index: int) -> None:
@@ -928,13 +938,13 @@ class Engine(SyncObjAdapter):
         self._log.truncate_from(index)
 
     def _mismatch_hint(self, previous: int) -> int:
-        """Return the index from which the leader should resend (rule d)."""
+        """Return the index from which the leader should resend after a log mismatch."""
         return first_conflict_index(self._log, previous, self.commit_index)
 
     def _clamped_commit(self, message: dict[str, Any]) -> int:
-        """Return the leader's commit index, limited to the matched prefix of the log (rule c).
+        """Return the leader's commit index, capped at the last entry known to match its log.
 
-        Beyond that prefix the log may hold stale entries from a deposed leader. Committing them
+        Beyond that entry the log may hold stale entries from a deposed leader. Committing them
         would apply different commands than the leader did at the same indexes.
         """
         return int(min(message["commit_index"], self._matched_index))
@@ -982,11 +992,12 @@ class Engine(SyncObjAdapter):
         self._host.send(node.id, response)
 
     def _echoed_round(self, message: dict[str, Any]) -> int:
-        """Return the heartbeat round to put in a response, or 0 for a request of an earlier term.
+        """Return the request's heartbeat number for the response, or 0 if its term is old.
 
-        A response carries the current term even if it is late, as after a snapshot installation.
-        Old releases restart their rounds at 0 with each process, so they could mistake a round from
-        an earlier term for a current one and serve a stale read.
+        The leader numbers its heartbeats ("rounds") to confirm its leadership before a read. A
+        response carries the current term even if it is late, as after a snapshot installation. Old
+        releases restart their rounds at 0 with each process, so they could mistake a round from an
+        earlier term for a current one and serve a stale read.
         """
         is_current_term = message["term"] == self.current_term
         return int(message["round"]) if is_current_term else 0
@@ -1023,7 +1034,7 @@ class Engine(SyncObjAdapter):
         return index if index >= self.no_op_index else 0  # type: ignore[operator]
 
     def _voters_outside_quorum(self) -> list[str]:
-        """Return the voters that remain when the most up-to-date ones form a majority."""
+        """Return the voters that a commit does not need: all but the most up-to-date majority."""
         if any(progress.is_full for progress in self._progress.values()):
             return []
         voters = sorted(self.voter_ids(), key=lambda voter: -self._progress[voter].acked)
@@ -1050,22 +1061,22 @@ class Engine(SyncObjAdapter):
     # --- Read and apply barriers (dissertation, section 6.4) --------------------------------------
 
     def begin_round(self) -> int:
-        """Broadcast a heartbeat and return its round number, for a read barrier."""
+        """Broadcast a numbered heartbeat to confirm leadership for a read. Return its number."""
         self._freeze_time()
         invariant(self.role == LEADER, "only a leader may broadcast")
         self._broadcast_append()
         return self._round
 
     def round_confirmed(self, number: int) -> bool:
-        """Return whether a majority has responded to the given round or a later one.
+        """Return whether a majority has responded to heartbeat `number` or a later one.
 
-        If so, no later leader had been elected when the round began.
+        If so, no later leader had been elected when that heartbeat was sent.
         """
         responses = sum(self._progress[voter].round >= number for voter in self.voter_ids())
         return self._is_majority(responses)
 
     def request_follower_apply(self, index: int) -> None:
-        """Tell the followers to apply up to a committed index now, for an apply barrier."""
+        """Tell the followers to apply up to a committed index without their batching delay."""
         if index > self._apply_barrier_index:
             self._apply_barrier_index = index
             self.begin_round()
@@ -1073,7 +1084,7 @@ class Engine(SyncObjAdapter):
     # --- Applying committed entries ---------------------------------------------------------------
 
     def apply_up_to(self, index: int) -> None:
-        """Apply deferred entries up to `index` now. Do nothing if called while applying."""
+        """Apply committed entries up to `index` now. Do nothing if called while applying."""
         while self.last_applied < index and not self._is_applying:
             before = self.last_applied
             self._apply(may_wait=False)
@@ -1081,10 +1092,10 @@ class Engine(SyncObjAdapter):
                 return  # the disk is full
 
     def _apply_soon(self) -> None:
-        """Schedule a follower to apply its committed entries.
+        """Schedule this follower to apply its committed entries.
 
-        The leader and producers wait for a follower's sync, but rarely for it to apply. Unless an
-        apply barrier is waiting, delay applying to form a larger batch.
+        The leader and producers wait for a follower's sync, but rarely for it to apply. Unless the
+        leader has requested immediate applying, delay it to form a larger batch.
         """
         if self._apply_barrier_index > self.last_applied:
             self._host.wake()
@@ -1184,7 +1195,7 @@ class Engine(SyncObjAdapter):
         return True
 
     def _pump_snapshot(self, node: Peer, *, heartbeat: bool = False) -> None:
-        """Send snapshot pieces until the follower's window is full."""
+        """Send snapshot pieces to a follower, up to `PIECES_IN_FLIGHT` unacknowledged."""
         outgoing = self._outgoing[node.id]
         now = self._time.now
         if heartbeat:
@@ -1301,7 +1312,7 @@ class Engine(SyncObjAdapter):
             if fits and not incoming.installing and zlib.crc32(data) == message["piece_crc"]:
                 incoming.writer.write(data)
         except DiskFullError as error:
-            logger.warning("snapshot not stored: %s", error)
+            logger.warning("cannot store the leader's snapshot, discarding it: %s", error)
             self._drop_incoming()
             return
         self._send_snapshot_response(node, message, position=incoming.writer.position)
@@ -1353,7 +1364,9 @@ class Engine(SyncObjAdapter):
         def done(error: DLedgerError | None) -> None:
             self._incoming = None
             if error is not None:
-                logger.warning("snapshot not installed: %s", error)
+                logger.warning(
+                    "cannot install the leader's snapshot, requesting it again: %s", error
+                )
                 self._send_snapshot_response(node, message, position=0)
                 return
             self._send_snapshot_response(node, message, position=0, first_index=first.index)
@@ -1439,7 +1452,7 @@ class Engine(SyncObjAdapter):
         try:
             self._membership.append(configuration.with_index(index, term))
         except DiskFullError as error:
-            raise ChangeRefusedError(f"the group was not changed: {error}") from error
+            raise ChangeRefusedError(f"the broker group was not changed: {error}") from error
         # Update the peers first: a removed replica must not receive this entry.
         self._members_changed()
         appended_at = self.propose(encode_entry(configuration))
@@ -1504,7 +1517,7 @@ class Engine(SyncObjAdapter):
             self._members_changed()  # the entry is gone even if saving failed
 
     def _commit_configuration(self) -> None:
-        """Mark the pending configuration as committed once the commit index reaches it."""
+        """Mark the latest configuration as committed once the commit index reaches it."""
         if not self._membership.is_settled and self._membership.settle(self.commit_index):
             self._members_changed()
 

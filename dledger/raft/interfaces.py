@@ -84,7 +84,7 @@ class LogStorage(Protocol):
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether the free space covers little more than the entries already in flight."""
+        """Whether the disk has little more space than the entries in flight will need."""
         ...
 
     def reserve(self, size_bytes: int) -> None:
@@ -121,7 +121,7 @@ class LogStorage(Protocol):
 
     @property
     def members(self) -> bytes | None:
-        """The content last passed to `save_members`, or None."""
+        """The encoded Raft membership last passed to `save_members`, or None."""
         ...
 
     def save_members(self, content: bytes) -> None:
@@ -187,7 +187,7 @@ class RaftListener(Protocol):
         ...
 
     def on_stopped_serving(self) -> None:
-        """Handle this replica ceasing to serve as leader."""
+        """Handle this replica losing its leadership. Called only after `on_serving`."""
         ...
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
@@ -271,7 +271,7 @@ class TransportReceiver(Protocol):
 
 
 class RaftTransport(Protocol):
-    """Ordered, at-most-once message delivery between the replicas of a group."""
+    """Ordered, at-most-once message delivery between the replicas of a Raft group."""
 
     async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerEndpoint]) -> None:
         """Start listening and connecting to the peers."""
@@ -343,7 +343,7 @@ class SnapshotExchange(Protocol):
 
     @property
     def catch_up_index(self) -> int:
-        """The highest index at which the state may be ahead of the log; 0 if it may not."""
+        """The index that the log must reach to catch up with an installed snapshot, or 0."""
         ...
 
     def open_newest(self) -> SnapshotReader | None:
@@ -389,7 +389,7 @@ class EngineHost(Protocol):
         ...
 
     def notify_committed(self, applied: int, ready: int) -> bool:
-        """Notify proposers of committed entries. Return whether applying may be deferred."""
+        """Notify proposers of committed entries. Return whether applying them can wait."""
         ...
 
     def apply(self, entries: Sequence[Any]) -> bool:
@@ -401,7 +401,7 @@ class EngineHost(Protocol):
         ...
 
     def members_changed(self) -> None:
-        """Handle a configuration taking effect or being committed."""
+        """Handle a Raft membership change taking effect or being committed."""
         ...
 
     def open_snapshot(self) -> SnapshotReader | None:
@@ -422,11 +422,11 @@ class EngineHost(Protocol):
         ...
 
     def wake(self) -> None:
-        """Schedule a tick as soon as possible."""
+        """Schedule a call of `Engine.tick` as soon as possible."""
         ...
 
     def wake_within(self, delay_s: float) -> None:
-        """Schedule a tick within `delay_s` seconds."""
+        """Schedule a call of `Engine.tick` within `delay_s` seconds."""
         ...
 
     def awaits_followers(self) -> bool:

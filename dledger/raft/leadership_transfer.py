@@ -15,7 +15,7 @@ from dledger.errors import CommitTimeoutError, TransferFailedError
 
 
 class TransferEngine(Protocol):
-    """The part of the engine that a transfer uses."""
+    """The Raft engine methods that a leadership transfer uses."""
 
     @property
     def current_term(self) -> int:
@@ -36,7 +36,10 @@ class TransferEngine(Protocol):
 
 
 class LeadershipTransfer:
-    """A transfer in progress. `result` resolves to the new leader's ID, or None if unknown."""
+    """A leadership transfer in progress.
+
+    `result` resolves to the new leader's ID, or to None if the new leader is unknown.
+    """
 
     def __init__(self, candidates: Sequence[str], term: int, deadline: float) -> None:
         self.result: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
@@ -57,16 +60,26 @@ class LeadershipTransfer:
         leader = engine.raft_leader_id()
         if engine.current_term > self._term and (leader is not None or now >= self._deadline):
             if leader == own_id:
-                self._fail(TransferFailedError("this replica was elected again"))
+                self._fail(
+                    TransferFailedError(
+                        "leadership transfer failed: this replica was elected again"
+                    )
+                )
             elif not self.result.done():
                 self.result.set_result(leader)
             return True
         if now >= self._deadline:
             if self._target is None:
-                text = "no follower had the whole log in time; the leader goes on"
+                text = (
+                    "leadership transfer failed: no follower caught up in time; the "
+                    "leader is unchanged"
+                )
                 self._fail(TransferFailedError(text))
             else:
-                text = f"{self._target} did not take over in time; it still may"
+                text = (
+                    f"leadership transfer timed out: {self._target} has not become leader "
+                    "yet, but still may"
+                )
                 self._fail(CommitTimeoutError(text))
             return True
         if is_settled and self._target is None:
@@ -77,8 +90,8 @@ class LeadershipTransfer:
         return False
 
     def abandon(self) -> None:
-        """Fail the transfer because this replica is stopping."""
-        self._fail(TransferFailedError("the replica stopped"))
+        """Fail the leadership transfer because this replica is stopping."""
+        self._fail(TransferFailedError("leadership transfer failed: the replica stopped"))
 
     def _fail(self, error: Exception) -> None:
         if not self.result.done():

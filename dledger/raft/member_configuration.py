@@ -87,7 +87,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return None
 
     def has(self, replica_id: str, incarnation: int) -> bool:
-        """Return whether this incarnation of a replica is a member."""
+        """Return whether the replica is a member with the given incarnation number."""
         member = self.member(replica_id)
         return member is not None and member.incarnation == incarnation
 
@@ -107,9 +107,11 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             ChangeRefusedError: The name or an address is taken, or the group is full.
         """
         if self.member(replica_id) is not None:
-            raise ChangeRefusedError(f"{replica_id} is already a replica of the group")
+            raise ChangeRefusedError(f"{replica_id} is already a replica of the broker group")
         if len(self.members) >= MEMBERS_MAX:
-            raise ChangeRefusedError(f"a group has at most {MEMBERS_MAX} replicas")
+            raise ChangeRefusedError(
+                f"cannot add a replica: a broker group has at most {MEMBERS_MAX} replicas"
+            )
         for member in self.members:
             taken = {address, raft_address} & {member.address, member.raft_address} - {""}
             if taken:
@@ -133,7 +135,9 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """
         member = self.member(replica_id)
         if member is None or member.is_voter:
-            raise ChangeRefusedError(f"{replica_id} is not a learner of the group")
+            raise ChangeRefusedError(
+                f"cannot promote: {replica_id} is not a learner of the broker group"
+            )
         return self.with_changed(msgspec.structs.replace(member, is_voter=True))
 
     def with_changed(self, changed: Member) -> Configuration:
@@ -149,12 +153,14 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """
         if self.member(replica_id) is None:
             raise ChangeRefusedError(
-                f"{replica_id} is not a replica of the group; it has "
+                f"{replica_id} is not a replica of the broker group; it has "
                 + ", ".join(member.id for member in self.members)
             )
         others = tuple(other for other in self.members if other.id != replica_id)
         if not any(other.is_voter for other in others):
-            raise ChangeRefusedError(f"{replica_id} is the only voter of the group")
+            raise ChangeRefusedError(
+                f"cannot remove {replica_id}: it is the only voter of the broker group"
+            )
         return self._with(others, self.next_incarnation)
 
     def _with(self, members: Sequence[Member], next_incarnation: int) -> Configuration:
@@ -167,7 +173,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 def bootstrap(members: Sequence[Member]) -> Configuration:
-    """Return the initial configuration of a group."""
+    """Return the initial configuration of a Raft group."""
     return Configuration(members=tuple(members))
 
 
@@ -204,7 +210,7 @@ def decode_configuration(data: Buffer) -> Configuration:
     try:
         return _decode_configuration(data)
     except msgspec.DecodeError as error:
-        raise RemoteProtocolError(f"not a configuration: {error}") from error
+        raise RemoteProtocolError(f"malformed Raft membership configuration: {error}") from error
 
 
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode

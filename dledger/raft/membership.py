@@ -57,7 +57,7 @@ class _Stored(msgspec.Struct, array_like=True, kw_only=True):
 
 
 class Membership:
-    """The committed and pending configurations of a replica, and its identity."""
+    """A replica's identity and its committed and uncommitted Raft configurations."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class Membership:
         )
 
     def _drop_unwritten(self) -> None:
-        """Drop pending configurations whose entries are not in the log."""
+        """Drop uncommitted configurations whose entries are not in the log."""
         log, stored = self._log, self._stored
         kept = [
             found
@@ -199,7 +199,7 @@ class Membership:
         self._addresses.reached(replica_id, raft_address)
 
     def moved(self) -> Member | None:
-        """Return a member that has moved, with its new addresses, or None."""
+        """Return a member that was reached at a new address, with its new addresses, or None."""
         return self._addresses.moved(self.current)
 
     def _all(self) -> Iterator[Configuration]:
@@ -270,9 +270,9 @@ class Membership:
         return True
 
     def install(self, configuration: Configuration) -> None:
-        """Durably store a snapshot's committed configuration and drop the pending ones.
+        """Durably store a snapshot's committed configuration and drop the uncommitted ones.
 
-        The pending configurations are about to be discarded with the log.
+        The uncommitted configurations are about to be discarded with the log.
 
         Raises:
             DiskFullError: Nothing has changed.
@@ -290,15 +290,16 @@ class Membership:
             raise
 
     def fence(self, reason: str) -> None:
-        """Durably record that this replica must never rejoin the group."""
+        """Durably record that this replica must never rejoin its broker group."""
         self._stored.removed = reason
         self._save()
 
     def set_feature_level(self, level: int) -> None:
-        """Record the group's feature level. Releases that do not support it are then rejected.
+        """Record the broker group's feature level. Peers that do not support it are rejected.
 
         Raises:
-            StoreError: The marker that keeps the first release from starting was not stored.
+            StoreError: The members file could not be updated. The update keeps the first release of
+                dledger, which has no feature levels, from starting on this directory.
         """
         self._level = level
         if level and self._stored.version != _WITH_LEVEL:
@@ -331,14 +332,16 @@ class Membership:
         if known is None or known.incarnation != peer.incarnation:
             if committed.index and committed.was_removed(peer.replica_id, peer.incarnation):
                 raise ReplicaRemovedError(
-                    f"replica {peer.replica_id} (incarnation {peer.incarnation}) was removed "
-                    f"from its group: to bring it back, {HOW_TO_REBUILD}"
+                    f"replica {peer.replica_id} (incarnation {peer.incarnation}) was "
+                    "removed from its broker group: to bring it back, "
+                    f"{HOW_TO_REBUILD}"
                 )
             self._admit_unconfigured(peer)
         if peer.level is not None and peer.level < self._level:
             raise PeerRefusedError(
-                f"replica {peer.replica_id} runs a program that is older than its group's entries: "
-                "install the version that the others run, or a later one"
+                f"replica {peer.replica_id} runs a dledger version that is too old "
+                "for its broker group's log: install the version that the other "
+                "replicas run, or a later one"
             )
         incarnation, directory_id = self._stored.met.get(peer.replica_id, (None, ""))
         is_met = incarnation == peer.incarnation
@@ -374,7 +377,8 @@ class Membership:
         is_later = peer.incarnation >= self.current.next_incarnation and peer.raft_address
         if not is_later or len(self._unconfigured_peers) >= MEMBERS_MAX:
             raise PeerRefusedError(
-                f"unknown replica {peer.replica_id!r} (incarnation {peer.incarnation})"
+                f"unknown replica {peer.replica_id!r} (incarnation "
+                f"{peer.incarnation}): not in this replica's Raft configuration"
             )
         self._unconfigured_peers[peer.replica_id] = Member(
             id=peer.replica_id,
@@ -443,10 +447,11 @@ def _with_configured_addresses(known: Configuration, configured: Configuration) 
     """
     if _founders(known) != _founders(configured):
         raise StoreError(
-            f"this replica's group began with {', '.join(_founders(known))}, and "
-            f"[[replicas]] now names {', '.join(_founders(configured))}: put the names "
-            "back. Use `dledger broker-group add-replica` and `remove-replica` to change a "
-            "group; offline replicas learn of the change from their peers"
+            f"this replica's broker group began with {', '.join(_founders(known))}, "
+            f"and [[replicas]] now names {', '.join(_founders(configured))}: put the "
+            "names back. Use `dledger broker-group add-replica` and `remove-replica` "
+            "to change a broker group; offline replicas learn of the change from "
+            "their peers"
         )
     endpoints = {member.id: member for member in configured.members}
     members = tuple(

@@ -28,7 +28,7 @@ _PAUSE_S = 0.5
 
 
 class ChangingEngine(Protocol):
-    """The part of the engine that membership changes use."""
+    """The Raft engine methods that membership changes use."""
 
     def configuration(self) -> Configuration:
         """Return the configuration in effect."""
@@ -56,7 +56,7 @@ class ChangingEngine(Protocol):
 
 
 class ChangingNode(Protocol):
-    """The part of the node that membership changes use."""
+    """The Raft node methods that membership changes use."""
 
     replica_id: str
 
@@ -85,7 +85,10 @@ class ChangingNode(Protocol):
 
 
 class _Round:
-    """A learner's catch-up round, which ends when it has the log as of the round's start."""
+    """One round of a learner's catch-up.
+
+    The round ends when the learner has all entries that the leader had at its start.
+    """
 
     def __init__(self, target: int, began: float) -> None:
         self.target = target
@@ -132,7 +135,7 @@ class MembershipChanges:
             The committed configuration, which contains the new replica's incarnation.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader.
+            NotLeaderError: This replica is not a leader that accepts requests.
             ChangeRefusedError: The change is invalid or not possible now. Nothing has changed.
             InvalidParameterError: The name or an address is empty or too long.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
@@ -169,14 +172,17 @@ class MembershipChanges:
         leader.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader, or lost leadership.
+            NotLeaderError: This replica is not a leader that accepts requests, or lost leadership.
             DiskFullError: Committed entries cannot be applied because the disk is full.
         """
         await self._node.read_barrier()
         return self._node.committed_configuration, self._engine.is_settled()
 
     def advance(self) -> None:
-        """Propose the next automatic change, if any. Called on every tick."""
+        """Propose promoting a caught-up learner or recording a new address, if due.
+
+        Called on every tick.
+        """
         if not self._node.is_serving:
             self._rounds.clear()
             return
@@ -213,32 +219,39 @@ class MembershipChanges:
 
         def done(_result: object, error: DLedgerError | None) -> None:
             if error is None:
-                logger.info("the group has changed: %s", description)
+                logger.info("the broker group's membership has changed: %s", description)
 
         try:
             self._check_possible()
             self._check_reachable(changed, f"as {description}")
             self._node.propose_configuration(changed, done)
         except DLedgerError as error:
-            logger.info("not possible yet: %s: %s", description, error)
+            logger.info(
+                "cannot change the broker group's membership yet, will retry: %s: %s",
+                description,
+                error,
+            )
 
     def _check_possible(self) -> None:
         if not self._node.is_serving:
             raise NotLeaderError(self._node.leader_id, self._node.term)
         if not self._engine.is_settled():
-            raise ChangeRefusedError("another change of the group is in progress; try again")
+            raise ChangeRefusedError(
+                "another membership change of the broker group is in progress; try again"
+            )
 
     def _check_reachable(self, changed: Configuration, description: str) -> None:
         """Reject a configuration in which no majority is currently connected."""
         reached = self._engine.connected_voters(changed)
         if reached < changed.majority:
             raise ChangeRefusedError(
-                f"the group would lose its majority: {description} it needs {changed.majority} of "
-                f"{len(changed.voters)} voters, and {reached} can be reached"
+                f"the broker group would lose its majority: {description} it needs "
+                f"{changed.majority} of {len(changed.voters)} voters, and {reached} "
+                "can be reached"
             )
 
     async def _propose(self, changed: Configuration, description: str) -> Configuration:
-        logger.info("changing the group: %s", description)
+        logger.info("changing the broker group's membership: %s", description)
 
         def propose(callback: ProposalCallback) -> None:
             nonlocal changed

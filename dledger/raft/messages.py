@@ -113,10 +113,14 @@ def decode_message(header: Buffer, payload: bytes) -> dict[str, Any]:
         raise RemoteProtocolError(f"unknown Raft message type {message.get('type')!r}")
     for name, type_ in fields.items():
         if type(message.get(name)) is not type_:  # exact type: a bool is not an int
-            raise RemoteProtocolError(f"Raft message {message['type']}: bad field {name}")
+            raise RemoteProtocolError(
+                f"Raft message {message['type']}: field {name} is missing or has the wrong type"
+            )
     for name, type_ in _LATER_FIELDS.get(message["type"], {}).items():
         if name in message and type(message[name]) is not type_:
-            raise RemoteProtocolError(f"Raft message {message['type']}: bad field {name}")
+            raise RemoteProtocolError(
+                f"Raft message {message['type']}: field {name} has the wrong type"
+            )
     message["payload"] = payload
     return message
 

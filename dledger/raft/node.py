@@ -108,13 +108,14 @@ class Proposals:
         self.size_bytes += proposal.size_bytes
 
     def committed(self, applied: int, ready: int) -> bool:
-        """Call `on_committed` for entries after `applied`, until one must be applied first.
+        """Call `on_committed` for the proposals after index `applied`, up to index `ready`.
 
-        Call this only in the term of the proposals. In a later term, other entries may have
-        replaced them.
+        Stop when a proposal has no such callback, or its callback requires the entry to be applied
+        immediately. Call this only in the term of the proposals. In a later term, other entries may
+        have replaced them.
 
         Returns:
-            Whether applying the entries up to `ready` may be deferred.
+            Whether applying the entries up to `ready` can wait for a larger batch.
         """
         if self.notified_index <= applied:
             self.notified_index, self._notified_bytes, self._may_wait = applied, 0, True
@@ -136,7 +137,10 @@ class Proposals:
         return self._may_wait and is_little
 
     def applied(self, entries: Sequence[Any], results: Sequence[object]) -> None:
-        """Complete the proposals at the applied indexes. A different term means rejection."""
+        """Complete the proposals whose entries were applied, each with its result.
+
+        A proposal is rejected if the entry at its index is from another term.
+        """
         waiting = self._waiting
         if not waiting:
             return
@@ -182,13 +186,16 @@ class ReadBarriers:
         return len(self._waiting)
 
     def add(self, round_: int, commit_index: int) -> asyncio.Future[None]:
-        """Return a future that completes when the round is confirmed and the index is applied."""
+        """Return a future that completes when a linearizable read is possible.
+
+        A majority must have responded to heartbeat `round_`, and `commit_index` must be applied.
+        """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((round_, commit_index, future))
         return future
 
     def release(self, is_confirmed: Callable[[int], bool], applied_index: int) -> None:
-        """Complete the barriers whose round is confirmed and whose index is applied."""
+        """Resume the reads whose heartbeat a majority confirmed and whose index is applied."""
         waiting = []
         for round_, commit_index, future in self._waiting:
             if applied_index < commit_index or not is_confirmed(round_):
@@ -198,7 +205,7 @@ class ReadBarriers:
         self._waiting = waiting
 
     def fail(self, error: DLedgerError) -> None:
-        """Fail all barriers."""
+        """Fail all waiting reads with `error`."""
         waiting, self._waiting = self._waiting, []
         for _round, _index, future in waiting:
             if not future.done():
@@ -252,7 +259,7 @@ class SnapshotHost:
         self._snapshots.install(writer, record, lambda: engine.may_install(record), installed)
 
     def wake(self) -> None:
-        """Schedule a tick as soon as possible."""
+        """Schedule a call of `Engine.tick` as soon as possible."""
         raise NotImplementedError
 
     def _fatal(self, error: BaseException) -> None:
@@ -496,7 +503,7 @@ class RaftNode(SnapshotHost):
 
     @property
     def group_level(self) -> int:
-        """The highest feature level that all members are known to support."""
+        """The highest feature level that all Raft members are known to support."""
         return min(self.levels.values(), default=self._level)
 
     @property
@@ -538,7 +545,7 @@ class RaftNode(SnapshotHost):
         If this method raises, nothing was proposed and the callback is not called.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader.
+            NotLeaderError: This replica is not a leader that accepts requests.
             FlowControlError: Too many bytes are in flight.
             ProposalRejectedError: The command is larger than `entry_bytes_max`.
             DiskFullError: There is no space in the log, or none to apply committed entries.
@@ -562,7 +569,8 @@ class RaftNode(SnapshotHost):
             )
         if self.pending_bytes + size > self._config.pending_bytes_max:
             raise FlowControlError(
-                f"raft.pending_bytes_max: {self.pending_bytes} bytes are in flight"
+                f"write rejected: {self.pending_bytes} bytes are in flight, and more "
+                "would exceed raft.pending_bytes_max; retry later"
             )
         if self._apply_error is not None:
             # The entry could be committed, but its proposer would never get a result.
@@ -595,7 +603,10 @@ class RaftNode(SnapshotHost):
         return await future
 
     def apply_deferred(self) -> None:
-        """Apply the entries that `on_committed` allowed to be deferred. See `propose`."""
+        """Apply the committed entries that the leader was holding back to form a batch.
+
+        See `on_committed` in `propose`.
+        """
         index = self._pending.notified_index
         if index > self._machine.applied_index and not self._stopped:
             try:
@@ -609,7 +620,7 @@ class RaftNode(SnapshotHost):
         Afterwards the local state includes every write acknowledged before the call.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader, or lost leadership.
+            NotLeaderError: This replica is not a leader that accepts requests, or lost leadership.
             DiskFullError: Committed entries cannot be applied because the disk is full.
         """
         # `_serving_term` is not enough: a message may have just deposed this leader. Its heartbeat
@@ -652,7 +663,7 @@ class RaftNode(SnapshotHost):
             its own ID.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader.
+            NotLeaderError: This replica is not a leader that accepts requests.
             InvalidParameterError: `target` is not a voter.
             TransferFailedError: No follower caught up, or another transfer is in progress.
             CommitTimeoutError: The follower did not take over in time, but still may.
@@ -660,16 +671,16 @@ class RaftNode(SnapshotHost):
         if self._stopped or (not self.is_serving and self._transfer is None):
             raise NotLeaderError(self.leader_id, self.term)
         if self._transfer is not None:
-            raise TransferFailedError("the leadership is already being handed over")
+            raise TransferFailedError("a leadership transfer is already in progress")
         if target == self.replica_id:
             return target
         peers = self._engine.voter_ids()
         if target is not None and target not in peers:
-            raise InvalidParameterError(f"{target} is not a voting replica of this group")
+            raise InvalidParameterError(f"{target} is not a voting replica of this broker group")
         candidates = peers if target is None else [target]
         deadline = self._clock.monotonic() + timeout_s
         transfer = self._transfer = LeadershipTransfer(candidates, self.term, deadline)
-        logger.info("handing the leadership over: term=%d target=%s", self.term, target or "any")
+        logger.info("transferring leadership: term=%d target=%s", self.term, target or "any")
         self._engine.begin_round()  # flush entries to deferred followers
         self.wake()
         return await transfer.result
@@ -685,7 +696,7 @@ class RaftNode(SnapshotHost):
         return self._transport.buffered_bytes(peer_id)
 
     def notify_committed(self, applied: int, ready: int) -> bool:
-        """Notify proposers of committed entries. Return whether applying may be deferred."""
+        """Notify proposers of committed entries. Return whether applying them can wait."""
         return (
             self.is_serving
             and self._apply_error is None
@@ -702,14 +713,16 @@ class RaftNode(SnapshotHost):
         except DiskFullError as error:
             # The entries are safe in the log. The state catches up when space is available.
             if self._apply_error is None:
-                logger.warning("cannot apply committed entries: %s", error)
+                logger.warning(
+                    "cannot apply committed entries until there is disk space: %s", error
+                )
             self._apply_error = error
             self._apply_blocked_until = self._clock.monotonic() + APPLY_RETRY_S
             self._barriers.fail(error)
             return False
         if self._apply_error is not None:
             self._apply_error = None
-            logger.info("committed entries are applied again: applied_index=%d", self.applied_index)
+            logger.info("resumed applying committed entries: applied_index=%d", self.applied_index)
         self._pending.applied(entries, results)
         return True
 
@@ -723,7 +736,10 @@ class RaftNode(SnapshotHost):
             self._transport.set_peers(self._membership.endpoints())
 
     def awaits_followers(self) -> bool:
-        """Return whether a barrier, a transfer or a promotion awaits follower responses."""
+        """Return whether anything other than a commit is waiting for follower responses.
+
+        This can be a read or apply barrier, a leadership transfer or a learner's promotion.
+        """
         return bool(
             self._barriers
             or self._apply_barriers
@@ -732,14 +748,14 @@ class RaftNode(SnapshotHost):
         )
 
     def wake(self) -> None:
-        """Schedule a tick as soon as possible."""
+        """Schedule a call of `Engine.tick` as soon as possible."""
         if self._tick_scheduled or self._stopped or self._loop is None:
             return
         self._tick_scheduled = True
         self._loop.call_soon(self._tick_if_scheduled)
 
     def wake_within(self, delay_s: float) -> None:
-        """Schedule a tick within `delay_s` seconds."""
+        """Schedule a call of `Engine.tick` within `delay_s` seconds."""
         if self._tick_scheduled or self._stopped or self._loop is None:
             return
         self._tick_at = min(self._tick_at, self._loop.time() + delay_s)
@@ -756,22 +772,30 @@ class RaftNode(SnapshotHost):
             self._levels[peer.replica_id] = peer.level
 
     def set_feature_level(self, level: int) -> None:
-        """Record the group's feature level. See `Membership.set_feature_level`."""
+        """Record the broker group's feature level. See `Membership.set_feature_level`."""
         self._membership.set_feature_level(level)
 
     def on_reached(self, replica_id: str, raft_address: str) -> None:
-        """Record the address at which a replica was reached. The leader replicates changes."""
+        """Record the address at which a replica was reached.
+
+        If the address is new, the leader writes it to the Raft configuration.
+        """
         self._membership.reached(replica_id, raft_address)
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
         """Halt permanently if a peer reports that this replica was removed or replaced."""
         if self._stopped or isinstance(error, PeerRefusedError):
             return
-        logger.critical("replica %s says: %s", peer_id, error)
+        logger.critical(
+            "stopping permanently, because replica %s rejected this replica: %s", peer_id, error
+        )
         try:
             self._membership.fence(str(error))
         except StoreError as failure:
-            logger.error("could not record the rejection on disk: %s", failure)
+            logger.error(
+                ("cannot record on disk that this replica must not rejoin its broker group: %s"),
+                failure,
+            )
         self._fatal(error)
 
     # --- Events -----------------------------------------------------------------------------
@@ -785,7 +809,9 @@ class RaftNode(SnapshotHost):
         if late_s > self._pause_min_s:
             self._expected_at += late_s
             if late_s * 1000 > self._config.election_timeout_min_ms:
-                logger.info("this process did not run for a while: seconds=%.3f", late_s)
+                logger.info(
+                    "this process was stalled; extending the Raft timeouts: seconds=%.3f", late_s
+                )
             self._engine.paused(late_s)
             self._apply_barriers.paused(late_s)
 
@@ -889,7 +915,7 @@ class RaftNode(SnapshotHost):
             self._pending.fail(error)
             self._barriers.fail(NotLeaderError(engine.raft_leader_id(), term))
             self._apply_barriers.release_all()
-            logger.info("stopped serving: term=%d", term)
+            logger.info("stopped serving as leader: term=%d", term)
             for listener in self._listeners:
                 listener.on_stopped_serving()
         leader = (engine.raft_leader_id(), term)

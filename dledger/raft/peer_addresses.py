@@ -76,7 +76,7 @@ class PeerAddresses:
         return tuple(dict.fromkeys(at for at in found if at not in ("", member.raft_address)))
 
     def moved(self, configuration: Configuration) -> Member | None:
-        """Return a member that has moved, with its new addresses, or None."""
+        """Return a member that was reached at a new address, with its new addresses, or None."""
         if configuration is self._up_to_date_configuration:
             return None
         for member in configuration.members:

@@ -1,4 +1,4 @@
-"""Log messages for the loss and recovery of a group's quorum."""
+"""Log messages for the loss and recovery of a broker group's quorum."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GRACE_PERIOD_S = 2.0  # longer than a normal leader change
 
 
 class MonitoredEngine(Protocol):
-    """The part of the engine that the monitor uses."""
+    """The Raft engine methods that `QuorumMonitor` uses."""
 
     def has_leader(self) -> bool:
         """Return whether this replica leads or has recently heard from a leader."""
@@ -33,7 +33,7 @@ class MonitoredEngine(Protocol):
 
 
 class QuorumMonitor:
-    """A monitor that logs once when the group stays leaderless, and again when it recovers."""
+    """A monitor that logs once when a broker group stays leaderless, and once on recovery."""
 
     def __init__(self, engine: MonitoredEngine) -> None:
         self._engine = engine
@@ -46,7 +46,7 @@ class QuorumMonitor:
             if self._has_warned and self._since is not None:
                 leader, gone_s = self._engine.raft_leader_id(), now - self._since
                 logger.info(
-                    "the group has a majority again after %.1f s: leader=%s", gone_s, leader
+                    "the broker group has a majority again after %.1f s: leader=%s", gone_s, leader
                 )
             self._since, self._has_warned = None, False
         elif self._since is None:
@@ -56,8 +56,10 @@ class QuorumMonitor:
             configuration = self._engine.configuration()
             unreached = self._engine.unreachable_voters(configuration)
             logger.warning(
-                "the group has no majority, nothing can be stored: no leader for %.1f s, "
-                "%d of %d voters can be reached, %d are needed%s",
+                (
+                    "the broker group has no majority, nothing can be stored: no leader "
+                    "for %.1f s, %d of %d voters can be reached, %d are needed%s"
+                ),
                 now - self._since,
                 len(configuration.voters) - len(unreached),
                 len(configuration.voters),

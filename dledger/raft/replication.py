@@ -55,13 +55,13 @@ class DeferredFollowers:
             self.release(index, now)
 
     def release(self, last_index: int, now: float) -> None:
-        """Allow all entries up to `last_index` to be sent to the deferred followers."""
+        """Allow entries up to `last_index` to be sent to the followers outside the quorum."""
         self._released = last_index
         self._release_at = now + self._delay_s
         self._deferred_bytes = 0
 
     def dismiss(self) -> None:
-        """Stop deferring until the followers are selected again."""
+        """Send entries to all followers without delay, until `review` selects some again."""
         self._names = ()
 
     def deadline(self) -> float:
@@ -69,7 +69,10 @@ class DeferredFollowers:
         return self._uncommitted[0][1] if self._names and self._uncommitted else float("inf")
 
     def review(self, commit_index: int, now: float) -> bool:
-        """Reselect the deferred followers after a commit or timeout. Return True on a change."""
+        """Choose which followers receive entries late, after a commit or a timeout.
+
+        Return whether the selection has changed.
+        """
         uncommitted, names = self._uncommitted, self._names
         if not uncommitted:
             return False
@@ -132,7 +135,7 @@ class Progress:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
 
     def restart(self, now: float) -> None:
-        """Start a new session, forgetting the appends in flight: they are lost or will fail."""
+        """Forget the appends in flight, which are lost or will fail, and increment `session`."""
         self.session += 1
         self.in_flight.clear()
         self.in_flight_bytes = 0
@@ -206,7 +209,10 @@ class RejectedAppend:
     next_check_at: float
 
     def covers(self, message: Mapping[str, Any]) -> bool:
-        """Return whether an append is of the same session, and so will be resent with this one."""
+        """Return whether the leader will resend `message` along with the dropped append.
+
+        That is the case if both have the same term and `Progress.session`.
+        """
         return (self.term, self.session) == (message["term"], message["session"])
 
 
@@ -226,7 +232,11 @@ class OutgoingSnapshot:
         self.last_progress = now
 
     def next_piece(self) -> int | None:
-        """Return the next piece's position, the size if the end is due, or None to wait."""
+        """Return the byte position of the next snapshot piece to send, or None to wait.
+
+        Once the follower has acknowledged all pieces, return the snapshot's size, which means that
+        `snapshot_end` is due.
+        """
         size = self.reader.size_bytes
         if self.sent < size:
             in_flight = self.sent - self.confirmed
@@ -234,7 +244,7 @@ class OutgoingSnapshot:
         return size if self.confirmed == size and self.sent == size else None
 
     def advanced(self, position: int, now: float) -> None:
-        """Record the follower's position. A lower position means that it has started over."""
+        """Record how many snapshot bytes the follower has. A decrease means it started over."""
         if position != self.confirmed:
             self.last_progress = now
         if position < self.confirmed or position > self.sent:

@@ -92,14 +92,16 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:
-        """Raise ProtocolError unless the version, cluster, group and receiver match."""
+        """Raise ProtocolError unless the version, cluster, broker group and receiver match."""
         for name, found, expected in (
             ("version", self.version, HELLO_VERSION),
             ("cluster", self.cluster, cluster),
             ("group", self.group, group),
         ):
             if found != expected:
-                raise ProtocolError(f"hello with {name} {found!r}, expected {expected!r}")
+                raise ProtocolError(
+                    f"the peer's Raft hello has {name} {found!r}, expected {expected!r}"
+                )
         if self.receiver != receiver:
             raise ProtocolError(
                 f"{self.sender} expects replica {self.receiver} here, but this is {receiver}: "
@@ -116,7 +118,7 @@ def decode_hello(payload: bytes) -> Hello:
     try:
         return _decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ProtocolError(f"not a hello: {error}") from error
+        raise ProtocolError(f"malformed Raft hello: {error}") from error
 
 
 _decode = msgspec.msgpack.Decoder(Hello).decode
@@ -390,7 +392,10 @@ class TcpTransport:
             # The CA may also sign client certificates, so require one for the sender's Raft host.
             endpoint = split_address(hello.raft_address)
             if endpoint is None or not matches_host(certificate, endpoint[0]):
-                text = f"{hello.sender} shows no certificate for {hello.raft_address}, its address"
+                text = (
+                    f"{hello.sender} shows no certificate for {hello.raft_address}, its "
+                    "Raft address"
+                )
                 raise ProtocolError(text)
         self._require_receiver().admit(hello.identity())
         own = self._require_receiver().identity
@@ -438,7 +443,7 @@ class TcpTransport:
             timer.cancel()
 
     def replace(self, peer_id: str, incoming: _Incoming) -> None:
-        """Make this the peer's incoming connection, and close the previous one."""
+        """Make `incoming` the peer's incoming connection, and close the previous one."""
         self._cancel_hello_timeout(incoming)
         older = self._incoming.get(peer_id)
         self._incoming[peer_id] = incoming
@@ -516,7 +521,9 @@ class _Outgoing(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         # A FIN or RST from the peer suggests that its process died. A local timeout does not.
         if not self.accepted.done():
-            closed = ConnectionResetError("closed before the hello was answered")
+            closed = ConnectionResetError(
+                "the peer closed the connection before responding to the Raft hello"
+            )
             self.accepted.set_exception(exc if isinstance(exc, HandshakeError) else closed)
         if not self.lost.done():
             timed_out = isinstance(exc, TimeoutError)
@@ -578,7 +585,7 @@ class _Incoming(asyncio.Protocol):
             return b""
         size = int.from_bytes(self._hello[:4], "big")
         if size > HELLO_BYTES_MAX:
-            raise ProtocolError(f"hello of {size} bytes")
+            raise ProtocolError(f"the Raft hello has {size} bytes; the limit is {HELLO_BYTES_MAX}")
         if len(self._hello) < 4 + size:
             return b""
         certificate = self._transport.get_extra_info("peercert")

@@ -106,7 +106,7 @@ class LogHealth:
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
-        """Translate the errors of an atomic file replacement in the block."""
+        """Convert errors of an atomic file replacement in the `with` block to store errors."""
         try:
             yield
         except DiskFailureError as error:
@@ -488,7 +488,7 @@ class CommitLog:
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether the remaining space covers little more than the entries in flight.
+        """Whether the disk has little more space than the entries in flight will need.
 
         Raises:
             DiskFailureError: The log has failed.
@@ -647,7 +647,7 @@ class CommitLog:
         self._offset_end = found.segments[-1].end
         self._last_index, self._last_term = found.last_index, found.last_term
         self._group.restart(self._last_index, self._offset_end)
-        logger.info("log replaced %s", self)
+        logger.info("replaced the whole log to install a snapshot: %s", self)
 
     def segments(self) -> list[SegmentRange]:
         """Return the ranges of all segments except the active one, oldest first."""
@@ -756,7 +756,7 @@ class CommitLog:
 
     @property
     def members(self) -> bytes | None:
-        """The content last passed to `save_members`, or None."""
+        """The encoded Raft membership last passed to `save_members`, or None."""
         return self._members
 
     def save_members(self, content: bytes) -> None:

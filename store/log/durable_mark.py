@@ -40,7 +40,7 @@ _SLOT_DISTANCE = 4096
 
 
 def encode_slot(sequence: int, offset: int) -> bytes:
-    """Encode one slot."""
+    """Encode one of the two slots in which the mark file stores the log's synced offset."""
     checked = _CHECKED.pack(sequence, offset)
     return _SLOT.pack(_MAGIC, zlib.crc32(checked), sequence, offset)
 
@@ -56,7 +56,7 @@ def decode_slot(data: bytes) -> tuple[int, int] | None:
 
 
 class DurableMark:
-    """The open durable mark file.
+    """The open file that records the physical offset up to which the log is synced.
 
     Concurrency: the sync worker calls `raise_to` and `sync`. The event loop may use the mark only
     while the worker is idle.
@@ -89,7 +89,7 @@ class DurableMark:
 
     @classmethod
     def peek(cls, fs: FileSystem, directory: Path) -> int | None:
-        """Read the marked offset without keeping the file open. Return None if it has none."""
+        """Return the synced offset from the mark file, or None. Do not keep the file open."""
         if FILE_NAME not in fs.list_directory(directory):
             return None
         file = fs.open(directory / FILE_NAME)
@@ -100,7 +100,10 @@ class DurableMark:
         return None if found is None else found[1]
 
     def raise_to(self, offset: int) -> None:
-        """Advance the mark. Durable after `sync`; a lost update only leaves the mark too low."""
+        """Record that the log is synced up to `offset`.
+
+        Durable after `sync`. A lost update only leaves the recorded offset too low.
+        """
         if self.offset is not None and offset <= self.offset:
             return
         self._write(offset)
@@ -108,7 +111,7 @@ class DurableMark:
         self.is_dirty = True
 
     def lower_to(self, offset: int) -> None:
-        """Set the mark to `offset` in both slots and sync it."""
+        """Lower the recorded synced offset, in both slots of the file, and sync the file."""
         # Overwrite both slots. If one kept the old, higher offset, a later torn write to the other
         # would bring that offset back, and recovery would report corruption.
         self._write(offset)
@@ -117,7 +120,7 @@ class DurableMark:
         self.sync()
 
     def sync(self) -> None:
-        """Make the mark durable."""
+        """Sync the file, which makes the recorded offset durable."""
         self._fs.sync(self._file)
         self.is_dirty = False
 

@@ -37,7 +37,7 @@ class SyncWork(Protocol):
 
 
 class SyncSource(Protocol):
-    """The supplier of a worker's work and the receiver of its results."""
+    """The supplier of a `SyncWorker`'s disk work and the receiver of its results."""
 
     def take_work(self) -> SyncWork | None:
         """Remove and return the pending work, or None. Called on the worker's thread."""
@@ -53,10 +53,10 @@ class SyncSource(Protocol):
 
 
 class SyncWorker(Protocol):
-    """An executor for the work of one `SyncSource`."""
+    """An executor that runs the blocking disk syncs requested by one `SyncSource`."""
 
     def start(self, source: SyncSource) -> None:
-        """Attach the source. Called once."""
+        """Set the `SyncSource` from which this worker takes its work. Called once."""
         ...
 
     def wake(self, delay_s: float = 0.0) -> None:
@@ -109,7 +109,7 @@ class ThreadSyncWorker:
         self._error: DLedgerError | None = None
 
     def start(self, source: SyncSource) -> None:
-        """Attach the source. The thread starts at the first `wake`."""
+        """Set the `SyncSource` that supplies the work. The thread starts at the first `wake`."""
         self._source = source
 
     def wake(self, delay_s: float = 0.0) -> None:
@@ -216,7 +216,7 @@ class ManualSyncWorker:
         self._posted: deque[Callable[[], None]] = deque()
 
     def start(self, source: SyncSource) -> None:
-        """Attach the source."""
+        """Set the `SyncSource` from which this worker takes its work."""
         self._source = source
 
     def wake(self, delay_s: float = 0.0) -> None:
@@ -240,7 +240,7 @@ class ManualSyncWorker:
             self._posted.popleft()()
 
     def run_idle(self) -> None:
-        """Run the source's idle hook."""
+        """Call `SyncSource.idle`, as a worker thread does after a quiet period."""
         if self._source is not None:
             self._source.idle()
 
@@ -249,7 +249,7 @@ class ManualSyncWorker:
         return None
 
     def stop(self) -> None:
-        """Detach the source and discard the queued callbacks."""
+        """Forget the `SyncSource` and discard the queued callbacks."""
         self._source = None
         self._posted.clear()
 
@@ -267,7 +267,10 @@ class InlineSyncWorker(ManualSyncWorker):
 
 
 class Seal:
-    """The pending finalization of a full segment. Owns the segment's file descriptor."""
+    """The work that remains when a segment is full: trim, sync, index and close its file.
+
+    Owns the segment's file descriptor.
+    """
 
     def __init__(self, fs: FileSystem, segment: Segment, file: int) -> None:
         self.segment = segment
@@ -308,7 +311,10 @@ class SyncBatch:
         self._group = group
 
     def run(self) -> None:
-        """Sync the full segments, the directory and the active segment, then raise the mark."""
+        """Sync the full segments, the directory and the active segment, in that order.
+
+        Then record the synced offset in the durable mark file.
+        """
         # Invariant: a segment is sealed before the mark passes its end. Recovery relies on this to
         # skip the segments below the mark.
         for seal in self.seals:
@@ -379,7 +385,7 @@ class GroupCommit:
         self._on_failure.append(callback)
 
     def add_seal(self, seal: Seal) -> None:
-        """Queue a full segment to be sealed by the next sync."""
+        """Queue a full segment to be trimmed, synced and closed by the next sync."""
         with self._lock:
             if self._pending_batch.file == seal.file:
                 self._pending_batch.file = None  # the seal syncs and closes this descriptor
@@ -428,7 +434,10 @@ class GroupCommit:
         self._announce_soon()
 
     def restart(self, index: int, offset: int) -> None:
-        """Start a new epoch after a truncation or reset, with the log synced to its new end."""
+        """Reset the indexes after the log was truncated or replaced, and synced to its end.
+
+        The results of earlier syncs are ignored from now on.
+        """
         self._epoch += 1
         self.synced_index, self.synced_offset = index, offset
         self.durable_index = index
@@ -441,7 +450,7 @@ class GroupCommit:
             return
         self.failure = error
         # Not CRITICAL: the subscriber that stops the process logs at that level.
-        logger.error("log failed error=%s", error)
+        logger.error("the log has failed and accepts no more writes: error=%s", error)
         for callback in self._on_failure:
             callback(error)
 
@@ -456,7 +465,7 @@ class GroupCommit:
         self._on_failure.clear()
 
     def work_done(self, work: SyncWork, error: DLedgerError | None) -> None:
-        """Apply the result of a batch."""
+        """Handle a finished sync: advance the indexes, or fail the log on an error."""
         if error is not None:
             self.fail(_as_failure(error))
             return
@@ -512,7 +521,7 @@ class GroupCommit:
             return batch
 
     def run_sync(self, batch: SyncBatch) -> None:
-        """Sync the directory and the active segment, then raise the durable mark."""
+        """Sync the directory and the active segment, then record the synced offset."""
         started = self._clock.monotonic()
         # Records in a new segment are durable only once its directory entry is.
         if batch.is_directory_dirty or batch.seals:
@@ -532,7 +541,7 @@ class GroupCommit:
             self._mark_synced_at = ended
 
     def idle(self) -> None:
-        """Sync the durable mark once writes have paused."""
+        """Sync the file that records the log's synced offset, once writes have paused."""
         if not self._mark.is_dirty:
             return
         # A failure is not fatal: an unsynced mark can only be too low.

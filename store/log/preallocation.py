@@ -26,7 +26,7 @@ PAGE_BYTES = 4096
 
 
 def margin_bytes(config: StoreConfig) -> int:
-    """Return the space reserved for tiny records at the end of each segment."""
+    """Return the bytes reserved at the end of each segment for new leaders' no-op entries."""
     return min(_MARGIN_BYTES, config.segment_bytes // 8)
 
 
@@ -50,8 +50,8 @@ def choose_capacity(fs: FileSystem, directory: Path, config: StoreConfig, needed
     shrunk = free // PAGE_BYTES * PAGE_BYTES
     if shrunk < max(needed, min(config.segment_bytes, _SHRUNK_SEGMENT_BYTES_MIN)):
         raise DiskFullError(
-            f"{max(free, 0)} usable bytes left for {directory}, {needed} needed; "
-            "writes resume when there is space"
+            f"the disk is full: {max(free, 0)} usable bytes left for {directory}, "
+            f"{needed} needed; writes resume when there is space"
         )
     return shrunk
 

@@ -102,7 +102,7 @@ class LogReader:
         return self._segments[position]
 
     def mark_recently_used(self, segment: Segment) -> None:
-        """Mark a segment as most recently used and unmap segments beyond the limit."""
+        """Mark a segment as most recently used, and unmap the oldest if too many are mapped."""
         mapped = self._mapped
         if segment is self._segments[-1] or (mapped and mapped[-1] is segment):
             return

@@ -79,7 +79,7 @@ class ScanStop(Enum):
 
     @property
     def corruption(self) -> Corruption:
-        """The corruption to report if a valid record was expected at this position."""
+        """The kind of corruption to report if the scan should have found a valid record."""
         return _CORRUPTIONS[self]
 
 
@@ -114,17 +114,27 @@ def decode_records(data: memoryview, record_bytes_max: int) -> list[LogEntry]:
     offset_next = index_next = term_last = -1
     while position < end:
         if position + HEADER_BYTES > end:
-            raise RemoteProtocolError(f"record header cut short at byte {position} of {end}")
+            raise RemoteProtocolError(
+                f"received records end inside a header, at byte {position} of {end}"
+            )
         magic, checksum, body_bytes, flags, offset, index, term = HEADER.unpack_from(data, position)
         stop = position + HEADER_BYTES + body_bytes
         if magic != MAGIC or flags:
-            raise RemoteProtocolError(f"not a record at byte {position}: magic {magic:#x}")
+            raise RemoteProtocolError(
+                f"received data has no valid record header at byte {position}: magic {magic:#x}"
+            )
         if stop - position > record_bytes_max or stop > end:
-            raise RemoteProtocolError(f"record of {body_bytes} body bytes at {position} of {end}")
+            raise RemoteProtocolError(
+                f"received record at byte {position} of {end} is incomplete or too large: "
+                f"its body has {body_bytes} bytes"
+            )
         if crc32(data[position + CHECKSUM_FROM : stop]) != checksum:
             raise RemoteProtocolError(f"record {index} fails its checksum")
         if offset_next >= 0 and (offset != offset_next or index != index_next or term < term_last):
-            raise RemoteProtocolError(f"record {index} of term {term} does not follow {index_next}")
+            raise RemoteProtocolError(
+                f"received record {index} of term {term} does not follow the previous "
+                f"record in index, offset or term; expected index {index_next}"
+            )
         entries.append(
             LogEntry(index, term, data[position + HEADER_BYTES : stop], data[position:stop])
         )
@@ -177,7 +187,9 @@ class StoredEntries(Sequence[LogEntry]):
 
 
 def checked_starts(view: memoryview, physical_offset: int, index: int) -> list[int]:
-    """Return the start of each leading valid record, followed by the end of the last.
+    """Return the start positions of the records before the first invalid one.
+
+    The end of the last valid record is appended to the result.
 
     Args:
         view: Complete, consecutive records.

@@ -49,7 +49,10 @@ Progress = Callable[[int, int], None]  # bytes scanned, total bytes
 
 @dataclass(slots=True)
 class ScanResult:
-    """The result of a log scan. `cut_at` is the offset of a torn tail, or None."""
+    """The result of a log scan.
+
+    `cut_at` is the offset of a partly written (torn) tail that must be truncated, or None.
+    """
 
     segments: list[Segment] = field(default_factory=list)
     scanned_from: int = 0  # index in `segments` of the first fully scanned segment
@@ -375,7 +378,7 @@ def _accept_sealed(fs: FileSystem, segment: Segment, end: int) -> None:
 
 
 def _seal(fs: FileSystem, segment: Segment) -> None:
-    """Finish sealing a segment after a crash interrupted the seal."""
+    """Finish trimming, syncing and indexing a full segment after a crash."""
     file = fs.open(segment.path)
     try:
         fs.truncate(file, segment.length)

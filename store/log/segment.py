@@ -189,7 +189,10 @@ class Segment:
         return self.first_index + bisect_right(self.positions(), physical_offset - self.base) - 1
 
     def last_within(self, index: int, bytes_max: int) -> int:
-        """Return the last index that fits in `bytes_max` from `index`, at least `index`."""
+        """Return the index of the last record that fits in `bytes_max`, counting from `index`.
+
+        The record at `index` is always included.
+        """
         positions = self.positions()
         position = index - self.first_index
         limit = positions[position] + bytes_max

@@ -30,11 +30,11 @@ class TailCache:
 
     @property
     def size_bytes(self) -> int:
-        """The memory use that counts toward the limit."""
+        """The memory use that counts toward the cache's size limit."""
         return self._bytes
 
     def add(self, entry: LogEntry, physical_offset: int) -> None:
-        """Append the next entry and evict the oldest entries while over the limit."""
+        """Append the next entry, and evict the oldest entries while the cache is too large."""
         if self._head == len(self._entries):
             self.clear()
             self.first_index = entry.index

@@ -96,7 +96,13 @@ def recover_vote(fs: FileSystem, directory: Path, stored: Vote | None, last_term
         return stored
     vote = Vote(last_term, None)
     if last_term:
-        logger.warning("vote file missing or too old, term taken from the log term=%d", last_term)
+        logger.warning(
+            (
+                "the vote file is missing or older than the log; rewriting it with the log's "
+                "last term: term=%d"
+            ),
+            last_term,
+        )
         save_vote(fs, directory, vote)
     return vote
 

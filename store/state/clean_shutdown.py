@@ -33,7 +33,10 @@ _MARK_BYTES_MAX = 4096
 
 
 class CleanMark(NamedTuple):
-    """The page cache that last held the environment, and whether it was synced and closed."""
+    """A record of whether the LMDB files can be trusted at the next start.
+
+    It names the page cache that last held them, and says whether they were synced and closed.
+    """
 
     cache_id: str
     clean: bool
@@ -72,13 +75,13 @@ def page_cache_id(directory: Path) -> str:
 
 
 def encode_mark(mark: CleanMark) -> bytes:
-    """Encode the mark."""
+    """Encode a `CleanMark` as the text of its file."""
     text = f"{_HEAD}\nboot_id {mark.cache_id}\nclean {int(mark.clean)}\n".encode()
     return text + b"crc %08x\n" % zlib.crc32(text)
 
 
 def decode_mark(data: bytes) -> CleanMark | None:
-    """Decode a mark, or return None if `data` is invalid."""
+    """Decode a `CleanMark`, or return None if `data` is invalid."""
     text, separator, crc = data.rpartition(b"crc ")
     if not separator or crc != b"%08x\n" % zlib.crc32(text):
         return None
@@ -89,7 +92,7 @@ def decode_mark(data: bytes) -> CleanMark | None:
 
 
 def read_mark(path: Path) -> CleanMark | None:
-    """Read the mark, or return None if the file is missing or damaged."""
+    """Read the clean-shutdown marker file, or return None if it is missing or damaged."""
     try:
         with path.open("rb") as file:
             return decode_mark(file.read(_MARK_BYTES_MAX))
@@ -98,7 +101,7 @@ def read_mark(path: Path) -> CleanMark | None:
 
 
 def write_mark(path: Path, mark: CleanMark) -> None:
-    """Overwrite the mark in place, which also works on a full disk.
+    """Overwrite the clean-shutdown marker file in place, which also works on a full disk.
 
     Durability: synced on return. A crash leaves the old mark, the new mark, or a damaged mark,
     which is not trusted.

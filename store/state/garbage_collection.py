@@ -86,7 +86,7 @@ def delete_prefix(cursor: ReadCursor, prefix: bytes, count_max: int | None) -> i
 def _remove_garbage(
     transaction: WriteTransaction, databases: Databases, left: tuple[int, ...]
 ) -> tuple[int, ...]:
-    """Delete rows of deleted topics. Return the ids of the topics that are not finished."""
+    """Delete some rows of deleted topics. Return the ids of topics that still have rows."""
     budget = GARBAGE_REMOVED_MAX
     while left and budget > 0:
         topic = keys.TOPIC_ID.pack(left[0])
@@ -104,7 +104,10 @@ def _remove_trimmed(
     left: tuple[Queue, ...],
     bounds_of: Callable[[Queue], tuple[int, int]],
 ) -> tuple[Queue, ...]:
-    """Delete chunks below each queue's minimum. Return the queues that are not finished."""
+    """Delete some ConsumeQueue rows below each queue's minimum offset.
+
+    Return the queues that still have such rows.
+    """
     budget = GARBAGE_REMOVED_MAX
     while left and budget > 0:
         queue = left[0]

@@ -60,7 +60,7 @@ _READ_ONLY: Final = re.compile(r"([0-9a-f]+)-([0-9a-f]+) r--s \S+ \S+ [1-9][0-9]
 
 
 class MappedPages:
-    """A limiter for the resident pages of a shared, read-only mapping that a library owns.
+    """A limiter for the memory (RSS) that LMDB's read-only file mapping keeps resident.
 
     Does nothing without Linux's `/proc`. Use it only on the thread that may remap the file.
     """
@@ -88,7 +88,7 @@ class MappedPages:
             self.release_if_needed()
 
     def release_if_needed(self) -> None:
-        """Release the pages if the resident size exceeds the threshold."""
+        """Release the mapped pages if resident memory has grown by `release_after_bytes`."""
         resident = resident_file_bytes()
         if resident is not None and resident > self._release_at:
             self._release()
@@ -129,7 +129,10 @@ _ABORT_TIMEOUT_S = 5.0
 
 
 class CopyAbortedError(DiskFullError):
-    """The copy was aborted because writes used up the map's headroom. The next gets more."""
+    """A copy of the state was aborted because concurrent writes filled LMDB's memory map.
+
+    The next copy starts with more free space in the map.
+    """
 
 
 class StateCopy:
@@ -188,7 +191,9 @@ class StateCopy:
 
     def _check(self) -> None:
         if self._is_aborted:
-            raise CopyAbortedError("too much was applied while the state was copied")
+            raise CopyAbortedError(
+                "the copy of the state was aborted: concurrent writes filled LMDB's memory map"
+            )
 
 
 ReadTransaction: TypeAlias = "lmdb.Transaction[bytes]"
@@ -264,7 +269,7 @@ class LmdbEnvironment:
         self._begin()
 
     def _begin(self) -> None:
-        """Open the files that are currently in the directory."""
+        """Open the LMDB files that are currently in the state directory."""
         path, database_names = self._path, self._database_names
         data_file = path / DATA_FILE
         existing_bytes = data_file.stat().st_size if data_file.exists() else 0
@@ -294,12 +299,12 @@ class LmdbEnvironment:
         return self._map_bytes
 
     def replace_file(self, exchange: Callable[[], None]) -> None:
-        """Close the environment, call `exchange` to swap the data file, and reopen it.
+        """Close the environment, call `exchange` to replace its data file, and reopen it.
 
-        Existing references to this object then see the new content.
+        This object stays valid and then reads from the new file.
 
         Raises:
-            UnusableStateError: The new file is not an LMDB environment, which stays closed.
+            UnusableStateError: The new file is not a valid LMDB file. The environment stays closed.
         """
         self._check_open()
         invariant(self._copy is None, "cannot replace the state during a copy")
@@ -422,12 +427,16 @@ class LmdbEnvironment:
             size = min(size * 2, self._map_bytes_max)
         if size < bytes_min:
             raise DiskFullError(
-                f"{self._path} has reached its limit of {self._map_bytes_max} bytes; raise it"
+                f"the LMDB state in {self._path} has reached its size limit of "
+                f"{self._map_bytes_max} bytes; raise the limit"
             )
         if self._copy is not None:
             self._copy_headroom_bytes *= 2
             if not self._copy.abort():
-                raise DiskFullError(f"the map of {self._path} cannot grow while it is copied")
+                raise DiskFullError(
+                    f"the LMDB memory map of {self._path} is full and cannot grow while "
+                    "the state is being copied"
+                )
         try:
             self._env.set_mapsize(size)
         except lmdb.Error as exc:

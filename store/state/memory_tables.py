@@ -29,7 +29,7 @@ class Sweep(NamedTuple):
     key: bytes = b""
 
     def towards(self, retained_offset: int) -> Sweep:
-        """Return the current pass, or start a new pass if retention has advanced."""
+        """Return the cleanup pass in progress, or start one if retention has advanced."""
         if self.goal or self.done >= retained_offset:
             return self
         return Sweep(done=self.done, goal=retained_offset)

@@ -92,7 +92,7 @@ class RecordedBatch(NamedTuple):
 
 
 class DuplicateStatus(Enum):
-    """The status of a send that matches no recorded request."""
+    """The result of the duplicate check for a send that matches no recorded request."""
 
     NO = "newer than all that is stored"
     TOO_OLD = "older than the newest stored, and not remembered"

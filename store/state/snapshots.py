@@ -107,7 +107,10 @@ class Snapshots:
                     # Read the index from the copy itself: entries were applied while it was made.
                     index, term = _applied(new)
                 except UnusableStateError as error:
-                    raise DiskFailureError(f"the copy is not readable: {error}") from error
+                    raise DiskFailureError(
+                        "cannot create a snapshot: the new copy of the state is not "
+                        f"readable: {error}"
+                    ) from error
                 info = SnapshotInfo(VERSION, index, term, size, crc)
                 write_file(new / MANIFEST, encode_manifest(info))
                 sync_directory(new)
@@ -162,7 +165,10 @@ class Snapshots:
         return info
 
     def received(self, applied_index: int) -> tuple[SnapshotInfo, Path] | None:
-        """Return a validated received copy and its path, before or after `use`, or None."""
+        """Return the manifest and data file of a snapshot received from the leader, or None.
+
+        The snapshot is found whether or not `use` has published it yet.
+        """
         for directory in (self.incoming, self._directory_of(applied_index)):
             info = _load(directory)
             if info is not None and info.applied_index == applied_index:
@@ -188,17 +194,23 @@ class Snapshots:
                 shutil.rmtree(self.directory / name, ignore_errors=True)
 
     def drop_received(self) -> None:
-        """Delete a received copy that was not installed."""
+        """Delete a snapshot that was received from the leader but not installed."""
         shutil.rmtree(self.incoming, ignore_errors=True)
 
     # --- validating and restoring -----------------------------------------------------------
 
     def keep_only(self, belongs: Callable[[SnapshotInfo], bool]) -> None:
-        """Delete snapshots that are unreadable or do not belong to this replica's log."""
+        """Delete the snapshots that are unreadable or for which `belongs` returns False."""
         for name in self._names():
             info = _load(self.directory / name)
             if info is None or not belongs(info):
-                logger.warning("snapshot removed, it does not belong to the log: name=%s", name)
+                logger.warning(
+                    (
+                        "snapshot removed, it is unreadable or does not match the entries in "
+                        "the log: name=%s"
+                    ),
+                    name,
+                )
                 self._remove(name)
 
     def verify(self, applied_index: int) -> bool:

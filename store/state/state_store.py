@@ -232,7 +232,10 @@ class StateStore:
             if store.applied_index >= applied_min:
                 return store
             store.close(clean=False)
-            reason = f"only {store.applied_index} entries applied, {applied_min} are needed"
+            reason = (
+                f"the state has applied entries only up to index {store.applied_index}, "
+                f"but must have reached {applied_min}"
+            )
         except UnusableStateError as exc:
             reason = str(exc)
         with store_errors(path):
@@ -603,7 +606,9 @@ def _check_format(environment: LmdbEnvironment) -> None:
 
         environment.write(put_format, bytes_estimate=0)
     elif value != expected:
-        raise UnusableStateError(f"state format {value.hex()}, expected {expected.hex()}")
+        raise UnusableStateError(
+            f"the LMDB state has format version {value.hex()}, expected {expected.hex()}"
+        )
 
 
 def _load_tables(environment: LmdbEnvironment) -> StateTables:

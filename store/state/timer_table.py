@@ -31,7 +31,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Timer(NamedTuple):
-    """A pending delayed message.
+    """A delayed message that has not been delivered yet.
 
     Attributes:
         key: The packed delivery time and physical offset, which identify the timer in commands.
@@ -115,12 +115,12 @@ class TimerReader:
         self._environment = environment
 
     def count(self) -> int:
-        """Return the number of pending timers, in constant time."""
+        """Return the number of undelivered delayed messages, in constant time."""
         with self._environment.read() as transaction:
             return int(transaction.stat(self._environment.databases[TIMERS])["entries"])
 
     def used_bytes(self) -> int:
-        """Return the disk space that pending timers use, in constant time."""
+        """Return the disk space that undelivered delayed messages use, in constant time."""
         with self._environment.read() as transaction:
             total = 0
             for name in DATABASE_NAMES:
@@ -130,7 +130,7 @@ class TimerReader:
         return total
 
     def exists(self, key: bytes) -> bool:
-        """Return whether a timer is pending."""
+        """Return whether the delayed message with the given timer key is still undelivered."""
         return _get(self._environment, key) is not None
 
     def next_due_ms(self, skip: Collection[bytes] = ()) -> int | None:
@@ -177,7 +177,7 @@ class TimerReader:
         return timers
 
     def find(self, unique_key: bytes) -> list[Timer]:
-        """Return up to 64 pending timers for a message's unique key.
+        """Return up to 64 undelivered delayed messages with the given unique key.
 
         The key is matched by hash, so the caller must check the messages.
         """

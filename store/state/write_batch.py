@@ -353,20 +353,20 @@ class WriteBatch:
 
     @property
     def digest(self) -> bytes:
-        """The running digest of all applied entries."""
+        """The running hash of all applied entries, used to compare replicas."""
         return self._tables.digest
 
     def set_digest(self, digest: bytes) -> None:
-        """Set the running digest."""
+        """Set the running hash of all applied entries."""
         self._tables.digest = digest
 
     def checkpoint(self, index: int) -> None:
-        """Save the current digest as the checkpoint for log entry `index`."""
+        """Remember the current hash of the applied entries as the hash at log `index`."""
         kept = self._tables.checkpoints[1 - keys.CHECKPOINTS_KEPT :]
         self._tables.checkpoints = (*kept, (index, self._tables.digest))
 
     def digest_at(self, index: int) -> bytes | None:
-        """Return the checkpointed digest for log entry `index`, or None."""
+        """Return the hash that `checkpoint` saved for log entry `index`, or None."""
         return dict(self._tables.checkpoints).get(index)
 
     def record_sends(
