@@ -61,7 +61,7 @@ class ReplicaProcessor:
 
     @handles(Code.GET_REPLICAS, at=HandledBy.LEADER, requires=[ANY_USER])
     async def configuration(self, connection: Connection, command: Command) -> None:
-        """Respond with the confirmed membership of the broker group."""
+        """Respond with the committed membership of the broker group."""
         found, is_settled = await self._context.raft.changes.outcome()
         response = describe(found, is_settled=is_settled)
         connection.reply(command, body=encode_group_configuration(response))

@@ -42,17 +42,20 @@ class SettingsProcessor:
 
     @handles(Code.UPDATE_BROKER_CONFIG, at=HandledBy.HERE, requires=[on_cluster(UPDATE)])
     async def update(self, connection: Connection, command: Command) -> None:
-        """Change the live settings given in the Java properties format.
+        """Change settings at runtime. The request body is in the Java properties format.
 
         Raises:
             InvalidParameterError: A setting or value is invalid. Nothing was changed.
-            NotLeaderError: The settings are group-scoped, and this replica is not the leader.
+            NotLeaderError: The settings apply to the whole broker group, and this replica is not
+                the leader.
 
-        Durability: group-scoped settings are committed and applied before the response.
-        Replica-scoped settings last until the replica stops.
+        Durability: settings of the whole broker group are committed and applied before the
+        response. Settings of a single replica last until that replica stops.
         """
         if len(command.body) > BODY_BYTES_MAX:
-            raise InvalidParameterError(f"the settings exceed {BODY_BYTES_MAX} bytes")
+            raise InvalidParameterError(
+                f"the settings in the request exceed the limit of {BODY_BYTES_MAX} bytes"
+            )
         try:
             changes = parse_properties(bytes(command.body).decode())
         except UnicodeDecodeError as error:
@@ -75,7 +78,7 @@ class SettingsProcessor:
         connection.reply(command)
 
     async def _change_template(self) -> None:
-        """Update the template topic to the current `default_queue_count`."""
+        """Apply `default_queue_count` to the topic from which auto-created topics are copied."""
         context = self._context
         template, count = context.store.topic(AUTO_CREATE_TOPIC), context.config.default_queue_count
         if template is not None:

@@ -60,7 +60,7 @@ class UserNotFoundError(NotFoundError):
 
 
 class AccessProcessor:
-    """Handlers that log users in and manage users and their rules."""
+    """Handlers that log users in and manage users and their ACL rules."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -99,7 +99,7 @@ class AccessProcessor:
                 connection.reply(command)
                 return
             if name in users or self._is_own(name):
-                raise InvalidParameterError(f"there is a user {name} already")
+                raise InvalidParameterError(f"user {name} already exists")
             if len(users) >= USERS_MAX:
                 raise FlowControlError(f"the limit of {USERS_MAX} users is reached")
             secrets = (self._sealed(name, requested.secret or ""),)
@@ -221,7 +221,7 @@ class AccessProcessor:
             for entry in policy.entries or ()
         ]
         if not new:
-            raise InvalidParameterError("there is no rule in the request")
+            raise InvalidParameterError("the request contains no ACL rule")
         self._context.require(command, of_user(name, UPDATE))
         async with self._lock:
             self._user(name)
@@ -324,7 +324,8 @@ class AccessProcessor:
     def _user(self, name: str) -> User:
         if self._is_own(name):
             raise PermissionDeniedError(
-                f"{name} is the cluster's own user: change the credentials file of its servers"
+                f"{name} is the user that the cluster's servers use and cannot be "
+                "changed by a request: edit the servers' credentials file"
             )
         user = read_users(self._context.store.rows).get(name)
         if user is None:
@@ -337,8 +338,8 @@ class AccessProcessor:
     def _sealed(self, name: str, secret: str) -> Secret:
         if self._authorizer is None:
             raise PermissionDeniedError(
-                "this cluster has no users: set access.credentials in every broker.toml first "
-                "(docs/security.md)"
+                "access control is off, so this cluster has no users: set "
+                "access.credentials in every broker.toml first (docs/security.md)"
             )
         try:
             check_name(name)
@@ -348,9 +349,9 @@ class AccessProcessor:
         return Secret(self._authorizer.seal(name, secret))
 
     def _outgoing(self, name: str, user: User, secret: str, command: Command) -> Iterable[Secret]:
-        """Return the old secrets that stay valid for a grace period, newest first.
+        """Return a user's previous secrets that stay valid for a grace period, newest first.
 
-        A retry of the same change, after an unknown outcome, must not revoke them.
+        If a client retries the same change of secret, the retry must not revoke these secrets.
         """
         text = command.ext.get("graceMs", "0")
         grace_ms = int(text) if text.isascii() and text.isdigit() else -1
@@ -371,15 +372,18 @@ class AccessProcessor:
         await self._context.raft.submit(encode_entry(ChangeAccess(list(rows))))
 
     async def _wait_for_level(self) -> None:
-        """Wait until the feature level supports users. A new broker group needs a moment."""
+        """Wait until the broker group's feature level (data format version) supports users.
+
+        A newly created broker group reaches that level shortly after it starts.
+        """
         context, wanted = self._context, Level.SECOND_RELEASE
         deadline = context.clock.monotonic() + LEVEL_WAIT_S
         while context.store.level < wanted:
             if context.clock.monotonic() >= deadline:
                 older = [name for name, level in context.raft.levels.items() if level < wanted]
                 raise RequestError(
-                    "possible only when all replicas run this version: upgrade or start "
-                    f"{', '.join(older) or 'the others'}"
+                    "users can be managed only when all replicas run this version: "
+                    f"upgrade or start {', '.join(older) or 'the other replicas'}"
                 )
             await asyncio.sleep(_POLL_S)
 
@@ -395,9 +399,10 @@ def _differences(before: User, after: User) -> str:
 
 
 def _may_be_done(command: Command) -> bool:
-    """Return whether a missing target may mean that the same delete has already run.
+    """Return whether deleting a missing user or rule should count as success.
 
-    RocketMQ's tools send the request to every replica, as if each had its own users.
+    It does for RocketMQ's tools. They send the same delete to every replica, as if each had its own
+    users, so every request after the first finds nothing to delete.
     """
     return language_of(command) != LANGUAGE
 
@@ -412,7 +417,7 @@ def _user_name(command: Command) -> str:
 def _subject(text: str) -> str:
     name = text.strip()
     if not name.lower().startswith(SUBJECT.lower()) or len(name) == len(SUBJECT):
-        raise InvalidParameterError(f"{text[:80]!r} is not a subject; write User:NAME")
+        raise InvalidParameterError(f"invalid ACL subject {text[:80]!r}: expected User:NAME")
     return name[len(SUBJECT) :]
 
 
@@ -428,7 +433,9 @@ def _one_of(text: str | None, yes: str, no: str, default: bool) -> bool:
     if not text:
         return default
     if text.strip().lower() not in (yes.lower(), no.lower()):
-        raise InvalidParameterError(f"{text[:40]!r} must be {yes} or {no}")
+        raise InvalidParameterError(
+            f"invalid user type or status {text[:40]!r}: expected {yes} or {no}"
+        )
     return text.strip().lower() == yes.lower()
 
 

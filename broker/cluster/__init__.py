@@ -1,1 +1,1 @@
-"""A replica's role in the cluster: plan, Raft setup, leadership and registration."""
+"""A replica's place in the cluster: cluster plan, Raft setup, leadership and registration."""

@@ -85,19 +85,25 @@ def warn_questionable_settings(config: BrokerConfig) -> None:
         logger.warning(
             (
                 "data_directory = %s is relative and resolves to %s: use an absolute "
-                "path, or the replica will start without data from another working "
-                "directory"
+                "path, or the replica will not find its data when started from "
+                "another working directory"
             ),
             config.data_directory,
             config.data_directory.absolute(),
         )
     if not config.nameservers:
-        logger.warning("nameservers is empty: clients cannot find this replica")
+        logger.warning("the setting nameservers is empty: clients cannot find this replica")
     if len(config.replicas) == 2:
-        logger.warning("a broker group of two replicas stops when one is lost: use three")
+        logger.warning(
+            "a broker group of two replicas becomes unavailable if either fails: use three"
+        )
     if settled := changed_internal_settings(config):
         logger.warning(
-            "remove these settings, their defaults are recommended: %s", ", ".join(settled)
+            (
+                "these internal tuning settings differ from their recommended defaults; "
+                "remove them from the configuration: %s"
+            ),
+            ", ".join(settled),
         )
 
 
@@ -116,8 +122,10 @@ def warn_unreachable_addresses(config: BrokerConfig) -> None:
     raft_host = parse_address(config.replica.raft_address)[0]
     if len(config.replicas) > 1 and is_unreachable(listening, raft_host):
         logger.warning(
-            "the other replicas connect to %s, but this one listens on %s: unless a port "
-            'mapping connects the two, set listen_host = "%s"',
+            (
+                "the other replicas connect to %s, but this replica listens on %s: unless a port "
+                'mapping connects the two, set listen_host = "%s"'
+            ),
             raft_host,
             listening,
             raft_host,
@@ -125,7 +133,10 @@ def warn_unreachable_addresses(config: BrokerConfig) -> None:
 
 
 class ClockSkewMonitor:
-    """Monitor of clock skew. Warns once per replica until its clock agrees again."""
+    """Monitor of the other replicas' clock skew.
+
+    It warns once about a replica, and again only if the skew recovers and then returns.
+    """
 
     def __init__(
         self,
@@ -139,7 +150,7 @@ class ClockSkewMonitor:
         self._warned: set[str] = set()
 
     async def check(self, replica_ids: list[str]) -> None:
-        """Measure the clock skew of the given replicas and drop the values of all others."""
+        """Measure the clock skew of the given replicas; forget the skew of all others."""
         for gone in self._ahead_s.keys() - set(replica_ids):
             del self._ahead_s[gone]
         for replica_id in replica_ids:
@@ -153,9 +164,11 @@ class ClockSkewMonitor:
             elif replica_id not in self._warned:
                 self._warned.add(replica_id)
                 logger.warning(
-                    "the clock of replica %s is %.1f s %s this one: after a change of leader, "
-                    "delayed messages may be early or late; run chrony or systemd-timesyncd on "
-                    "both machines",
+                    (
+                        "the clock of replica %s is %.1f s %s this replica's clock: "
+                        "after a change of leader, delayed messages may be early or "
+                        "late; run chrony or systemd-timesyncd on both machines"
+                    ),
                     replica_id,
                     abs(ahead_ms) / 1000,
                     "ahead of" if ahead_ms > 0 else "behind",

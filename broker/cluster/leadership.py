@@ -21,8 +21,9 @@ class PreferredLeader:
     """Policy for returning leadership to the preferred replica. No I/O.
 
     The replica must stay connected and caught up for `stable_s`; otherwise a flapping replica would
-    cause a transfer each time it returns. It is caught up if it has the entries that were committed
-    at the previous check, because under load it never has all entries.
+    cause a transfer each time it returns. It counts as caught up if it has the entries that were
+    committed at the previous check. A stricter test would never pass under load, when a follower
+    always lacks the newest entries.
     """
 
     def __init__(self, replica_id: str, stable_s: float) -> None:

@@ -45,8 +45,8 @@ def listen_host(host: str) -> str:
     """Return the address to bind for a server that is advertised as `host`.
 
     This is `host` itself if it is an address of this machine, and otherwise the wildcard address.
-    The wildcard covers two cases: many systems map their own name to a loopback address, which
-    other machines cannot reach, and the advertised address may be behind NAT.
+    The wildcard is needed if the advertised address is behind NAT. It is also needed on the many
+    systems that map their own name to a loopback address, which other machines cannot reach.
     """
     address = numeric_address(host)
     if address is not None:

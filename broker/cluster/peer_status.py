@@ -24,7 +24,7 @@ class PeerStatusClient:
         self._address_of = address_of
 
     async def has_space(self, replica_id: str) -> bool:
-        """Return whether a replica has enough disk space to lead; False without a response."""
+        """Return whether a replica has enough disk space to lead; False if it does not respond."""
         return (await self._runtime_info(replica_id)).get("roomToLead") == "true"
 
     async def wall_clocks(self, replica_ids: Iterable[str]) -> list[int]:
@@ -36,7 +36,11 @@ class PeerStatusClient:
         return [int(text) for text in texts if text.isascii() and text.isdigit()]
 
     async def commit_index(self, replica_id: str) -> int | None:
-        """Return a leader's commit index, or None if it does not respond or is not serving."""
+        """Return the commit index of the given replica, which is expected to be the leader.
+
+        Return None if it does not respond, is not the leader, or has not yet applied an entry of
+        its own term.
+        """
         table = await self._runtime_info(replica_id)
         text = table.get("commitIndex", "") if table.get("raftServing") == "true" else ""
         return int(text) if text.isascii() and text.isdigit() else None

@@ -149,7 +149,7 @@ class ClusterPlan:
         self._check_hosts()
 
     def _check_identities(self) -> None:
-        """Reject settings that the plan itself determines, since they would be ignored."""
+        """Reject broker settings that are derived from the plan; their values would be ignored."""
         tables = [("broker", self.broker)]
         for number, group in enumerate(self.groups):
             tables.append((f"groups[{number}]", {**group, "replicas": None}))
@@ -247,7 +247,9 @@ class ClusterPlan:
             if entry.id == replica_id:
                 return entry
         ids = ", ".join(entry.id for entry in self.replicas())
-        raise ConfigError("replica", replica_id, f"is not in the plan, which has {ids}")
+        raise ConfigError(
+            "replica", replica_id, (f"is not in the cluster plan, whose replicas are {ids}")
+        )
 
     def hosts(self) -> list[str]:
         """Return the distinct hosts in plan order."""

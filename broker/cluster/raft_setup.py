@@ -1,4 +1,7 @@
-"""Construction of this replica's Raft node, and feature level upgrades."""
+"""Construction of this replica's Raft node, and upgrades of the feature level.
+
+The feature level is the version of the replicated data formats that a broker group uses.
+"""
 
 from __future__ import annotations
 
@@ -109,8 +112,8 @@ def make_raft(
     joining = read_joining(config.data_directory)
     if joining is not None and joining.replica_id != config.replica_id:
         raise StoreError(
-            f"{config.data_directory} was prepared for replica {joining.replica_id}, not for "
-            f"{config.replica_id}"
+            f"data directory {config.data_directory} was prepared for replica "
+            f"{joining.replica_id}, not for {config.replica_id}"
         )
     configured = first_configuration(config)
     return RaftNode(
@@ -132,9 +135,9 @@ def make_raft(
 
 
 async def raise_level(raft: RaftNode, store: StateStore) -> None:
-    """Raise the feature level as replicas are upgraded. Return at the newest level.
+    """Raise the broker group's feature level (data format version) as replicas are upgraded.
 
-    See `broker.replicated.feature_levels`.
+    Runs until the newest level is reached. See `broker.replicated.feature_levels`.
     """
     reached = 0
     while True:

@@ -80,7 +80,7 @@ class ChangedTopics:
 
 
 def encoded_users(rows: RowReader) -> bytes:
-    """Encode the body of PUT_USERS: all enabled users, with their secrets sealed."""
+    """Encode the body of PUT_USERS: all enabled users, with their secrets encrypted."""
     rules = read_rules(rows)
     return encode_users(
         SharedUser(
@@ -118,7 +118,7 @@ class _Target:
 
 
 class Registrar:
-    """The tasks that keep this replica registered. Implements `RaftListener`."""
+    """The tasks that keep this replica registered with nameservers. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -135,7 +135,8 @@ class Registrar:
             catalog: Source of the system topics.
             client: The client for requests to nameservers.
             nameservers: The nameserver addresses.
-            shared_address: Advertised while this replica listens on it.
+            shared_address: The address that moves with leadership. It is included in registrations
+                while this replica listens on it.
         """
         self._context = context
         self._catalog = catalog
@@ -176,12 +177,15 @@ class Registrar:
         self._register_soon()
 
     def users_changed(self) -> None:
-        """Schedule a user update for the nameservers that need users."""
+        """Schedule sending the user list to the nameservers that authenticate clients."""
         self._users_version += 1
         self._register_soon()
 
     def connection_lost(self, address: str) -> None:
-        """Schedule a full registration: a nameserver drops a replica when it disconnects."""
+        """Schedule a full registration with the nameserver whose connection was lost.
+
+        A nameserver forgets a replica as soon as that replica disconnects.
+        """
         for target in self._targets:
             if target.address == address:
                 target.known = target.sent_users_version = None
@@ -198,7 +202,7 @@ class Registrar:
         self._role_changed()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing: registration depends only on whether this replica is serving."""
+        """Do nothing: `on_serving` and `on_stopped_serving` report this replica's role changes."""
 
     # --- internals --------------------------------------------------------------------------
 
@@ -271,7 +275,7 @@ class Registrar:
         return ""
 
     async def _send_users(self, target: _Target, *, is_needed: bool, leads: bool) -> None:
-        """Send the users if the nameserver has none, or if this leader's copy has changed.
+        """Send the user list if the nameserver has none, or if it changed on this leader.
 
         Raises:
             DLedgerError: The request failed. The next registration retries it.
@@ -299,10 +303,12 @@ class Registrar:
             return
         target.is_known = is_known
         if is_known:
-            logger.info("registered: nameserver=%s", target.address)
+            logger.info("replica registered with a nameserver: nameserver=%s", target.address)
         else:
             logger.warning(
-                "registration failed, retrying: nameserver=%s reason=%s", target.address, reason
+                "cannot register with a nameserver, retrying: nameserver=%s reason=%s",
+                target.address,
+                reason,
             )
 
     async def _unregister(self, address: str, timeout_s: float) -> None:
@@ -317,7 +323,9 @@ class Registrar:
             code = RequestCode.UNREGISTER_BROKER
             await self._client.request(address, code, header, b"", timeout_s)
         except DLedgerError as error:
-            logger.debug("unregistering failed: nameserver=%s reason=%s", address, error)
+            logger.debug(
+                "cannot unregister from a nameserver: nameserver=%s reason=%s", address, error
+            )
 
     def _broker_id(self) -> int:
         if self._context.raft.is_serving:
@@ -325,7 +333,7 @@ class Registrar:
         return self._context.follower_broker_id
 
     def _body_for(self, target: _Target) -> tuple[bytes, DataVersion]:
-        """Return the registration body for a nameserver and its topic version."""
+        """Return the registration body for a nameserver, and the version of its topic list."""
         version = DataVersion(
             counter=self._changes.version,
             state_version=self._context.raft.term,

@@ -32,7 +32,10 @@ RETRY_MAX_S = 2.0
 
 
 class SharedAddress:
-    """Listener on the shared address while this replica leads. Implements `RaftListener`."""
+    """Listener on the broker group's shared address, which moves with leadership.
+
+    It listens only while this replica is the leader. Implements `RaftListener`.
+    """
 
     def __init__(self, address: str | None, server: RemotingServer, tasks: Tasks) -> None:
         """Create the listener without binding the address.
@@ -62,7 +65,10 @@ class SharedAddress:
 
     @property
     def bound_address_packed(self) -> bytes:
-        """The bound address as packed in message ids; empty if unbound or a host name."""
+        """The bound address in the binary form used in message ids.
+
+        Empty if the address is not bound or is a host name.
+        """
         if self._listener is None:
             return b""
         host, port = parse_address(self._address, "shared_address")
@@ -74,14 +80,17 @@ class SharedAddress:
     # --- RaftListener -----------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Start listening as soon as the address is free."""
+        """Start listening on the shared address as soon as the previous leader has released it."""
         self._is_wanted = True
         if self._address and self._listener is None and not self._is_trying:
             self._is_trying = True
             self._tasks.spawn(self._bind(), "shared-address")
 
     def on_stopped_serving(self) -> None:
-        """Release the address. Open connections stay, and their requests are forwarded."""
+        """Release the shared address, since this replica is no longer the leader.
+
+        Open connections stay open, and their requests are forwarded to the new leader.
+        """
         self._is_wanted = False
         if self._listener is not None:
             close_listener(self._listener)
@@ -90,7 +99,7 @@ class SharedAddress:
             self._on_changed()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing: listening depends only on whether this replica is serving."""
+        """Do nothing: `on_serving` and `on_stopped_serving` report this replica's role changes."""
 
     # --- internals --------------------------------------------------------------------------
 

@@ -104,7 +104,7 @@ class AckHandlers:
         requires=[as_request(RequestCode.CHANGE_MESSAGE_INVISIBLETIME)],
     )
     def change(self, call: ServiceCall, request: pb.ChangeInvisibleDurationRequest) -> None:
-        """Change a message's invisibility time and respond with its new receipt handle."""
+        """Change how long a received message stays invisible, and return a new receipt handle."""
         self._record_activity(call)
         old = request.receipt_handle
 
@@ -203,7 +203,7 @@ class AckHandlers:
 
 
 def _status_of_response(outcome: RemotingResponse) -> tuple[Code, str]:
-    """Return the gRPC status code and text for a remoting response."""
+    """Return the 5.x status code and text for a remoting response."""
     if outcome.code == ResponseCode.SUCCESS:
         return Code.OK, ""
     return status_of(outcome.error)

@@ -48,7 +48,7 @@ class CallAuthorizer:
         self._authorizer = authorizer
 
     def admit(self, client: GrpcClient, call: Call) -> None:
-        """Authenticate a call.
+        """Authenticate a call by its signature.
 
         An unsigned Heartbeat without a client id is a connectivity probe and is allowed.
 
@@ -98,7 +98,7 @@ class CallRequirement(NamedTuple):
 
 
 def as_request(code: RequestCode) -> CallRequirement:
-    """Declare that a call is authorized as the remoting request `code`."""
+    """Declare that a gRPC call needs the same permissions as the remoting request `code`."""
     return CallRequirement(lambda _request: (), f"as {code.name}")
 
 

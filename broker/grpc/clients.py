@@ -34,7 +34,7 @@ class ClientChannel(Protocol):
     """The channel for broker-initiated requests to a client: its Telemetry stream."""
 
     def send_oneway(self, code: int, ext: Ext, body: Body) -> None:
-        """Send a one-way request, or drop it if 5.x clients have no equivalent."""
+        """Send a one-way remoting request, or drop it if the 5.x protocol has no equivalent."""
         ...
 
     async def request(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
@@ -55,13 +55,13 @@ class ClientChannel(Protocol):
 
 
 class GrpcClient:
-    """One client on one HTTP/2 connection, with the `Connection` interface that handlers use.
+    """A 5.x client on one HTTP/2 connection, presented to handlers as a `Connection`.
 
     Attributes:
         client_id: The id that the client sent; empty if it sent none.
         user: The user name that the client claims.
         is_private: Whether the connection uses TLS.
-        groups: The client's publications and subscriptions, from its Settings.
+        groups: The client's producer and consumer groups, derived from its Settings message.
         channel: The client's Telemetry stream; None if it has none.
     """
 
@@ -107,10 +107,12 @@ class GrpcClient:
         remark: str | None = None,
         body: Body = b"",
     ) -> None:
-        """Pass a response to the call that issued the request."""
+        """Pass the response to a remoting request to the gRPC call that issued the request."""
         if command.has_response:
             logger.error(
-                "duplicate response to a request: code=%d client=%s", command.code, self.client_id
+                "dropping a second response to the same request: code=%d client=%s",
+                command.code,
+                self.client_id,
             )
             return
         command.has_response = True
@@ -127,7 +129,7 @@ class GrpcClient:
         """Do nothing: responses are flushed at the end of the loop iteration."""
 
     def park(self, command: Request) -> None:
-        """Do nothing: a waiting call does not block other calls."""
+        """Do nothing: in gRPC, a request that waits (a long poll) does not block other calls."""
 
     # --- broker-initiated requests ---
 
@@ -146,7 +148,9 @@ class GrpcClient:
             DLedgerError: No response arrived, or 5.x clients do not support the request.
         """
         if self.channel is None:
-            raise ConnectFailedError(f"{self.client_id} has no Telemetry stream")
+            raise ConnectFailedError(
+                f"cannot send a request: client {self.client_id} has no Telemetry stream"
+            )
         return await self.channel.request(code, ext, body, timeout_s)
 
 
@@ -156,7 +160,12 @@ class ClientTable:
     def __init__(
         self, on_lost: Callable[[GrpcClient], None], on_connection_lost: Callable[[object], None]
     ) -> None:
-        """Create an empty table. The callbacks receive each lost client and connection."""
+        """Create an empty table.
+
+        Args:
+            on_lost: Called with each client that terminates or disconnects.
+            on_connection_lost: Called with each HTTP/2 connection that closes.
+        """
         self._on_lost = on_lost
         self._on_connection_lost = on_connection_lost
         # Keyed by client id and user, so one user cannot replace another user's client.

@@ -67,7 +67,7 @@ class HealthService:
 
 
 class _State:
-    """The health of one service. Concurrent callers share one probe."""
+    """The health status of one service. Concurrent callers share one run of its check."""
 
     def __init__(self, name: str, why_not: ReadinessProbe, tasks: Tasks) -> None:
         self._name = name
@@ -79,7 +79,7 @@ class _State:
         self._is_probing = False
 
     def check(self, call: Call) -> None:
-        """Respond to a call with the result of the next probe."""
+        """Respond to a Check call with the result of the service's next health check."""
         self._checking.append(call)
         self._trigger()
 
@@ -117,7 +117,7 @@ class _State:
 
 
 class _UnaryStream:
-    """A stream that collects a call's single request and dispatches it on half-close."""
+    """A stream that dispatches a call's only request once the client has finished sending."""
 
     def __init__(self, call: Call, trigger: Callable[[Call, str], None]) -> None:
         self._call = call
@@ -125,7 +125,7 @@ class _UnaryStream:
         self._message: bytes | None = None
 
     def on_message(self, message: bytes) -> None:
-        """Store the request."""
+        """Store the request until the client has finished sending."""
         if self._message is not None:
             raise GrpcError(
                 GrpcStatus.INVALID_ARGUMENT, (f"{self._call.method} expects one message, got more")

@@ -1,11 +1,12 @@
-"""Handlers for Heartbeat and NotifyClientTermination; group membership of 5.x clients.
+"""Handlers for Heartbeat and NotifyClientTermination, which register and unregister 5.x clients.
 
-5.x clients are recorded in the same registry as remoting clients. Their subscriptions and
-publications arrive in Settings on the Telemetry stream. Settings may arrive late or never; until
-then only the heartbeat is known.
+5.x clients are recorded in the same registry as remoting clients. They send their subscriptions and
+the topics that they publish to in a Settings message on the Telemetry stream. That message may
+arrive late or never; until then the broker knows only the contents of the heartbeat.
 
-5.x producers have no producer group. They join one group per topic, named after the topic. Its
-members receive the topic's transaction checks while their Telemetry stream is open.
+5.x producers do not name a producer group. The broker puts them in one producer group per topic,
+named after the topic. The members receive the topic's transaction checks while their Telemetry
+stream is open.
 """
 
 from __future__ import annotations
@@ -86,14 +87,14 @@ class HeartbeatHandlers:
         requires=[ANY_USER],
     )
     def subscribe_lite(self, call: ServiceCall, request: pb.SyncLiteSubscriptionRequest) -> None:
-        """Reject the call: lite topics are not supported."""
+        """Reject the call: RocketMQ's "lite topic" feature is not supported."""
         call.reject(Code.NOT_IMPLEMENTED, "lite topics are not supported")
 
     def publishes(self, client: GrpcClient, topics: Sequence[str]) -> None:
         """Register a client as a producer for `topics`.
 
         Raises:
-            DLedgerError: A limit is reached, or a topic name is invalid.
+            DLedgerError: A limit of the client registry is reached, or a topic name is invalid.
         """
         self._set_groups(client, _heartbeat_of(client, producers=topics))
 
@@ -101,8 +102,9 @@ class HeartbeatHandlers:
         """Register a client as a member of its consumer group.
 
         Raises:
-            DLedgerError: A limit is reached, a name or filter is invalid, or the group requires
-                identical subscriptions and this one differs.
+            DLedgerError: A limit of the client registry is reached, or a name or filter is invalid.
+                Also raised if the consumer group requires identical subscriptions and the client's
+                subscription differs from the other members'.
         """
         group = ConsumerData(
             group=settings.group.name,

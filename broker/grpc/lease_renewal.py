@@ -1,8 +1,10 @@
 """Lease renewal for the 5.x push consumers connected to this replica.
 
-Push consumers rely on the broker to keep their messages invisible while they process them. The
-leader extends the leases (`broker.pop.leases`) as long as the consumer is reported alive. Each
-replica reports the consumers that are connected to it.
+A lease keeps a delivered message invisible to other consumers. Push consumers rely on the broker to
+extend their leases while they process the messages. Each replica reports its connected consumers to
+the leader, which extends their leases (`broker.pop.leases`) as long as they are reported alive.
+
+A "run" is the range of messages that one pop request took from one queue.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class RespondedCall(Protocol):
 
 
 class _InTransit(NamedTuple):
-    """Messages in transit to a consumer."""
+    """Messages written to a consumer's connection but not yet reported as received."""
 
     delivered_s: float
     call: RespondedCall
@@ -93,8 +95,9 @@ class LiveConsumers:
         """Create an empty table.
 
         Args:
-            has_leases: Returns whether the client with this id has leases.
-            is_unacked: Returns whether a run still has unacked messages.
+            has_leases: Returns whether the client with the given id has leases on messages.
+            is_unacked: Returns whether a run (messages popped together from one queue) still has
+                unacked messages.
         """
         self._has_leases = has_leases
         self._is_unacked = is_unacked
@@ -153,7 +156,10 @@ class LiveConsumers:
             self._consumers[client_id].lost_s = now_s
 
     def report(self, replica: str, now_s: float) -> ConsumerReport | None:
-        """Return the next report for the leader, or None if there is nothing to report."""
+        """Build the next report to the leader; return None if there is nothing to report.
+
+        The report lists live consumers, disconnected consumers and undelivered messages.
+        """
         for client_id, consumer in list(self._consumers.items()):
             lost_s = consumer.lost_s
             if lost_s is not None and now_s >= lost_s + RECONNECT_GRACE_S:
@@ -188,7 +194,10 @@ class LiveConsumers:
         del self._returned[: len(report.returned)]
 
     def _arrived_runs(self, consumer: _Consumer, now_s: float) -> list[LeasedRun]:
-        """Return the runs that have arrived and are still unacked. Drop fully acked runs."""
+        """Return the runs (ranges of popped messages) that reached a consumer and are unacked.
+
+        Stop tracking runs that are fully acked.
+        """
         arrived: list[LeasedRun] = []
         in_transit = []
         for each in consumer.in_transit:
@@ -223,7 +232,10 @@ class LiveConsumers:
 
 
 class LeaseReporter:
-    """Reporter of this replica's push consumers to the leader. Call on the event loop."""
+    """Reporter that tells the leader which of this replica's push consumers are alive.
+
+    The leader renews the leases of those consumers. Call on the event loop.
+    """
 
     def __init__(self, context: BrokerContext, holds: PopLeases, client: RemotingClient) -> None:
         self._context = context
@@ -240,7 +252,7 @@ class LeaseReporter:
     def record_delivered(
         self, client_id: str, call: RespondedCall, runs: Sequence[LeasedRun]
     ) -> None:
-        """Record messages written to a consumer whose leases the broker renews."""
+        """Record messages sent to a push consumer, so that the leader renews their leases."""
         self._consumers.record_delivered(client_id, call, runs, self._now_s())
 
     def record_undelivered(self, runs: Sequence[LeasedRun], client_id: str = "") -> None:
@@ -276,7 +288,13 @@ class LeaseReporter:
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.debug("cannot report consumers to the leader: %s", error)  # will be retried
+                logger.debug(
+                    (
+                        "cannot report live consumers to the leader for lease renewal, will "
+                        "retry: %s"
+                    ),
+                    error,
+                )  # will be retried
             else:
                 self._consumers.reported(report, now_s)
         self._is_running = False

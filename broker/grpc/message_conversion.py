@@ -35,13 +35,13 @@ def encode_message(
 ) -> pb.Message:
     """Convert a stored message to a protobuf message with an uncompressed body.
 
-    Numbers that the producer chose are clamped to the range of their fields: an error here, or in
-    the client's decoder, would fail every message of the response.
+    Numeric values set by the producer are clamped to the range of their protobuf fields. Otherwise
+    one bad value would make the whole response fail, either here or in the client's decoder.
 
     Args:
         message: The stored message. Its body is decompressed in place.
         topic: The topic as the client names it.
-        receipt_handle: Empty if the message was not popped.
+        receipt_handle: The handle for acknowledging the message; empty for a pulled message.
         into: An empty message to fill, which avoids a copy into the response.
     """
     # Not all clients support all codecs. A corrupt body is passed on unchanged.

@@ -137,7 +137,8 @@ def _special(
         deliver_ms = milliseconds(system.delivery_timestamp)
         if not 0 <= deliver_ms <= deliver_ms_max:
             text = (
-                f"invalid delivery time {deliver_ms} ms: expected 0 to now plus timers.delay_max_s"
+                f"invalid delivery time {deliver_ms} ms: expected a Unix time no more "
+                "than timers.delay_max_s in the future"
             )
             raise CallRejectedError(Code.ILLEGAL_DELIVERY_TIME, text)
         return {Property.TIMER_DELIVER_MS: str(deliver_ms)}
@@ -155,7 +156,10 @@ def _special(
 
 
 def _check_users(users: Mapping[str, str], size: int) -> None:
-    """Validate user properties. `size` is the bytes of tag and keys, which share the limit."""
+    """Validate the names, values, count and total size of a message's user properties.
+
+    `size` is the byte count of the tag and keys, which counts toward the same size limit.
+    """
     if len(users) > USER_PROPERTIES_MAX:
         text = f"too many properties: {len(users)}, the limit is {USER_PROPERTIES_MAX}"
         raise CallRejectedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
@@ -167,12 +171,18 @@ def _check_users(users: Mapping[str, str], size: int) -> None:
             raise CallRejectedError(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
         size += len(name.encode()) + len(value.encode())
     if size > USER_PROPERTIES_BYTES_MAX:
-        text = f"tag, keys and properties of {size} bytes exceed {USER_PROPERTIES_BYTES_MAX}"
+        text = (
+            f"the tag, keys and properties total {size} bytes; the limit is "
+            f"{USER_PROPERTIES_BYTES_MAX}"
+        )
         raise CallRejectedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
 def _check(text: str, label: str, code: Code) -> None:
-    """Reject a blank value, or one with control characters, which delimit stored properties."""
+    """Reject text that is blank or contains control characters.
+
+    Control characters are the delimiters of stored properties.
+    """
     if not text or text.isspace():
         raise CallRejectedError(code, f"the {label} is blank")
     if not text.isprintable() and _CONTROL.search(text):

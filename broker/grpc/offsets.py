@@ -43,7 +43,10 @@ class OffsetHandlers:
         requires=[as_request(RequestCode.PULL_MESSAGE)],
     )
     async def pull(self, call: ServiceCall, request: pb.PullMessageRequest) -> None:
-        """Stream a queue's messages from an offset, then the next offset. No lease is taken."""
+        """Stream a queue's messages from an offset, followed by the next offset to pull.
+
+        Unlike ReceiveMessage, this does not make the messages invisible to other consumers.
+        """
         loop = asyncio.get_running_loop()
         wait_s = poll_time_s(request.long_polling_timeout, call.call.deadline - loop.time())
         queue = request.message_queue

@@ -1,9 +1,10 @@
 """Handlers for ReceiveMessage and QueryAssignment.
 
-5.x consumers pop. A receive returns messages from all of the topic's queues in this broker group,
-regardless of the queue that the client names: clients poll queues round robin, which would delay
-messages. The consumer group's retry topic, which holds messages sent back by its remoting members,
-is popped first.
+5.x consumers use pop consumption: a received message is invisible to other consumers until it is
+acked or its invisibility time expires. A receive returns messages from all of the topic's queues in
+this broker group, regardless of the queue that the client names: clients poll queues round robin,
+which would delay messages. The consumer group's retry topic is popped first. It holds the messages
+that the consumer group's remoting clients sent back for redelivery.
 
 Source: RocketMQ `ReceiveMessageActivity`, `RouteActivity`. Two differences: a long poll survives an
 election, and the consumer group's configuration, not the client, decides whether pops are ordered.
@@ -254,7 +255,7 @@ class _ReceiveCall:
         call.call.on_closed = self._closed
 
     async def pop(self, header: PopMessageHeader) -> RemotingResponse | None:
-        """Pop once. Return None if the client has cancelled the call."""
+        """Issue one pop request. Return its response, or None if the client cancelled the call."""
         if self.is_closed:
             return None
         future = self._response = asyncio.get_running_loop().create_future()
@@ -333,7 +334,7 @@ def _is_interrupted(popped: RemotingResponse) -> bool:
 
 
 def _runs_of(popped: RemotingResponse, header: PopMessageHeader) -> list[LeasedRun]:
-    """Return the runs of messages that a pop response delivered."""
+    """Return the range of messages (the "run") that a pop response took from each queue."""
     pop_ms = int(popped.ext["popTime"])
     starts = decode_start_offsets(popped.ext["startOffsetInfo"])
     return [

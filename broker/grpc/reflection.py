@@ -116,7 +116,7 @@ class ReflectionService:
         """Create the service.
 
         Args:
-            files: One file descriptor for each other service.
+            files: One protobuf file descriptor for each service that reflection describes.
             admit: Authenticates a call; raises `DLedgerError` on failure.
         """
         info = Method(_INFO, ServerReflectionRequest, ServerReflectionResponse, True, True)

@@ -85,8 +85,10 @@ class Request(Command):
 def new_request(
     code: RequestCode, fields: msgspec.Struct, body: bytes, done: ResponseCallback
 ) -> Request:
-    """Build a request marked as from a dledger client, so it gets exact response codes.
+    """Build an in-process remoting request for a gRPC call.
 
-    `done` is called once with the response, possibly synchronously during dispatch.
+    The request is marked as coming from a dledger client, so that its response code is not adapted
+    for RocketMQ's clients. `done` is called once with the response, possibly synchronously during
+    dispatch.
     """
     return Request(code=int(code), opaque=0, language=LANGUAGE, body=body, fields=fields, done=done)

@@ -4,8 +4,9 @@ Every replica of a broker group accepts every call, so a client gets all their a
 first, and fails over by itself. Clients reconnect when the list changes, so its order depends only
 on which replica leads.
 
-Some clients cannot use several addresses, and no client accepts host names in a list. Such clients
-get back their own access point, which is known to be reachable and may be a load balancer.
+Some clients cannot use several addresses, and no client accepts host names in a list. In these
+cases the route contains the client's access point: the address that it was configured with. That
+address is known to be reachable and may be a load balancer.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ _ORDINARY = (MessageType.NORMAL, MessageType.FIFO)
 
 
 class _Outcome:
-    """Receiver of the result of a call's only message."""
+    """Receiver of the send result in a SendMessage call that has a single message."""
 
     __slots__ = ("_call",)
 
@@ -89,11 +89,11 @@ class _Outcome:
         self._call = call
 
     def stored(self, unique_key: str, queue_offset: int) -> None:
-        """Respond with success, using the hand-written encoder."""
+        """Respond that the message was stored, using the fast `encode_send_response`."""
         self._call.call.reply(encode_send_response(unique_key, queue_offset))
 
     def complete(self, entry: pb.SendResultEntry) -> None:
-        """Respond with an arbitrary result entry."""
+        """Respond with the given result entry, which may report success or an error."""
         self._call.reply(pb.SendMessageResponse(status=entry.status, entries=(entry,)))
 
 
@@ -135,7 +135,7 @@ class _BatchOutcome(_Outcome):
         self.complete(pb.SendResultEntry(status=OK, message_id=unique_key, offset=queue_offset))
 
     def complete(self, entry: pb.SendResultEntry) -> None:
-        """Record an arbitrary result entry."""
+        """Record the given result entry, which may report success or an error."""
         self._all.complete(self._number, entry)
 
 
@@ -149,7 +149,7 @@ class SendHandlers:
 
         Args:
             context: The broker context.
-            fast_path: The fast path for ordinary messages, used on the leader.
+            fast_path: Lets the leader store ordinary messages without building a remoting request.
             groups: Locates the cluster's other broker groups.
         """
         self._context = context
@@ -211,7 +211,7 @@ class SendHandlers:
     def _send_fast(
         self, call: ServiceCall, checked: ValidatedMessage, topic: TopicConfig, outcome: _Outcome
     ) -> None:
-        """Store an ordinary message through the fast path. Leader only."""
+        """Store an ordinary message directly, without building a remoting request. Leader only."""
         unique_key = checked.message.unique_key
 
         def stored(first: int, _offsets: list[int], error: DLedgerError | None) -> None:
@@ -237,8 +237,8 @@ class SendHandlers:
     ) -> None:
         """Store a message through a SEND_MESSAGE_V2 request, which a follower forwards.
 
-        `unknown` is the error of an earlier attempt with an unknown outcome. If this attempt fails
-        too, that error is reported.
+        `unknown` is the error of an earlier attempt that may have stored the message. If this
+        attempt fails too, the client gets `unknown` instead of the new error.
         """
 
         def done(response: RemotingResponse) -> None:

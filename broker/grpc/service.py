@@ -103,7 +103,7 @@ class ServiceCall:
         self._access = access
 
     def check(self, *required: RequiredPermission) -> None:
-        """Authorize an action that does not go through a remoting request.
+        """Check the caller's permissions for an action that issues no remoting request.
 
         Raises:
             PermissionDeniedError: The user lacks a required permission.
@@ -116,7 +116,7 @@ class ServiceCall:
         self.call.reply(response.SerializeToString())
 
     def reject(self, code: Code, text: str) -> None:
-        """Respond with a status only."""
+        """Reject the call: respond with only a status code and text."""
         self.reply(self._response(status=Status(code=code, message=text)))
 
     def fail(self, error: BaseException) -> None:
@@ -141,8 +141,9 @@ class ServiceCall:
     ) -> Request:
         """Dispatch a remoting request, to be handled here or forwarded to the leader.
 
-        Some clients report a send or ack with an unknown outcome as failed. Requests that are safe
-        to retry are therefore retried once, at the next leader.
+        After a leader change it may be unknown whether a request took effect. Some clients report
+        such a send or ack as failed. Requests that are safe to retry are therefore retried once, at
+        the next leader.
 
         Args:
             code: The request code.
@@ -160,7 +161,7 @@ class ServiceCall:
     def _with_retry(
         self, code: RequestCode, fields: msgspec.Struct, body: bytes, done: ResponseCallback
     ) -> ResponseCallback:
-        """Wrap `done` so that the request is retried once after an unknown outcome."""
+        """Wrap `done` to retry the request once if it is unknown whether it took effect."""
 
         def first(response: RemotingResponse) -> None:
             if (
@@ -248,9 +249,10 @@ class GrpcService:
             telemetry: Handles Telemetry calls.
             clients: The connected clients.
             access: Authorizes calls; None allows all.
-            others: Methods of other services, by path.
+            others: Methods of other gRPC services (health, reflection), by path.
             handle: The dispatcher's entry point for remoting requests.
-            apply_deferred: Applies the sends that were acknowledged but not applied yet.
+            apply_deferred: Applies to the state machine the committed sends that were acknowledged
+                to their producers before being applied.
             tasks: Owner of the coroutine handlers' tasks.
             on_fatal: Terminates the process.
         """
@@ -301,7 +303,7 @@ class GrpcService:
             self._fail(service_call, error)
 
     def open_stream(self, call: Call) -> Stream:
-        """Open a Telemetry call or a call to another service."""
+        """Open the stream of a Telemetry, health or reflection call."""
         if call.method != TELEMETRY:
             return self._others[call.method](call)
         try:
@@ -338,7 +340,9 @@ class GrpcService:
 
     def _fail(self, call: ServiceCall, error: Exception) -> None:
         if not isinstance(error, DLedgerError):
-            logger.error("call failed: method=%s", call.call.method, exc_info=error)
+            logger.error(
+                "unexpected error in a gRPC handler: method=%s", call.call.method, exc_info=error
+            )
         call.fail(error)
         if isinstance(error, FATAL_ERRORS):
             self._on_fatal(error)

@@ -1,7 +1,8 @@
 """The Telemetry stream: client settings and broker-initiated requests.
 
-A client sends its Settings, and the broker returns them completed. A client that gets incomplete
-Settings may hang or stop reading the stream, so every field that any client reads is set.
+A client sends a Settings message. The broker fills in the server-side fields and sends it back. A
+client that gets incomplete Settings may hang or stop reading the stream, so every field that any
+client reads is set.
 
 The broker issues requests to clients as remoting requests. This module translates them into
 Telemetry commands and translates the results back. One-way requests without an equivalent command
@@ -61,7 +62,7 @@ class UnsupportedClientRequestError(RequestError):
 
 
 def oneway_to_command(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryCommand | None:
-    """Translate a one-way request into a command, or return None if it has no equivalent."""
+    """Translate a one-way remoting request into a Telemetry command; None if there is none."""
     if code != RequestCode.CHECK_TRANSACTION_STATE:
         return None
     message = decode_stored(body)
@@ -75,7 +76,7 @@ def oneway_to_command(code: int, ext: Mapping[str, Any], body: bytes) -> pb.Tele
 
 
 def request_to_command(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
-    """Translate a request into a command.
+    """Translate a remoting request for a client into a Telemetry command.
 
     Raises:
         UnsupportedClientRequestError: The request has no equivalent command.
@@ -199,7 +200,7 @@ class Telemetry:
     def __init__(
         self, context: BrokerContext, membership: HeartbeatHandlers, access: CallAuthorizer | None
     ) -> None:
-        """Create the handler. If `access` is None, clients are not authorized."""
+        """Create the handler. If `access` is None, permissions are not checked."""
         self._context = context
         self._membership = membership
         self._access = access
@@ -214,7 +215,7 @@ class Telemetry:
         return stream
 
     def apply_settings(self, client: GrpcClient, settings: pb.Settings) -> None:
-        """Validate a client's settings, register the client, and complete the settings.
+        """Validate a client's settings, register the client, and fill in the server-side fields.
 
         Raises:
             DLedgerError: The settings are invalid, unsupported or not permitted.
@@ -237,7 +238,7 @@ class Telemetry:
                 levels = parse_levels(self._context.config.timers.delay_levels)
                 complete_subscription(settings, group, levels, client.language)
             case _:
-                text = "invalid settings: expected publishing or subscription"
+                text = "invalid client settings: expected publishing or subscription to be set"
                 raise CallRejectedError(Code.BAD_REQUEST, text)
 
     def _check(self, client: GrpcClient, *required: RequiredPermission) -> None:
@@ -345,7 +346,7 @@ class TelemetryStream:
         code, text = status_of(error)
         client = self._client
         logger.warning(
-            "client rejected: reason=%s client=%s peer=%s:%d",
+            ("gRPC client rejected, closing its Telemetry stream: reason=%s client=%s peer=%s:%d"),
             text,
             client.client_id,
             client.peer_host,

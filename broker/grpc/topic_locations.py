@@ -149,7 +149,11 @@ class TopicLocator:
                     route = self._routes[topic] = decode_topic_route(response.body)
                     return route
             except DLedgerError as error:
-                logger.debug("route lookup failed: nameserver=%s reason=%s", nameserver, error)
+                logger.debug(
+                    ("cannot fetch a topic's route from a nameserver: nameserver=%s reason=%s"),
+                    nameserver,
+                    error,
+                )
                 self._nameservers.remove(nameserver)  # try this nameserver last from now on
                 self._nameservers.append(nameserver)
         return self._routes.get(topic)

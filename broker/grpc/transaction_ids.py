@@ -1,7 +1,7 @@
 """Transaction ids for 5.x clients. No I/O.
 
-An id encodes the position of the half message, so any replica can end the transaction at any time
-without a lookup table.
+An id encodes the position of the half message (the stored but uncommitted transactional message).
+Any replica can therefore commit or roll back the transaction at any time without a lookup table.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _ID = re.compile(r"([0-9a-f]{1,15})-([0-9a-f]{1,15})")
 
 
 class TransactionId(NamedTuple):
-    """The queue offset and the physical offset of a half message."""
+    """The position of a transaction's uncommitted (half) message: queue and physical offset."""
 
     half_offset: int
     physical_offset: int

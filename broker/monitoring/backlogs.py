@@ -54,7 +54,7 @@ class Backlogs:
         self._known: dict[FirstUnconsumed, int] = {}
 
     def all(self, count_max: int) -> Iterator[Backlog]:
-        """Yield the backlog of each consumer group and topic, up to about `count_max`.
+        """Yield the backlog of each consumer group and topic, at most about `count_max` of them.
 
         Cost: two lookups per queue; no message is read.
         """
@@ -105,7 +105,7 @@ class Backlogs:
         return min(found, default=0)
 
     def forget(self, still: Collection[FirstUnconsumed]) -> None:
-        """Evict all cached timestamps except those of the given messages."""
+        """Evict all cached store timestamps except those of the messages in `still`."""
         self._known = {each: self._known[each] for each in still if each in self._known}
 
 
@@ -124,13 +124,15 @@ def unread(
 def count_unacked(
     context: BrokerContext, group: str, first: FirstUnconsumed, popped: Mapping[bytes, QueueRow]
 ) -> int:
-    """Return how many messages were delivered from the first unconsumed message on.
+    """Return the number of messages in a queue that were delivered but not yet committed.
+
+    The count runs from the consumer group's first unconsumed message to the last delivered one.
 
     Args:
         context: The broker context.
         group: The consumer group.
-        first: The group's first unconsumed message in the queue.
-        popped: The result of `queue_rows`.
+        first: The consumer group's first unconsumed message in the queue.
+        popped: The pop state of every consumer group and queue, from `queue_rows`.
     """
     topic_id, queue_id, at = first
     given = context.statistics.pull_offset(group, topic_id, queue_id) or 0

@@ -49,7 +49,8 @@ class StatisticsProcessor:
     def consume_stats(self, connection: Connection, command: Command) -> None:
         """Report a consumer group's lag in each queue and its consumption rate.
 
-        A topic that an online group has unsubscribed from is included only if requested by name.
+        If the consumer group is online and has unsubscribed from a topic, that topic is included
+        only if the request names it.
         """
         header = command.header(GetConsumeStatsHeader)
         wanted = {name for name in (header.topic, *header.topic_list.split(";")) if name}

@@ -145,7 +145,10 @@ class ConsumerStatusProcessor:
     # --- all consumer groups ----------------------------------------------------------------
 
     def _retries(self) -> Counter[str]:
-        """Count each consumer group's scheduled redeliveries among the earliest timers."""
+        """Count each consumer group's scheduled redeliveries.
+
+        Only a limited number of delayed messages is scanned, starting with the earliest due.
+        """
         found: Counter[str] = Counter()
         timers = self._context.store.timers.due(
             _ALL, count_max=TIMER_SCAN_COUNT_MAX, bytes_max=TIMER_SCAN_BYTES_MAX
@@ -235,7 +238,7 @@ class ConsumerStatusProcessor:
     def _unacked_runs(
         self, group_queue: GroupQueue, topic: TopicConfig, holders: dict[bytes, str]
     ) -> list[UnackedRange]:
-        """Return the popped, unacked runs of a queue."""
+        """Return a queue's unacked runs: ranges of messages that were popped together."""
         rows = self._context.store.rows
         key = queue_key(group_queue.group, topic.topic_id, group_queue.queue_id)
         return [

@@ -110,7 +110,10 @@ class InspectionProcessor:
         requires=[on_topic(SEE), on_group(SEE, is_optional=True)],
     )
     def consume_queue(self, connection: Connection, command: Command) -> None:
-        """Report ConsumeQueue entries and whether each matches a group's tag filter."""
+        """Report a queue's index (ConsumeQueue) entries.
+
+        Each entry says whether it matches the given consumer group's tag filter.
+        """
         header = command.header(QueryConsumeQueueHeader)
         topic = self._topic(header.topic)
         if not 0 <= header.queue_id < max(topic.read_queue_count, topic.write_queue_count):

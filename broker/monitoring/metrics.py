@@ -390,7 +390,7 @@ class BrokerMetrics(Collector):
         )
 
     def _consumers(self) -> Iterator[Family]:
-        """Yield the consumer metrics. Only the leader exports lag, since followers trail it."""
+        """Yield the consumer metrics. Only the leader exports lag; a follower's may be stale."""
         found: list[Backlog] = []
         yield _lags([])
         if self._context.raft.is_serving:

@@ -40,7 +40,10 @@ async def always_ready() -> str:
 
 
 class MetricsAccess:
-    """Access control for metrics, which reveal topic and group names. Health is public."""
+    """Access control for metrics, which reveal topic and consumer group names.
+
+    The health checks need no credentials.
+    """
 
     def __init__(self, token_file: Path | None = None, *, needs_certificate: bool = False) -> None:
         """Set the required credentials.

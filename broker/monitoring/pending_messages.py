@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 class PendingMessagesProcessor:
-    """Handlers that list delayed messages and half messages. Leader only."""
+    """Handlers that list delayed messages and uncommitted transactional messages. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -48,8 +48,8 @@ class PendingMessagesProcessor:
     async def timers(self, connection: Connection, command: Command) -> None:
         """List delayed messages in order of delivery time.
 
-        The count of all timers requires Get on the cluster. Other users get the count of the
-        matching timers that they may see.
+        For a user with the Get permission on the cluster, the reported total counts all delayed
+        messages. For other users it counts only the matching messages that they may see.
         """
         header = command.header(ListTimersHeader)
         if header.topic:
@@ -96,7 +96,7 @@ class PendingMessagesProcessor:
         ],
     )
     async def list_half_messages(self, connection: Connection, command: Command) -> None:
-        """List the half messages of open transactions, oldest first."""
+        """List the uncommitted (half) messages of open transactions, oldest first."""
         rows = self._context.store.rows
         opened = transactions_before(rows, _ALL, limit=SHOWN_MAX + 1)
         found: list[HalfInfo] = []

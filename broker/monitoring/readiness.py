@@ -15,7 +15,11 @@ class CommitIndexSource(Protocol):
     """Source of the leader's commit index, such as `cluster.peer_status.PeerStatusClient`."""
 
     async def commit_index(self, replica_id: str) -> int | None:
-        """Return a leader's commit index, or None if it does not respond or is not serving."""
+        """Return the commit index of the given replica, which is expected to be the leader.
+
+        Return None if it does not respond, is not the leader, or has not yet applied an entry of
+        its own term.
+        """
         ...
 
 

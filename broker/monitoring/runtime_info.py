@@ -116,7 +116,10 @@ def _disk(context: BrokerContext) -> tuple[int, int, int]:
 
 
 def _earliest_ms(context: BrokerContext) -> int:
-    """Return the store time of the log's first message; -1 if its first entries have none."""
+    """Return the store time of the oldest message in the log.
+
+    Only the first few log entries are scanned. Return -1 if they contain no message.
+    """
     log = context.log
     for entry in log.read_entries(log.first_index, _ENTRIES_SCANNED_MAX, 1024 * 1024):
         messages = messages_of(entry.body)
