@@ -16,7 +16,7 @@ _MOVED = {
 
 
 class _MovedModules(MetaPathFinder, Loader):
-    """An import hook that resolves the module names of released versions."""
+    """An import hook that maps module names from older releases to the current modules."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None

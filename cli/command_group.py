@@ -11,7 +11,7 @@ ALIASES: Final = {"group": "broker-group"}
 
 
 class CommandGroup(TyperGroup):
-    """A group that resolves `ALIASES` and shows flags without a value in `--help`.
+    """A command group that resolves `ALIASES` and shows flags without a value in `--help`.
 
     Contexts and commands are typed `Any` because recent typer versions keep those classes private.
     """
@@ -25,7 +25,7 @@ class CommandGroup(TyperGroup):
         return command
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Print the help of the group itself."""
+        """Print the help of the command group, without value placeholders for flags."""
         _hide_flag_types(self, ctx)
         super().format_help(ctx, formatter)
 

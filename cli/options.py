@@ -46,7 +46,9 @@ DataOption = Annotated[
 ]
 YesOption = Annotated[
     bool,
-    typer.Option("--yes", help="Skip the confirmation. Empty input, as under cron, implies it."),
+    typer.Option(
+        "--yes", help=("Skip the confirmation. Implied if standard input is empty, as under cron.")
+    ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
@@ -132,7 +134,7 @@ def _export_credentials(ca: object, credentials: object, mode: str | None) -> No
 
 
 def selected_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan | None:
-    """Return the cluster plan if it describes the cluster that `nameservers` selects."""
+    """Return the cluster plan, or None if `--nameserver` and `--data` select another cluster."""
     path = None if option else find_plan()
     if path is None:
         return None
@@ -142,7 +144,7 @@ def selected_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan 
 
 
 def selected_layout(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | None:
-    """Return the layout in `data` if it describes the cluster that `nameservers` selects."""
+    """Return the layout in `data`, or None if there is none or another cluster is selected."""
     layout = None if option else load_layout(data)
     variable = os.environ.get(NAMESERVER_VARIABLE, "").strip()
     if layout is None or data != DEFAULT_DATA or not variable:
@@ -166,7 +168,7 @@ def check_data(data: Path) -> Path:
 
 
 def nameserver_list(option: str | None, data: Path = DEFAULT_DATA) -> tuple[str, ...]:
-    """Return the result of `nameservers` as separate addresses.
+    """Return the nameserver addresses to use, one `host:port` each. See `nameservers`.
 
     Raises:
         ConfigError: An address is not host:port.

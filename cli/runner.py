@@ -75,7 +75,7 @@ def run_admin(
 
 
 def check_broker_groups(nameserver: str | None) -> None:
-    """Record the unreachable broker groups, for a command that has read from the others."""
+    """Record which broker groups are unreachable, so that the command reports them at its end."""
 
     async def nothing(_admin: PartialAdmin) -> None:
         pass
@@ -116,9 +116,9 @@ def finish(code: int) -> int:
 
 
 async def require_group(admin: AsyncAdmin, name: str) -> GroupConfig:
-    """Returns the settings of a consumer group.
+    """Return the settings of a consumer group.
 
     Raises:
-        GroupNotFoundError: (definite) No broker has it.
+        GroupNotFoundError: The consumer group does not exist on any broker.
     """
     return await admin.inspector().group(name)

@@ -62,7 +62,7 @@ def _is_plain(text: str) -> bool:
 
 
 def _octal_escapes(text: str, *, digits: int) -> str:
-    """Escape text for single quotes. The result has no quote that could end them early."""
+    """Escape text with octal sequences, so that it is safe between single quotes in a shell."""
     return "".join(
         character
         if character.isprintable() and character not in "\\'!"

@@ -1,4 +1,4 @@
-"""Extension of topics and consumer groups to a new broker group."""
+"""Creation of existing topics and consumer groups in a newly added broker group."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ async def extend(admin: AsyncAdmin, broker_name: str, names: Collection[str] = (
                 found.setdefault(name, config)
     unknown = sorted(set(names) - set(found))
     if unknown:
-        raise UsageError(f"no other broker group has {', '.join(unknown)}")
+        raise UsageError(
+            f"cannot extend {', '.join(unknown)}: no other broker group has such a topic"
+        )
     cluster = brokers[broker_name].cluster
     chosen = names or [
         name

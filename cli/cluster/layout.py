@@ -124,7 +124,7 @@ class Layout:
 
 @dataclass(frozen=True, kw_only=True)
 class LocalLayout(Layout):
-    """The layout of a local cluster, with the spec it was created from."""
+    """The layout of a local cluster, with the `ClusterSpec` it was created from."""
 
     spec: ClusterSpec
 
@@ -145,7 +145,7 @@ class ReplicaPorts(NamedTuple):
 
 
 def nameserver_layouts(hosts: Sequence[str], ports: Sequence[int]) -> tuple[NameserverLayout, ...]:
-    """Return a nameserver for each host and port."""
+    """Pair each host with its port and name the pairs `nameserver-0`, `nameserver-1`, ..."""
     return tuple(
         NameserverLayout(id=f"nameserver-{number}", address=join_address(host, port))
         for number, (host, port) in enumerate(zip(hosts, ports, strict=True))
@@ -153,7 +153,10 @@ def nameserver_layouts(hosts: Sequence[str], ports: Sequence[int]) -> tuple[Name
 
 
 def group_layout(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupLayout:
-    """Return broker group `number` (0 is broker-a), with one replica per host."""
+    """Return the layout of a broker group with one replica per host.
+
+    `number` determines the name: 0 is broker-a, 1 is broker-b, and so on.
+    """
     name = f"broker-{string.ascii_lowercase[number]}"
     return GroupLayout(
         name=name,
@@ -176,7 +179,7 @@ def without_nones(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def plan(spec: ClusterSpec) -> LocalLayout:
-    """Assign names and ports to the processes of a local cluster."""
+    """Return the layout of a new local cluster, with a name and ports for each process."""
     first = spec.port_base + spec.nameservers
     first_grpc = first + 2 * spec.groups * spec.replicas
     return LocalLayout(

@@ -131,7 +131,7 @@ class LocalCluster:
         self._fixed = decided_variables([spec or self.layout.spec, self.layout.spec])
 
     def __enter__(self) -> Self:
-        """Start all processes and wait until every broker group is serving."""
+        """Start all processes and wait until every broker group accepts writes."""
         try:
             self.start()
             self.wait_serving()
@@ -159,7 +159,7 @@ class LocalCluster:
     def start(self) -> list[str]:
         """Start the processes that are not running and return their names.
 
-        On error, none of them is left running.
+        On error, the processes that this call started are stopped again.
 
         Raises:
             PortTakenError: A port is in use.
@@ -259,7 +259,10 @@ class LocalCluster:
         return running if running is not None else self._supervisor.start(process)
 
     def stop(self, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
-        """Stop all servers in the directory, even unplanned ones. Wait for a concurrent start."""
+        """Stop all servers that run in the data directory, even if they are not in the layout.
+
+        If another command is starting the cluster, wait for it to finish first.
+        """
         # Stop the processes even if the directory was deleted or is not writable.
         can_lock = os.access(self.directory / LOCK_NAME, os.W_OK)
         with locked(self.directory, self._clock, START_TIMEOUT_S) if can_lock else nullcontext():
@@ -288,7 +291,7 @@ class LocalCluster:
         process = self._plan(name)
         pid = self._supervisor.signal(process, number)
         if pid is None:
-            raise CommandError(f"{name} does not run")
+            raise CommandError(f"{name} is not running")
         if number == signal.SIGKILL:
             self._supervisor.wait_gone(process, pid, 10.0)
         return pid
@@ -306,7 +309,7 @@ class LocalCluster:
         return self._supervisor.failures(self.plans())
 
     def wait_settled(self, timeout_s: float) -> ClusterStatus:
-        """Wait until every replica responds or has exited, or until the timeout."""
+        """Wait until every replica responds to requests or has exited, at most `timeout_s`."""
 
         def is_settled(status: ClusterStatus) -> bool:
             replicas = [replica for group in status.groups for replica in group.replicas]
@@ -338,7 +341,7 @@ class LocalCluster:
         return query_cluster(addresses, targets, timeout_s=timeout_s)
 
     def leader(self, group: str | None = None) -> str | None:
-        """Return the ID of a broker group's serving leader. Default: the first broker group."""
+        """Return the ID of the leader that accepts writes in `group` (default: the first)."""
         return self._group(self.status(), group).leader
 
     def wait_serving(
@@ -346,9 +349,10 @@ class LocalCluster:
         timeout_s: float = START_TIMEOUT_S,
         progress: Callable[[ClusterStatus], None] | None = None,
     ) -> ClusterStatus:
-        """Wait until every broker group has a serving leader that every nameserver knows.
+        """Wait until every broker group has a leader that accepts writes.
 
-        A replica may exit as long as its broker group keeps a majority; see `failures`.
+        Every nameserver must also know these leaders. A replica may exit during the wait as long as
+        its broker group keeps a majority; see `failures`.
 
         Raises:
             StartError: The timeout expired, or too many processes exited (with a log excerpt).
@@ -364,20 +368,25 @@ class LocalCluster:
 
         status, is_met = self._poll_until(serves, timeout_s)
         if not is_met:
-            raise StartError(f"not ready after {timeout_s:g} s: {why_not_ready(status)}")
+            raise StartError(
+                f"the cluster is not ready after {timeout_s:g} s: {why_not_ready(status)}"
+            )
         return status
 
     def wait(
         self, condition: Callable[[ClusterStatus], bool], timeout_s: float = 30.0
     ) -> ClusterStatus:
-        """Wait until the status meets a condition.
+        """Wait until `condition` returns true for the cluster's status, and return that status.
 
         Raises:
             CommandError: The timeout expired.
         """
         status, is_met = self._poll_until(condition, timeout_s)
         if not is_met:
-            raise CommandError(f"condition not met after {timeout_s:g} s: {status}")
+            raise CommandError(
+                f"the cluster did not reach the expected state within {timeout_s:g} s; "
+                f"last status: {status}"
+            )
         return status
 
     # --- private --------------------------------------------------------------------------------
@@ -385,7 +394,11 @@ class LocalCluster:
     def _poll_until(
         self, condition: Callable[[ClusterStatus], bool], timeout_s: float
     ) -> tuple[ClusterStatus, bool]:
-        """Poll until the condition or the timeout. Return the last status and whether it is met."""
+        """Poll the cluster's status until `condition` is true or the timeout expires.
+
+        Returns:
+            The last status, and whether `condition` was true for it.
+        """
         deadline = self._clock.monotonic() + timeout_s
         while True:
             status = self.status(_PROBE_TIMEOUT_S)
@@ -396,19 +409,19 @@ class LocalCluster:
             time.sleep(_POLL_S)
 
     def _follow(self) -> None:
-        """Reload the layout and update the configurations if the directory was moved."""
+        """Reload the layout. If the data directory was moved, update each `broker.toml`."""
         self.refresh()
         if not self.is_new:
             follow_move(self.directory, self.layout)
 
     def _adopt(self, *, orphans_too: bool = False) -> list[ProcessPlan]:
-        """Adopt the servers that run in this directory without a pid file.
+        """Find and track the servers that run in the data directory without a pid file.
 
         Args:
-            orphans_too: Also adopt servers whose directory was deleted, in order to stop them.
+            orphans_too: Also track servers whose directory was deleted, in order to stop them.
 
         Returns:
-            The servers that are not in the layout.
+            The running servers that are not in the layout.
 
         Raises:
             CommandError: A server's directory was deleted and `orphans_too` is false.

@@ -151,7 +151,7 @@ def add_grpc_ports(
 
 
 def _was_previous_path(named: Path, home: Path, written_in: str | None) -> bool:
-    """Return whether `named` is the path that `home` had before the move.
+    """Return whether `named` was the replica's directory before the cluster was moved.
 
     Args:
         named: The `data_directory` in the replica's configuration.
@@ -232,9 +232,9 @@ def broker_settings(
 
 
 def decided_variables(specs: Iterable[ClusterSpec]) -> frozenset[str]:
-    """Return the environment variables to withhold from brokers.
+    """Return the environment variables that broker processes must not inherit.
 
-    These variables would override a replica's identity or a setting in one of the specs.
+    These variables would override a replica's identity or a setting in one of `specs`.
     """
     identity = dict.fromkeys(("broker_name", "replica_id", "data_directory", "replicas"))
     settings = [identity, *(spec.settings for spec in specs)]
@@ -255,10 +255,13 @@ def _shared_address(
 ) -> str | None:
     """Return the address at which RocketMQ's clients reach a broker group's current leader.
 
-    An existing broker group keeps the value of its other replicas, even None: the replica that
-    supplied the port may have been removed, or the user may have changed the address. A new broker
-    group uses its first replica's port on 127.0.0.2, which is free whenever the replica's own
-    address is. Where 127.0.0.2 does not exist (macOS), the leader runs without a shared address.
+    For an existing broker group, return the shared address that its replicas already have, even
+    None. It is not recomputed, because the replica that supplied the port may have been removed, or
+    the user may have changed the address.
+
+    A new broker group uses its first replica's port on 127.0.0.2, which is free whenever the
+    replica's own address is. Where 127.0.0.2 does not exist (macOS), the leader runs without a
+    shared address.
     """
     for other in group.replicas:
         if other.id in new_replicas:

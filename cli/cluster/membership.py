@@ -1,8 +1,9 @@
 """Adding, removing and rebuilding the replicas of a broker group.
 
-An added or rebuilt replica is a new Raft member. The leader assigns it an incarnation, and its data
-directory is prepared for that incarnation. It catches up as a learner and is then promoted to voter
-automatically. Any previous incarnation is first removed permanently.
+An added or rebuilt replica is a new Raft member. The leader assigns it an incarnation: a number
+that distinguishes it from earlier members with the same replica ID. Any such earlier member is
+first removed permanently. The replica's data directory is prepared for the new incarnation. The
+replica catches up as a learner and is then promoted to voter automatically.
 
 Every step is idempotent, so an interrupted command can be run again.
 """
@@ -61,15 +62,20 @@ class GroupMembers:
         while not (found := self.configuration()).is_settled:
             if time.monotonic() >= deadline:
                 raise CommandError(
-                    f"a change of {self.group} is in progress that no majority has confirmed "
-                    "yet: run the command again when the group has its majority",
+                    (
+                        f"a membership change of {self.group} is in progress and is not "
+                        "committed yet: run the command again when a majority of its "
+                        "replicas is available"
+                    ),
                     ExitCode.UNKNOWN,
                 )
             time.sleep(_POLL_S)
         return found
 
     def remove(self, replica_id: str) -> GroupConfiguration:
-        """Remove a replica permanently, if it is a member. A leader transfers leadership first.
+        """Remove a replica from the broker group permanently, if it is a member.
+
+        If the replica is the leader, it transfers leadership first.
 
         Raises:
             BrokerResponseError: The leader rejected the change, for example to keep a majority.
@@ -113,9 +119,10 @@ class GroupMembers:
     def join(
         self, replica_id: str, address: str, raft_address: str, directory: Path
     ) -> GroupMember:
-        """Replace any member with this ID by a new incarnation and prepare its directory.
+        """Add a replica as a new Raft member and prepare its data directory.
 
-        The directory is untouched if the membership change fails.
+        An existing member with the same ID is removed first. The directory is untouched if the
+        membership change fails.
 
         Args:
             replica_id: The ID of a replica whose process is not running.
@@ -140,7 +147,7 @@ class GroupMembers:
         return member
 
     def check_majority_without(self, name: str) -> None:
-        """Check that the broker group keeps a majority without a replica, as a rebuild needs.
+        """Check that the broker group keeps a majority while replica `name` is rebuilt.
 
         Raises:
             CommandError: The other responding voters are not a majority.
@@ -188,7 +195,9 @@ class GroupMembers:
                 pass  # no leader at the moment
             else:
                 if now is None or now.incarnation != member.incarnation:
-                    raise CommandError(f"{member.id} was removed from {self.group} meanwhile")
+                    raise CommandError(
+                        f"{member.id} was removed from {self.group} while it was catching up"
+                    )
                 if now.is_voter:
                     self._report(f"{member.id} has caught up and votes")
                     return configuration
@@ -292,7 +301,7 @@ class LocalMembers:
         self._report(f"its data remains in {self._cluster.directory / name}")
 
     def rebuild(self, name: str, timeout_s: float = CATCH_UP_S) -> None:
-        """Restart a replica as a new, empty incarnation and wait until it is a voter.
+        """Restart a replica as a new Raft member without data, and wait until it is a voter.
 
         Its previous data is moved to `old-<time>`.
 

@@ -1,4 +1,7 @@
-"""Creation of a cluster plan from a list of hosts or from a running cluster."""
+"""Creation of a cluster plan from a list of hosts or from a running cluster.
+
+A cluster plan is the file (`dledger.toml`) that assigns nameservers and replicas to hosts.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +82,7 @@ def split_hosts(text: str, option: str = "--hosts") -> list[str]:
         if ":" in host and host.count(":") == 1:
             raise UsageError(f"{option}: {host} must be without a port; the plan gives the ports")
         if split_address(join_address(host, 1)) is None:
-            raise UsageError(f"{option}: {host!r} is neither a name nor an address")
+            raise UsageError(f"{option}: {host!r} is not a valid host name or IP address")
     if len(set(hosts)) != len(hosts):
         raise UsageError(f"{option} must not name a host twice")
     return hosts
@@ -184,7 +187,7 @@ def running_plan(nameservers: Sequence[str]) -> dict[str, Any]:
     if not any(server.alive for server in status.nameservers):
         raise CommandError(f"no nameserver answers at {';'.join(nameservers)}")
     if not status.groups:
-        raise CommandError("the nameservers know no broker yet")
+        raise CommandError("no broker has registered with the nameservers yet")
     found = {group.name: _query_settings(group) for group in status.groups}
     every = [texts for replicas in found.values() for texts in replicas.values()]
     root = _common_root(every)
@@ -280,7 +283,7 @@ def _typed(texts: Texts) -> dict[str, Any]:
 
 
 def _identity(texts: Texts) -> dict[str, object]:
-    """Return placeholders for the required settings, so that `texts` passes validation."""
+    """Return placeholder values for required broker settings, so that `texts` validates."""
     name = texts.get("preferred_leader", "a")
     replica = {"id": name, "address": "h:1", "raft_address": "h:2"}
     return {"replica_id": name, "replicas": [replica], "data_directory": "."}

@@ -63,7 +63,9 @@ def _with_setting(text: str, name: str, value: object) -> str:
         # Brokers read the plan with tomllib, so check the result with that parser.
         if tomllib.loads(changed := document.as_string()) == expected:
             return changed
-    raise CommandError(f"{name} cannot be changed by itself in this plan: edit the file")
+    raise CommandError(
+        f"cannot change {name} without affecting the rest of the cluster plan: edit the file"
+    )
 
 
 def _set(table: MutableMapping[str, Any], name: str, value: object) -> None:

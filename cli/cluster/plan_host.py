@@ -1,4 +1,4 @@
-"""The processes that a cluster plan assigns to this host: running them and joining replicas."""
+"""Running this host's processes of a cluster plan, and adding replicas to broker groups."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
     found = own_hosts(known)
     if not found:
         raise UsageError(
-            f"this machine is none of the plan's hosts ({', '.join(known)}), by its name or "
-            "addresses: say which one it is with --host"
+            "this machine's name and addresses match no host in the cluster plan "
+            f"({', '.join(known)}): select one with --host"
         )
     return found
 
@@ -301,9 +301,9 @@ def join_planned(
     timeout_s: float,
     report: Callable[[str], None],
 ) -> str:
-    """Join a replica on this host to its broker group as a new, empty incarnation.
+    """Add a replica on this host to its broker group as a new Raft member, and start it.
 
-    Any previous incarnation is removed first. The replica is then started.
+    The replica starts without data. An existing member with the same ID is removed first.
 
     Args:
         path: The plan's file.
@@ -352,7 +352,9 @@ class _Runner:
         self._supervisor = Supervisor(SystemClock())
 
     def check_user(self, root: Path) -> None:
-        """Reject root if another user runs the servers and could not read root's files.
+        """Refuse to run as the superuser if another user owns the data directory `root`.
+
+        That user runs the servers and could not read files created by the superuser.
 
         Raises:
             UsageError: Another user owns the directory and systemd does not run the replica.
@@ -380,7 +382,7 @@ class _Runner:
 
 
 def _create_data_root(root: Path) -> None:
-    """Create the host's data directory, as on a replaced disk, for the service user.
+    """Create the host's data directory for the service user, e.g. after a disk replacement.
 
     Raises:
         CommandError: The directory cannot be created.

@@ -31,7 +31,7 @@ def check_ports(layout: LocalLayout, names: Collection[str], *, is_planned: bool
 
 
 def _needed(layout: LocalLayout, names: Collection[str]) -> Iterator[tuple[str, str]]:
-    """Yield each required address with its purpose."""
+    """Yield each address that the processes in `names` will bind, with its purpose."""
     for nameserver in layout.nameservers:
         if nameserver.id in names:
             yield nameserver.address, f"for {nameserver.id}"
@@ -114,4 +114,4 @@ def free_port_base(count: int, start: int = 20_000, stop: int = 32_000) -> int:
                 # No SO_REUSEADDR: a port that another process has reserved is not free.
                 stack.enter_context(socket.socket()).bind((HOST, port))
             return base
-    raise CommandError(f"no {count} free ports in a row between {start} and {stop}")
+    raise CommandError(f"cannot find {count} consecutive free ports between {start} and {stop}")

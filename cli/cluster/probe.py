@@ -164,7 +164,7 @@ def cluster_addresses(
 
 
 def remembered_groups(nameserver: str, *, timeout_s: float = 1.0) -> set[str]:
-    """Return all broker groups that a nameserver remembers as having registered."""
+    """Return all broker groups that have registered with a nameserver, even if now down."""
     ext = {"namespace": BROKER_GROUPS_NAMESPACE}
     response = call(nameserver, RequestCode.GET_KVLIST_BY_NAMESPACE, ext, timeout_s=timeout_s)
     content = _content(response, nameserver)

@@ -47,7 +47,10 @@ def wait_ready(
 
 
 def _committed(table: dict[str, str]) -> int | None:
-    """Return the commit index of a replica's serving leader, or None if it is unknown."""
+    """Return the leader's commit index, given a replica's runtime information, or None.
+
+    The index is known only once the leader has applied an entry of its own term.
+    """
     leader = probe.broker_runtime(table["raftLeaderAddress"]) if table.get("raftLeader") else None
     return int(leader["commitIndex"]) if leader and leader.get("raftServing") == "true" else None
 

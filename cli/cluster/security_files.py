@@ -31,7 +31,7 @@ METRICS_TOKEN = "metrics.token"  # noqa: S105 - a file name
 
 
 def secure_settings() -> dict[str, Any]:
-    """Return the `broker.toml` settings that refer to these files."""
+    """Return the `broker.toml` settings that refer to the certificate and secret files."""
     folder = PLAN_PATHS[-1].parent
     return {
         "tls": {

@@ -67,7 +67,10 @@ class ReplicaStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class GroupStatus:
-    """The status of a broker group. `leader` is the serving replica with the highest term."""
+    """The status of a broker group.
+
+    `leader` is the replica that accepts writes. If several claim to, the highest term wins.
+    """
 
     name: str
     term: int | None
@@ -88,7 +91,7 @@ class ClusterStatus:
 
     @property
     def is_serving(self) -> bool:
-        """Whether every broker group has a serving leader."""
+        """Whether every broker group has a leader that accepts writes."""
         return bool(self.groups) and all(group.leader for group in self.groups)
 
     def to_json(self) -> dict[str, Any]:
@@ -104,7 +107,7 @@ class ClusterStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaTarget:
-    """A replica to query, with the fields known in advance."""
+    """A replica whose status is to be queried, with the details known before the query."""
 
     group: str
     id: str
@@ -270,7 +273,7 @@ def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[Repl
 
 
 def with_remembered(status: ClusterStatus) -> ClusterStatus:
-    """Add the known broker groups that have no registered replica, as empty entries."""
+    """Add an empty entry for each broker group whose replicas have all unregistered."""
     known = {group.name for group in status.groups}
     answering = next((server.address for server in status.nameservers if server.alive), None)
     remembered = probe.remembered_groups(answering) if answering is not None else set()
@@ -290,7 +293,10 @@ def with_members(status: ClusterStatus, *, timeout_s: float = 1.0) -> ClusterSta
 
 
 def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
-    """Apply the membership of the leader, or else of the most up-to-date replica."""
+    """Reconcile a broker group's replicas with the membership that its leader reports.
+
+    Without a leader, use the membership that the most up-to-date replica reports.
+    """
     answering = [replica for replica in group.replicas if replica.answers]
     if not answering:
         return group

@@ -194,14 +194,14 @@ class Supervisor:
             time.sleep(0.001)
 
     def running_pid(self, plan: ProcessPlan) -> int | None:
-        """Return the pid of the planned process, or None if it is not verifiably running."""
+        """Return the pid of the process that `plan` describes, or None if it is not running."""
         for pid in (read_pid(plan), self._adopted.get(plan.directory)):
             if pid is not None and self.is_running(plan, pid):
                 return pid
         return None
 
     def is_running(self, plan: ProcessPlan, pid: int) -> bool:
-        """Return whether `pid` is the planned process and is still running."""
+        """Return whether `pid` is still running and is the process that `plan` describes."""
         child = self._children.get(pid)
         if child is not None:
             # A child's pid cannot be reused until it is reaped.
@@ -318,7 +318,7 @@ def read_pid(plan: ProcessPlan) -> int | None:
 
 
 def is_ours(plan: ProcessPlan, arguments: Sequence[str]) -> bool:
-    """Return whether a command line belongs to the planned process."""
+    """Return whether a command line belongs to the process that `plan` describes."""
     return plan.module in arguments and plan.marker in arguments
 
 

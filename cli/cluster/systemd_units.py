@@ -110,7 +110,7 @@ class UnitSettings:
 
 
 def unit_files(settings: UnitSettings) -> dict[str, str]:
-    """Return the unit templates by file name."""
+    """Return the text of the systemd unit templates by file name."""
     state = ""
     if has_state_directory(settings.data):
         relative = settings.data.relative_to(STATE_ROOT)

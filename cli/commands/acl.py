@@ -314,7 +314,7 @@ def missing(
             [[each.user, each.source, each.last, each.why] for each in others],
         )
     if not wanted and not others:
-        print_notice("no request was refused")
+        print_notice("the audit logs contain no request that the current rules deny")
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -333,7 +333,7 @@ def _own_logs() -> list[Path]:
         found.update(folder.glob(f"*/{FILE_NAME}*"))
     if not found:
         searched = " or ".join(map(str, folders))
-        raise UsageError(f"no {FILE_NAME} below {searched}; name the files")
+        raise UsageError(f"found no {FILE_NAME} under {searched}; give the audit logs as arguments")
     return sorted(found)
 
 

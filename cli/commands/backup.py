@@ -243,8 +243,8 @@ def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> Non
         f"{manifest.last_index} of term {manifest.last_term}"
     )
     print_line(
-        f"its log was last written at {written.isoformat(timespec='seconds')}: what the lost "
-        "replicas acknowledged without it is missing"
+        f"its log was last written at {written.isoformat(timespec='seconds')}: "
+        "messages that only the lost replicas stored are missing from the backup"
     )
     print_line(
         "if other replicas are left, back them up too, and use the copy with the highest term, "
@@ -328,7 +328,9 @@ def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerCo
     _check_leadership(name, leader, running)
     mine = [settings for settings in here if settings.replica_id in running]
     if not mine:
-        raise CommandError(f"no replica of {name} runs here")
+        raise CommandError(
+            f"cannot back up {name}: none of its replicas is running on this machine"
+        )
     wanted = (earlier, leader.get("replicaId"))
     chosen = next((s for each in wanted for s in mine if s.replica_id == each), mine[0])
     return chosen, int(leader["commitIndex"])
@@ -357,7 +359,9 @@ def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
         if min(int(table.get(key, 0)) for key in ("durableIndex", "commitIndex")) >= commit_index:
             return
         if time.monotonic() > deadline:
-            raise CommandError(f"{settings.replica_id} is too far behind its leader")
+            raise CommandError(
+                f"cannot back up {settings.replica_id}: it is too far behind its leader"
+            )
         time.sleep(0.05)
 
 
@@ -370,8 +374,9 @@ def _check_not_running(settings: BrokerConfig) -> None:
         if alive:
             raise CommandError(
                 f"a broker group {name} runs at {alive[0]} and is registered with the "
-                f"nameserver {nameserver}, which cannot tell the two apart: use other "
-                "nameservers, or stop that broker group permanently"
+                f"nameserver {nameserver}, which would confuse it with the restored "
+                "broker group of the same name: use other nameservers, or stop the "
+                "running broker group permanently"
             )
     if probe.broker_runtime(settings.replica.address) is not None:
         raise CommandError(f"another process already serves at {settings.replica.address}")

@@ -37,7 +37,10 @@ BenchCases = Annotated[
 BenchMessages = Annotated[
     int, typer.Option(min=1, help="Number of messages; slow cases send fewer.")
 ]
-Rate = Annotated[float, typer.Option(min=0.001, help="Messages per second in the paced cases.")]
+Rate = Annotated[
+    float,
+    typer.Option(min=0.001, help=("Messages per second in the cases that send at a fixed rate.")),
+]
 
 
 def bench(

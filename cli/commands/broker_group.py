@@ -83,14 +83,14 @@ def add(
     if json_output:
         print_json({"group": name, "topics": extended})
     else:
-        print_line(f"{name} serves; {len(extended)} topics extended to it")
+        print_line(f"{name} is ready; {len(extended)} existing topics were created in it")
 
 
 @app.command("forget")
 def forget(
     group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False
 ) -> None:
-    """Forget a broker group that was shut down permanently.
+    """Make the nameservers forget a broker group that was shut down permanently.
 
     Until it is forgotten, cluster-wide commands fail because they cannot reach it.
     """

@@ -90,7 +90,8 @@ def create(
     for path in written:
         print_line(str(path))
     print_notice(
-        f"broker.toml: [tls] certificate = one of these, ca = {str(directory / CA_FILE)!r}"
+        "in broker.toml, set [tls] certificate to a server's file above, and ca = "
+        f"{str(directory / CA_FILE)!r}"
     )
 
 

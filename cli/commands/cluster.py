@@ -176,7 +176,9 @@ def init(
         print_line(text.rstrip())
         return
     if output.exists() and output.read_text(encoding="utf-8") != text and not force:
-        raise UsageError(f"{output} holds another plan; replace it with --force")
+        raise UsageError(
+            f"{output} already contains a different cluster plan; replace it with --force"
+        )
     write_file(output, text.encode(), PUBLIC)
     folder = output.parent / HOST_FOLDERS
     if secure:
@@ -310,8 +312,8 @@ def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan
     if path is None:
         searched = " nor ".join(str(candidate) for candidate in PLAN_PATHS)
         raise UsageError(
-            f"there is neither {searched}: make a plan with `dledger cluster init --hosts A,B,C`, "
-            "or name one with --cluster"
+            f"found neither {searched}: create a cluster plan with `dledger cluster "
+            "init --hosts A,B,C`, or name one with --cluster"
         )
     return path.absolute(), use_plan_credentials(read_plan(path))
 
@@ -326,8 +328,8 @@ def _ensure_plan(path: Path, hosts: str) -> Path:
         print_notice(f"{path.absolute()} was written")
     elif set(planned := read_plan(path).hosts()) != set(wanted):
         raise UsageError(
-            f"{path} is the plan of {','.join(planned)}: omit --hosts to use it, or replace it "
-            "with `dledger cluster init --force`"
+            f"{path} is a cluster plan for other hosts ({','.join(planned)}): omit "
+            "--hosts to use it, or replace it with `dledger cluster init --force`"
         )
     return path
 

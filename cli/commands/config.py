@@ -138,7 +138,7 @@ def set_(
     else:
         addresses = [address] if address else _leaders(nameserver, group, changes=True)
         _change_all(addresses, changes)
-        text = f"changed at {', '.join(addresses)}"
+        text = f"settings changed at {', '.join(addresses)}"
     if json_output:
         print_json({"changed": addresses, "settings": changes})
     else:
@@ -151,7 +151,7 @@ def set_(
 def _setting(text: str) -> tuple[str, str]:
     name, is_there, value = text.partition("=")
     if not is_there or not name.strip() or not value.strip():
-        raise UsageError(f"settings are NAME=VALUE, not {text!r}")
+        raise UsageError(f"invalid setting {text!r}: expected NAME=VALUE")
     return name.strip(), value.strip()
 
 

@@ -65,7 +65,8 @@ def console(
         raise UsageError(f"--listen must be HOST:PORT, not {listen}")
     if not _is_loopback(host_port[0]) and tls is None:
         raise UsageError(
-            f"{host_port[0]} can be reached from elsewhere: give a certificate with --tls"
+            f"{host_port[0]} is reachable from other machines, so HTTPS is required: "
+            "give a certificate with --tls"
         )
     addresses = nameserver_list(nameserver, data)
     layout = selected_layout(nameserver, data)

@@ -1,4 +1,4 @@
-"""`dledger consume`: prints one message per line and commits it after it is written."""
+"""`dledger consume`: prints one message per line, then commits the printed offsets."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Even
 
 
 class _IdleTimer:
-    """A timer of how long no message has arrived although one could have.
+    """A timer that measures how long the consumer has received no message.
 
     It excludes the time before queues are assigned and the time this process was suspended, since
     messages from those periods are still to be read.
@@ -311,7 +311,8 @@ async def _pull(
         )
     except OffsetOutOfRangeError as error:
         print_notice(
-            f"{queue.broker_name} queue {queue.queue_id}: {error}; continuing at its beginning"
+            f"{queue.broker_name} queue {queue.queue_id}: {error}; continuing at the "
+            "queue's first offset"
         )
         consumer.seek(queue, error.offset_min)
         return True

@@ -200,7 +200,7 @@ def clone(
         if not await admin.consumer_progress(source, topic):
             await require_group(admin, source)
             raise CommandError(
-                f"{source} has no offsets {f'of {topic} ' if topic else ''}to follow"
+                f"consumer group {source} has no offsets {f'of {topic} ' if topic else ''}to copy"
             )
         await admin.clone_offsets(source, target, topic)
 
@@ -208,7 +208,7 @@ def clone(
     if json_output:
         print_json({"group": target, "from_group": source, "topic": topic or None})
     else:
-        print_line(f"{target} continues where {source} is")
+        print_line(f"copied the offsets of consumer group {source} to {target}")
 
 
 @app.command("delete")
@@ -236,8 +236,8 @@ def delete(
     print_line(f"{group} deleted")
     if members:
         print_notice(
-            f"its members are online ({members}) and will create it again; stop them, "
-            "then delete it again"
+            f"the consumer group's members are online ({members}) and will create it "
+            "again; stop them, then delete it again"
         )
 
 

@@ -97,11 +97,12 @@ _KILL_DELAY_S = 0.004
 
 @dataclass(kw_only=True)
 class Run:
-    """The sends and timings of a demo run.
+    """The sent messages and timings of one execution of the demo.
 
     Attributes:
         resent: Messages acknowledged after an attempt with an unknown outcome.
-        pause_from, pause_to: The longest interval without an acknowledgement after the kill.
+        pause_from, pause_to: The longest interval without an acknowledgement after the leader
+            was killed.
     """
 
     sent: dict[int, list[int]] = field(default_factory=lambda: {q: [] for q in range(QUEUES)})
@@ -142,7 +143,7 @@ class Run:
 
     @property
     def failover_ms(self) -> float | None:
-        """The time from the kill to the end of the longest pause in acknowledgements."""
+        """The time from killing the leader to the end of the longest pause in acknowledgements."""
         if self.killed_at is None or not self.pause_to:
             return None
         return (self.pause_to - self.killed_at) * 1000
@@ -288,5 +289,5 @@ async def _consume(cluster: LocalCluster) -> dict[int, list[int]]:
                 pulled = await consumer.pull(queue, timeout_s=_READ_IDLE_S, count_max=1000)
                 numbers.extend(int(message.body) for message in pulled)
                 if not pulled and time.monotonic() > deadline:
-                    raise DLedgerError(f"{queue} cannot be read up to its end at {end}")
+                    raise DLedgerError(f"cannot read {queue} up to its end offset {end}")
     return found

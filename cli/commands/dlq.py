@@ -80,7 +80,7 @@ def show(
     letters = run_admin(nameserver, operation)
     if len(letters) > count:
         letters.pop()
-        print_notice(f"there are more than {count}: use --count")
+        print_notice(f"there are more than {count} dead letters: raise --count to see more")
     if json_output:
         print_json([_letter_to_json(letter) for letter in letters])
         return

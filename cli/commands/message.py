@@ -323,7 +323,10 @@ def _sent(record: Published) -> dict[str, Any]:
 
 
 def _consumed(begin: Delivering | None, end: Delivered | None) -> dict[str, Any]:
-    """Return one delivery. Without `end`, it is still in flight or its client has exited."""
+    """Return the trace event of one delivery, given its `begin` and `end` records.
+
+    Without `end`, the message is still being processed or its consumer has exited.
+    """
     either = begin or end
     return {
         "what": "consumed" if end is not None else "handed out",

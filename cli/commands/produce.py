@@ -57,10 +57,14 @@ Queue = Annotated[
     int | None, typer.Option("--queue", min=0, help="Send all messages to this queue.")
 ]
 ShardKey = Annotated[
-    str | None, typer.Option("--shard-key", help="Send all messages to the queue of this key.")
+    str | None,
+    typer.Option(
+        "--shard-key", help=("Send all messages to the queue that this shard key maps to.")
+    ),
 ]
 ProduceKey = Annotated[
-    list[str] | None, typer.Option("--key", help="Key of every message; may be repeated.")
+    list[str] | None,
+    typer.Option("--key", metavar="KEY", help="Key of every message; may be repeated."),
 ]
 ProduceProperty = Annotated[
     list[str] | None,
@@ -278,7 +282,9 @@ def _send(
     number = counts.lines
     try:
         if line is None:
-            raise MessageRejectedError(f"longer than {MESSAGE_BODY_BYTES_MAX} bytes; left out")
+            raise MessageRejectedError(
+                f"the line is longer than {MESSAGE_BODY_BYTES_MAX} bytes and was not sent"
+            )
         outgoing = job.form.read(line)
     except MessageRejectedError as error:
         counts.record_failure(number, error)

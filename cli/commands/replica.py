@@ -85,7 +85,10 @@ def rebuild(
     """
     if prepare:
         if config is not None:
-            raise UsageError("--prepare is for the replicas of a plan; --config does the same")
+            raise UsageError(
+                "--prepare cannot be combined with --config, which already only prepares "
+                "the data directory"
+            )
         _prepare(cluster, replica, nameserver, json_output=json_output)
         return
     if config is not None and replica is None and cluster is None:

@@ -128,9 +128,9 @@ Credentials = Annotated[
         metavar="FILE",
         parser=expand_path,
         help=(
-            "Credentials file of the cluster's internal user. Only that user may then "
-            "make changes. With --access reads or report, so may users with the required "
-            "permission."
+            "Credentials file of the cluster's internal user. If given, only that "
+            "user may make changes. With --access reads or report, other users with "
+            "the required permission may make changes too."
         ),
     ),
 ]
@@ -149,9 +149,9 @@ Access = Annotated[
     typer.Option(
         "--access",
         help=(
-            "With --credentials, the requests that need a user: changes (default), reads "
-            "(changes and reads), or report (changes; unauthorized reads are only "
-            "logged)."
+            "With --credentials, the requests that require a user. changes "
+            "(default): only changes. reads: changes and reads. report: only "
+            "changes, but unauthorized reads are logged."
         ),
     ),
 ]
@@ -246,7 +246,7 @@ def broker_start(
     if config is not None:
         if replica is not None or data is not None:
             raise UsageError(
-                "--replica and --data belong to --cluster; with --config, set them in the file"
+                "--replica and --data require --cluster; with --config, set them in the file"
             )
         _exec_server("broker", ["--config", str(config)], log_file, json_log=json_output)
     from cli.cluster.plan_host import select_entry

@@ -250,9 +250,9 @@ def _check_not_edited(installed: Path, text: str, source: Path) -> None:
         held.splitlines(), text.splitlines(), str(installed), str(source), n=1, lineterm=""
     )
     raise CommandError(
-        f"{installed} was edited, and {source} would undo that:\n"
+        f"{installed} was edited, and installing {source} would undo the edits:\n"
         + "\n".join(lines)
-        + f"\nto install what is there: --cluster {installed}; to write over it: --replace-plan"
+        + f"\nto keep the edits: --cluster {installed}; to overwrite them: --replace-plan"
     )
 
 

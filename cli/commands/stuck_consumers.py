@@ -69,7 +69,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
         when = reasons.of_retry(timer).to_text(moment)
         print_line(escape_line(f"{timer.keys or timer.unique_key} {when}"))
     if not rows:
-        print_line(f"nothing waits for {group}")
+        print_line(f"consumer group {group} has no backlog")
         return
     print_table(
         ["topic", "queue", "waits for", "behind", "state", "cause"],

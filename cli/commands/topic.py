@@ -59,6 +59,7 @@ def create(
         typer.Option(
             "--broker-group",
             "--broker",
+            metavar="NAME",
             help="Apply only to this broker group. Repeatable.",
         ),
     ] = None,

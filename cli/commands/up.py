@@ -242,7 +242,7 @@ def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> N
 
     def show(current: ClusterStatus) -> None:
         if stopping.is_set():
-            raise CommandError("stopped before the cluster served")
+            raise CommandError("interrupted before the cluster was ready")
         if spinner is not None:
             answering = sum(r.answers for group in current.groups for r in group.replicas)
             leaders = sum(group.leader is not None for group in current.groups)
@@ -351,7 +351,7 @@ def print_stop_result(results: list[StopResult], grace: float, *, json_output: b
 
 
 def _query_status(data: Path, nameserver: str | None) -> ClusterStatus:
-    """Query the cluster in the data directory, or else the one behind the nameservers."""
+    """Return the status of the cluster that `--data` or `--nameserver` selects."""
     if selected_layout(nameserver, data) is not None:
         return LocalCluster(data).status()
     addresses = nameserver_list(nameserver, data)

@@ -86,7 +86,7 @@ def show_user(
         f"{'enabled' if user.is_enabled else 'disabled'}"
     )
     if user.missing:
-        print_notice(f"broker group {', '.join(user.missing)} knows another record of this user")
+        print_notice(f"this user is missing or different in broker group {', '.join(user.missing)}")
     print_rules([user])
 
 
@@ -216,7 +216,9 @@ def _set_secret(
 ) -> None:
     """Apply a change that sets a user's secret, then print or save the secret."""
     if out is not None and out.exists():
-        raise UsageError(f"{out} exists; it may hold the secret that programs use now")
+        raise UsageError(
+            f"{out} exists and is not overwritten: it may contain a secret that is in use"
+        )
     try:
         change(nameserver, work)
     except DLedgerError as error:

@@ -24,7 +24,7 @@ class Level(IntEnum):
 
 
 class Check(NamedTuple):
-    """The conditions under which a check reports a problem or a warning, for the docs."""
+    """A health check's documentation: when it reports a problem and when a warning."""
 
     problem: str
     warning: str = ""
@@ -187,7 +187,7 @@ def _nameservers(
 ) -> Iterable[Finding]:
     for address, routes in nameservers.items():
         if address in auth_errors:
-            text = f"{address} does not let you look: {auth_errors[address]}"
+            text = f"{address} denied access: {auth_errors[address]}"
             yield Finding(check="rights", level=Level.WARNING, text=text)
             continue
         if routes is None:
@@ -232,10 +232,10 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         text = f"{group}: {each.name} was not checked: {each.denial}"
         yield Finding(check="rights", level=Level.WARNING, text=text)
     if leader is None and refused:
-        text = f"{group}: unknown, since not all replicas could be checked"
+        text = f"{group}: the leader is unknown, since not all replicas could be checked"
         yield Finding(check="leader", level=Level.WARNING, text=text)
     elif leader is None:
-        text = f"{group}: nobody serves as leader; writes fail"
+        text = f"{group}: no replica serves as leader; writes fail"
         yield Finding(check="leader", level=Level.PROBLEM, text=text)
     else:
         text = f"{group}: {leader.name} leads in term {leader.number('raftTerm')}"
@@ -272,7 +272,7 @@ def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         text = f"{group}: " + ", ".join(f"{name} is {n} entries behind" for name, n in late.items())
         yield Finding(check="lag", level=Level.WARNING, text=text)
     else:
-        text = f"{group}: at most {max(behind.values(), default=0)} entries behind"
+        text = f"{group}: replicas are at most {max(behind.values(), default=0)} entries behind"
         yield Finding(check="lag", level=Level.GOOD, text=text)
 
 
@@ -345,7 +345,7 @@ def _versions(replicas: Sequence[Observation]) -> Iterable[Finding]:
         verb = "differ" if len(versions.keys() - {"unknown"}) > 1 else "are not all known"
         yield Finding(check="versions", level=Level.WARNING, text=f"versions {verb}: {shown}")
     elif versions:
-        text = f"all run version {next(iter(versions))}"
+        text = f"all replicas run version {next(iter(versions))}"
         yield Finding(check="versions", level=Level.GOOD, text=text)
 
 
@@ -357,7 +357,7 @@ def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
     soon = {name: days for name, days in left.items() if days < WARNING_DAYS}
     if soon:
         shown = ", ".join(f"{name}: {days} days" for name, days in sorted(soon.items()))
-        text = f"certificates expire soon, and nobody can connect then: {shown}"
+        text = f"certificates expire soon, after which connections fail: {shown}"
         yield Finding(check="certificates", level=Level.WARNING, text=text)
     else:
         text = f"certificates are valid for at least {min(left.values())} days"
@@ -368,7 +368,7 @@ def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     """Report the feature level, which shows whether an upgrade is complete."""
     reached = max(each.number("groupLevel") for each in members)
     known = max(each.number("programLevel") for each in members)
-    text = f"{group}: at level {reached}"
+    text = f"{group}: at feature level {reached}"
     if reached < known:
         text += f" of {known} until all its replicas run the new version; you can still go back"
     yield Finding(check="level", level=Level.GOOD, text=text)
@@ -390,7 +390,7 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         text = f"{group}: settings are unknown for {', '.join(unread)}"
         yield Finding(check="settings", level=Level.WARNING, text=text)
     elif values and not different:
-        text = f"{group}: its replicas have the same settings where they must"
+        text = f"{group}: the replicas agree on all settings that must match"
         yield Finding(check="settings", level=Level.GOOD, text=text)
 
 
@@ -405,15 +405,15 @@ def _subscriptions(
             f"{client}: {', '.join(f'{topic} {text}' for topic, text in sorted(topics.items()))}"
             for client, topics in _kinds(members)
         )
-        text = f"members of {group} subscribe to different things: {shown}"
+        text = f"members of {group} have different subscriptions: {shown}"
         yield Finding(check="subscriptions", level=Level.PROBLEM, text=text)
     if not differences and not subscription_errors:
-        text = "the members of every consumer group agree"
+        text = "in every consumer group, all members have the same subscriptions"
         yield Finding(check="subscriptions", level=Level.GOOD, text=text)
 
 
 def _kinds(members: Members) -> list[tuple[str, Mapping[str, str]]]:
-    """Return one member for each distinct set of subscriptions."""
+    """Return one consumer group member for each distinct set of subscriptions."""
     seen: dict[tuple[tuple[str, str], ...], tuple[str, Mapping[str, str]]] = {}
     for client, topics in sorted(members.items()):
         seen.setdefault(tuple(sorted(topics.items())), (client, topics))

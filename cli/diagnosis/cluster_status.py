@@ -52,7 +52,10 @@ class ClusterStatus:
 
     @property
     def denial(self) -> str:
-        """The auth error if all responding nameservers or replicas denied access, or ""."""
+        """The auth error if every responding nameserver or every responding replica denied access.
+
+        Otherwise "".
+        """
         if not self.has_routes:
             return next(iter(self.auth_errors.values()), "")
         denials = [each.denial for each in self.replicas if each.denial]

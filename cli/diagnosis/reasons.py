@@ -80,7 +80,7 @@ class _Assignee:
 
 
 class Reasons:
-    """The source of explanations for one consumer group, based on its status."""
+    """An explainer of why one consumer group has not consumed a queue or a message."""
 
     def __init__(self, status: GroupStanding) -> None:
         self._status = status
@@ -212,7 +212,7 @@ class Reasons:
                 return Reason(State.STUCK, text, {"client": client, "seen": At(seen_ms)})
             if queue.is_popped or self._now_ms - queue.next_ms <= LONG_MS:
                 return Reason(State.MOVING, "waits for a member to take it")
-            text = "nobody has taken it; {client} is online but does not say what it works on"
+            text = "no consumer has received it; {client} is online but does not report its queues"
             return Reason(State.STUCK, text, {"client": client})
         text = f"no member owns this queue, though {_members(len(self._seen))} online"
         return Reason(State.STUCK, text)

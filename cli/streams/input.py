@@ -53,7 +53,7 @@ class Input:
         self.stop()
 
     def stop(self) -> None:
-        """Make the pending `read` and all later ones return immediately."""
+        """Make a `read` that is in progress, and all later reads, return immediately."""
         if not self._is_stopped:
             self._is_stopped = True
             os.close(self._stop_write_fd)
@@ -124,7 +124,7 @@ async def _in_thread(work: Callable[[], bytes | None]) -> bytes | None:
 class LineSplitter:
     """A splitter of byte chunks into lines, without their LF or CRLF terminators.
 
-    A line longer than the limit is returned as `None` and is never buffered in full.
+    A line longer than `line_bytes_max` is returned as `None` and is never buffered in full.
     """
 
     def __init__(self, line_bytes_max: int, is_whole: bool = False) -> None:

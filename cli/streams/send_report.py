@@ -84,7 +84,7 @@ class ProduceCounts:
 
     @property
     def exit_code(self) -> int:
-        """The exit code. Unknown outcomes outrank failures, which outrank an interruption."""
+        """The exit code. In order of precedence: unknown outcomes, failures, an interruption."""
         if self.unknown.count:
             return ExitCode.UNKNOWN
         if self.failed.count or (self.input_left and not self.interrupted):

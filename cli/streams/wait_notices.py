@@ -1,4 +1,4 @@
-"""Notices that explain why a command is blocked. Silence would look like an empty topic."""
+"""Notices that explain why a command is waiting, so that it is not taken for an empty topic."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _POLL_S: Final = 0.2
 
 
 class WaitReporter:
-    """A reporter that prints each new reason once the command has waited for `QUIET_S`."""
+    """A reporter that prints why a command is waiting, once the wait exceeds `QUIET_S`."""
 
     def __init__(self) -> None:
         self._since: float | None = None

@@ -35,7 +35,11 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
 
     async def failed(request: Request, error: Exception) -> Response:
         status = error.status_code if isinstance(error, HTTPException) else 500
-        text = error.detail if isinstance(error, HTTPException) else "The console's log says more."
+        text = (
+            error.detail
+            if isinstance(error, HTTPException)
+            else ("See the console's log for details.")
+        )
         title = "There is no such page" if status == 404 else "This did not work"
         return console.render("error.html", request, None, status=status, title=title, text=text)
 

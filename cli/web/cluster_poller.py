@@ -166,13 +166,15 @@ class ClusterPoller:
         return self._is_revoked
 
     async def _request_any(self, addresses: Sequence[str], code: Code) -> Command:
-        """Send a request that any user may send to each address, and return the first success.
+        """Send a request that needs no permission to each address; return the first success.
 
         Raises:
             NotAdmittedError: A server rejected the user before any succeeded.
             DLedgerError: All servers failed for other reasons.
         """
-        failure: DLedgerError = ConnectFailedError("no broker is registered to check the login")
+        failure: DLedgerError = ConnectFailedError(
+            "cannot verify the login: no broker is registered"
+        )
         for address in addresses:
             try:
                 response = await self._remoting.request(address, code, timeout_s=TIMEOUT_S)
@@ -203,7 +205,7 @@ class ClusterPoller:
                 async with asyncio.timeout(FIRST_POLL_TIMEOUT_S):
                     await self._polled.wait()
         if self._newest is None:
-            raise TimeoutError("the cluster takes too long to answer")
+            raise TimeoutError("timed out waiting for the cluster's status")
         return self._newest
 
     def invalidate(self) -> None:
@@ -243,7 +245,7 @@ class ClusterPoller:
                     await self._wanted.wait()
 
     def _record_sample(self, overview: Overview) -> None:
-        """Add a sample to the history."""
+        """Add the current throughput and latency to the chart history."""
         replicas = [replica for rows in overview.brokers.values() for replica in rows]
         leaders = [replica for replica in replicas if replica.role == "leader"]
         sends = sum(leader.sends for leader in leaders)

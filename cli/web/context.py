@@ -149,7 +149,7 @@ class Console:
             return session
 
     async def log_out(self, session: Session) -> None:
-        """End a session, and close the user's connections if it was the last."""
+        """End a session. If it was the user's last session, close the user's connections."""
         self.sessions.end(session)
         await self._sweep()
 

@@ -41,7 +41,7 @@ _SAFE: Final = frozenset({"GET", "HEAD"})
 
 
 class SecurityMiddleware:
-    """ASGI middleware that applies these checks and headers to every HTTP request."""
+    """ASGI middleware that checks `Host` and `Origin` and adds security response headers."""
 
     def __init__(self, app: ASGIApp, *, hosts: Collection[str], scheme: str) -> None:
         """Wrap an application.

@@ -47,7 +47,7 @@ class GroupRow:
 
     @property
     def state(self) -> State:
-        """The consumption state, estimated from these figures alone."""
+        """The consumption state, estimated from this row without querying the consumers."""
         if not self.since_ms:
             return State.WAITING if self.dead_letters or self.retries else State.DONE
         if not self.members or self.age_ms > LONG_MS:

@@ -1,4 +1,4 @@
-"""Actions on consumer groups: reset offsets, delete the group and replay dead letters."""
+"""Console actions that reset offsets, delete a consumer group and replay dead letters."""
 
 from __future__ import annotations
 

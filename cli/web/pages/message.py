@@ -84,7 +84,10 @@ async def find(admin: AsyncAdmin, request: Request) -> ReceivedMessage:
     queue = MessageQueue(fields.get("topic", ""), fields.get("broker", ""), int(queue_id))
     found = await admin.waiting().message_at(queue, int(offset))
     if found is None:
-        text = f"{queue.topic} queue {queue.queue_id} holds no message at {offset} (any more)"
+        text = (
+            f"{queue.topic} queue {queue.queue_id} has no message at offset {offset}; it "
+            "may have expired"
+        )
         raise NotFoundError(text)
     return found
 

@@ -96,7 +96,8 @@ def _is_copy(message: ReceivedMessage) -> bool:
 async def _timers(admin: AsyncAdmin, text: str) -> list[TimerInfo]:
     """Return the delayed messages whose id or key is `text`.
 
-    Brokers index delayed messages only by id, so a key search covers only those that are due next.
+    Brokers index delayed messages only by id. A search by key therefore covers only the messages
+    with the earliest delivery times.
     """
     waiting = admin.waiting()
     try:
