@@ -78,10 +78,10 @@ class AssignmentProcessor:
 
     @handles(Code.QUERY_ASSIGNMENT, at=HandledBy.LEADER, requires=[ASSIGNMENT_IN_BODY])
     async def query(self, connection: Connection, command: Command) -> None:
-        """Respond with a consumer's queues and its request mode (pull or pop).
+        """Respond with the queues assigned to a consumer and its request mode (pull or pop).
 
-        If the route, the members or the strategy is unknown, the response has no assignment and the
-        consumer keeps its current queues.
+        If the topic's route, the consumer group's members or the assignment strategy is unknown,
+        the response has no assignment and the consumer keeps its current queues.
         """
         body = decode_query_assignment(command.body)
         validate_group(body.group)
@@ -130,7 +130,7 @@ class AssignmentProcessor:
         connection.reply(command)
 
     async def _ensure_group(self, name: str) -> None:
-        """Create a consumer group if needed, as its first member would."""
+        """Create a consumer group if it is missing, as the first heartbeat of a member would."""
         if self._context.store.group(name) is not None:
             return
         if not self._catalog.may_create_group(name):

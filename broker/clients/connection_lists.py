@@ -22,7 +22,7 @@ REPLICA_TIMEOUT_S = 1.0
 
 
 class ConnectionLists:
-    """Handlers that list a client group's members across all replicas of this broker group."""
+    """Handlers that list the members of a producer or consumer group across all replicas."""
 
     def __init__(self, context: BrokerContext, others: OtherReplicas) -> None:
         self._context = context

@@ -75,7 +75,7 @@ class RelayProcessor:
 
     @handles(Code.GET_CONSUMER_RUNNING_INFO, at=HandledBy.HERE, requires=[on_group(SEE)])
     async def running_info(self, connection: Connection, command: Command) -> None:
-        """Relay a consumer's running info unchanged.
+        """Request a connected consumer's runtime state and return it to the caller unchanged.
 
         Raises:
             ClientOfflineError: The consumer is not connected.
@@ -156,7 +156,7 @@ class RelayProcessor:
         connection.reply(command, body=encode_consumer_status(table))
 
     async def _view_late(self, physical_offset: int) -> memoryview | None:
-        """Poll briefly for a message, because a follower learns of commits with a delay."""
+        """Read a stored message, retrying briefly because a follower learns of commits late."""
         clock = self._context.clock
         deadline_s = clock.monotonic() + APPLY_WAIT_S
         data = None

@@ -87,7 +87,7 @@ class GroupOfflineError(RequestError):
 
 
 class ConsumerNotOnlineError(RequestError):
-    """No consumer of the group is connected."""
+    """No member of the consumer group is connected."""
 
     response_code = ResponseCode.CONSUMER_NOT_ONLINE
 
@@ -142,7 +142,7 @@ class ClientProcessor:
     def register(
         self, connection: Connection, identity: ClientIdentity, heartbeat: HeartbeatData
     ) -> None:
-        """Add a client to its groups, or refresh its memberships.
+        """Add a client to the producer and consumer groups in its heartbeat, or refresh it there.
 
         Raises:
             DLedgerError: A field is invalid, a limit is reached, or a consumer group rejects the
@@ -227,10 +227,11 @@ class ClientProcessor:
     def send_check_back(
         self, group: str, code: RequestCode, ext: Mapping[str, object], body: bytes, opener: str
     ) -> bool:
-        """Send a check-back to a live producer of a group, chosen round robin.
+        """Ask a producer for a transaction's outcome (a check-back).
 
-        Only a producer that may end the transaction qualifies. `opener` is the user that opened it,
-        and `ext` names its topic.
+        The producer is chosen round robin among the live members of the producer group that are
+        permitted to end the transaction. `opener` is the user that opened the transaction, and
+        `ext` holds the header fields, including the topic.
 
         Returns:
             Whether a producer was found.
@@ -251,7 +252,7 @@ class ClientProcessor:
     # --- events -----------------------------------------------------------------------------
 
     def connection_lost(self, connection: Connection) -> None:
-        """Remove a closed connection from all groups."""
+        """Remove a closed connection from all producer and consumer groups."""
         self._connections.pop(connection.id, None)
         self._fingerprints.pop(connection.id, None)
         for group in self._context.clients.connection_lost(connection.id):
@@ -265,10 +266,10 @@ class ClientProcessor:
     # --- RaftListener -----------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Do nothing. The broker calls `notify_all` when it is ready."""
+        """Do nothing on becoming leader. The broker calls `notify_all` when it is ready."""
 
     def on_stopped_serving(self) -> None:
-        """Do nothing. A replica that is not serving schedules no new notifications."""
+        """Do nothing on losing leadership. Only the leader schedules rebalance notifications."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Remember the most recent leader other than this replica."""
@@ -296,7 +297,7 @@ class ClientProcessor:
         self._notify_later(group)
 
     def close(self) -> None:
-        """Cancel all scheduled notifications."""
+        """Cancel all scheduled rebalance notifications."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -354,7 +355,7 @@ class ClientProcessor:
             self._notify_later(consumer.group)
 
     def _prepare_group(self, consumer: ConsumerData) -> bool:
-        """Start creating the group and its retry topic if needed. False if that is forbidden."""
+        """Start creating a missing consumer group and its retry topic. False if forbidden."""
         store = self._context.store
         group = store.group(consumer.group)
         if group is None:
@@ -404,7 +405,9 @@ def _check_heartbeat(heartbeat: HeartbeatData) -> None:
     if not 0 < len(heartbeat.client_id) <= CLIENT_ID_LENGTH_MAX:
         raise InvalidParameterError(f"clientID must have 1 to {CLIENT_ID_LENGTH_MAX} characters")
     if len(heartbeat.producers) + len(heartbeat.consumers) > GROUPS_PER_HEARTBEAT_MAX:
-        raise FlowControlError(f"a client may be in {GROUPS_PER_HEARTBEAT_MAX} groups at most")
+        raise FlowControlError(
+            f"a client may be in at most {GROUPS_PER_HEARTBEAT_MAX} producer and consumer groups"
+        )
     for group in heartbeat.producers:
         validate_group(group)
     for consumer in heartbeat.consumers:

@@ -74,7 +74,8 @@ class LockProcessor:
             )
         if len(body.queues) > queue_locks.QUEUES_PER_COMMAND_MAX:
             raise InvalidParameterError(
-                f"more than {queue_locks.QUEUES_PER_COMMAND_MAX} queues to lock"
+                f"the request has more than {queue_locks.QUEUES_PER_COMMAND_MAX} "
+                "queues to lock or unlock"
             )
         return body, queue_locks.lockable_queues(
             body.queues,

@@ -50,12 +50,14 @@ class RemoteProducers:
             code = RequestCode(header.code)
             clients = self._clients
             if not clients.send_check_back(header.group, code, ext, command.body, header.opener):
-                raise NotFoundError(f"no producer of {header.group} is connected here")
+                raise NotFoundError(
+                    f"no member of producer group {header.group} is connected to this replica"
+                )
             connection.reply(command)
             return
         target = self._clients.connection_of_producer(header.client_id)
         if target is None:
-            raise NotFoundError(f"{header.client_id} is not connected here")
+            raise NotFoundError(f"producer {header.client_id} is not connected to this replica")
         self._check_replier(target, header)
         response = await target.request(header.code, ext, command.body, RESPONSE_TIMEOUT_S)
         connection.reply(
@@ -65,7 +67,7 @@ class RemoteProducers:
     async def check_back(
         self, group: str, code: RequestCode, ext: dict[str, object], body: bytes, opener: str
     ) -> bool:
-        """Send a check-back to a live producer of a group. Return whether one was found."""
+        """Ask a producer of a producer group for a transaction's outcome. False if none is live."""
         if self._clients.send_check_back(group, code, ext, body, opener):
             return True
         header = PassToProducerHeader(code=code, group=group, opener=opener)
@@ -74,19 +76,19 @@ class RemoteProducers:
     async def reply(
         self, client_id: str, ext: dict[str, object], body: bytes, replier: tuple[str, str]
     ) -> Command | None:
-        """Push a reply message to the requesting producer.
+        """Push a reply message to the producer that sent the request message.
 
         Args:
             client_id: The producer's client ID.
             ext: The header fields of the reply.
             body: The body of the reply.
-            replier: The replier's user name and address. The name may be empty.
+            replier: The user name and address of the reply's sender. The name may be empty.
 
         Returns:
             The producer's response, or None if it is not connected to any replica.
 
         Raises:
-            PermissionDeniedError: The replier's permissions could not have let it get the request.
+            PermissionDeniedError: The replier lacks the permission to have consumed the request.
             DLedgerError: The producer did not respond.
         """
         name, host = replier

@@ -24,7 +24,7 @@ class OtherReplicas:
         self._remoting = remoting
 
     async def first(self, command: Command, timeout_s: float) -> Command | None:
-        """Return the first successful response, or None if there is none."""
+        """Send a request to the other replicas. Return the first successful response, or None."""
         tasks = self._broadcast(command, timeout_s)
         try:
             for pending in asyncio.as_completed(tasks):
@@ -37,7 +37,7 @@ class OtherReplicas:
                 each.cancel()
 
     async def all(self, command: Command, timeout_s: float) -> list[Command]:
-        """Return all successful responses."""
+        """Send a request to the other replicas and return all successful responses."""
         responses = await asyncio.gather(*self._broadcast(command, timeout_s))
         return [response for response in responses if response is not None]
 

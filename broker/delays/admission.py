@@ -1,4 +1,7 @@
-"""Admission of delayed messages: parking location, delivery time and capacity checks."""
+"""Checks for delayed sends: the delivery time, the queue to wait in and capacity limits.
+
+A delayed message is "parked": it waits in an internal queue until it is due.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _QUEUE_OF_PRODUCER = Struct(">QII")
 
 
 class Delays:
-    """A broker group's delay rules, combined with its state, clock and limits."""
+    """Validation and scheduling of delayed sends for one broker group."""
 
     def __init__(
         self, config: TimersSection, store: StateStore, clock: Clock, *, broker_name: str
@@ -37,11 +40,11 @@ class Delays:
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
     def plan(self, properties: str, *, topic: str, queue_id: int) -> Parking | None:
-        """Return where and until when to park a message, or None if it is not delayed.
+        """Return a message's due time and the internal queue it waits in, or None if not delayed.
 
         Raises:
             MessageRejectedError: The delay is not a number or is too long.
-            FlowControlError: Too many delayed messages are pending.
+            FlowControlError: Too many delayed messages are waiting for delivery.
         """
         if "DELAY" not in properties and "TIMER_DELIVER" not in properties:
             return None
@@ -53,20 +56,24 @@ class Delays:
         return parking
 
     def check_capacity(self) -> None:
-        """Raise `FlowControlError` if the pending timers have reached a limit."""
+        """Raise `FlowControlError` if the waiting delayed messages reach a count or size limit."""
         timers, config = self._store.timers, self._config
         if timers.count() >= config.pending_max:
-            raise FlowControlError(f"timers.pending_max = {config.pending_max} is reached")
+            raise FlowControlError(
+                "too many delayed messages are waiting: timers.pending_max = "
+                f"{config.pending_max} is reached"
+            )
         if timers.used_bytes() >= config.pending_bytes_max:
             raise FlowControlError(
-                f"timers.pending_bytes_max = {config.pending_bytes_max} is reached"
+                "too many delayed messages are waiting: timers.pending_bytes_max = "
+                f"{config.pending_bytes_max} is reached"
             )
 
     def topic_of(self, parking: Parking) -> TopicConfig:
-        """Return the topic in which a message is parked.
+        """Return the internal topic in which a delayed message waits until it is due.
 
         Raises:
-            NotCreatedYetError: The first leader has not created the topic yet.
+            NotCreatedYetError: The broker group's first leader has not created the topic yet.
         """
         topic = self._store.topic(parking.topic)
         if topic is None:
@@ -80,18 +87,21 @@ class Delays:
         queue_id: int,
         is_known: Callable[[SendIdentity], bool],
     ) -> SendIdentity:
-        """Return the identity that deduplicates retries of a delayed send.
+        """Return the producer ID and sequence number that deduplicate retries of a delayed send.
 
-        A producer has one sequence per destination queue, but delayed messages for all queues share
-        a parking queue. So a separate producer ID is derived for each destination queue. The
-        derivation uses the topic's name, because a delayed message is also delivered to a
-        re-created topic. Below feature level 2 it uses the topic's ID.
+        A producer numbers its sends separately for each destination queue. But delayed messages for
+        different destinations wait in the same internal queue, where those numbers would collide.
+        So each destination queue gets its own derived producer ID.
+
+        The ID is derived from the topic's name, so it stays the same if the topic is re-created. It
+        is derived from the topic's ID instead below `Level.THIRD_RELEASE`, or if the internal queue
+        already knows that form.
 
         Args:
-            identity: The identity that the producer sent.
+            identity: The producer ID and sequence number that the producer sent.
             topic: The destination topic.
             queue_id: The destination queue.
-            is_known: Returns whether the parking queue has seen a request with an identity.
+            is_known: Returns whether the internal queue has seen a send with a given identity.
         """
         by_id = _identity(identity, topic.topic_id, queue_id)
         if self._store.level < Level.THIRD_RELEASE or is_known(by_id):
@@ -99,12 +109,15 @@ class Delays:
         return _identity(identity, 0, queue_id, topic.name)
 
     def recall_handle(self, topic: str, parking: Parking, unique_key: str) -> str:
-        """Return the handle with which a client can recall the message."""
+        """Return the handle with which a client can cancel a delayed message before delivery."""
         return RecallHandle(topic, self._broker_name, parking.deliver_ms, unique_key).encode()
 
 
 def parked(encoded: EncodedRequest, parking: Parking) -> EncodedRequest:
-    """Return a message in parked form: the due time as its tag hash, and no indexed keys."""
+    """Return a delayed message in the form in which it is stored until it is due.
+
+    The due time replaces the tag hash, and the message's keys are not indexed.
+    """
     message = msgspec.structs.replace(
         encoded.single, tag_hash=parking.deliver_ms, unique_key=b"", keys=()
     )

@@ -45,11 +45,11 @@ RETRY_S: Final = 0.1
 
 
 class TimerInFlightError(NotFoundError):
-    """A delivery or recall of the message is already in flight."""
+    """The delayed message is already being delivered or recalled."""
 
 
 class TimerDelivery:
-    """Scheduler that proposes the delivery of due timers. Implements `RaftListener`."""
+    """Scheduler that delivers delayed messages when they are due. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -78,16 +78,16 @@ class TimerDelivery:
     # --- leadership -------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Start delivering due timers."""
+        """Start delivering delayed messages, now that this replica serves as leader."""
         self._reset(term)
         self._soon()
 
     def on_stopped_serving(self) -> None:
-        """Stop delivering. The next leader handles any timers that remain."""
+        """Stop delivering delayed messages. The next leader delivers the remaining messages."""
         self._reset(None)
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing. Only the serving state matters."""
+        """Do nothing. Delivery depends only on whether this replica serves as leader."""
 
     def close(self) -> None:
         """Stop delivering."""
@@ -105,7 +105,7 @@ class TimerDelivery:
     # --- events -----------------------------------------------------------------------------
 
     def parked(self, due_ms: int) -> None:
-        """Reschedule the next delivery if a new timer is due earlier."""
+        """Wake the scheduler earlier if a newly stored delayed message is the next one due."""
         if self._term is not None and (self._handle is None or due_ms < self._armed_ms):
             self._arm(due_ms)
 
@@ -174,7 +174,7 @@ class TimerDelivery:
             self._run()
         except Exception as error:
             # Fatal, because an unreadable timer would block all later timers forever.
-            logger.exception("delivering timers failed")
+            logger.exception("cannot deliver delayed messages: unexpected error")
             self._on_fatal(error)
 
     def _run(self) -> None:
@@ -201,7 +201,14 @@ class TimerDelivery:
             except InvariantError:
                 raise
             except DLedgerError as error:
-                logger.debug("timers not proposed: count=%d reason=%s", len(timers), error)
+                logger.debug(
+                    (
+                        "cannot propose the delivery of delayed messages, will retry: "
+                        "count=%d reason=%s"
+                    ),
+                    len(timers),
+                    error,
+                )
                 self._retry()
                 return
         else:
@@ -246,7 +253,11 @@ class TimerDelivery:
             queue_id = queue_for(topic, delivery.queue_id)
             return topic, queue_id, [delivery.encode(queue_id)]
         except DLedgerError as error:
-            logger.error("timer cannot be delivered: key=%s reason=%s", timer.key.hex(), error)
+            logger.error(
+                "dropping a delayed message that cannot be delivered: key=%s reason=%s",
+                timer.key.hex(),
+                error,
+            )
             return None
 
     def _propose(
@@ -260,7 +271,14 @@ class TimerDelivery:
         def decided(result: object, error: DLedgerError | None) -> None:
             self._record_outcome(term, timer_keys, error)
             if error is not None:
-                logger.warning("timers not delivered: count=%d reason=%s", len(timer_keys), error)
+                logger.warning(
+                    (
+                        "the delivery of delayed messages failed or is unconfirmed: count=%d "
+                        "reason=%s"
+                    ),
+                    len(timer_keys),
+                    error,
+                )
             elif not isinstance(result, TimersDelivered) or result.messages is None:
                 raise InvariantError(f"delivering existing timers returned {result!r}")
             else:

@@ -45,11 +45,11 @@ class _Recall(NamedTuple):
 
 
 class RecallProcessor:
-    """Handler that recalls delayed messages. Runs on the serving leader only.
+    """Handler that cancels (recalls) delayed messages before their delivery. Leader only.
 
     A client that gets no response retries, at this leader or the next. Recalls are replicated
-    (`broker.replicated.recalls`), so the retry succeeds. Only a recall that is repeated after a
-    response is told that the message is no longer waiting.
+    (`broker.replicated.recalls`), so the retry succeeds. If a client repeats a recall after it got
+    a response, it is told that the message is no longer waiting.
     """
 
     def __init__(self, context: BrokerContext, timers: TimerDelivery) -> None:
@@ -61,14 +61,14 @@ class RecallProcessor:
 
     @handles(Code.RECALL_MESSAGE, at=HandledBy.LEADER, requires=[on_topic(PUB)])
     async def recall(self, connection: Connection, command: Command) -> None:
-        """Recall a delayed message and respond once it can no longer be delivered.
+        """Cancel a delayed message and respond once it can no longer be delivered.
 
-        All pending copies are removed: a producer that retries an indeterminate send can leave
-        several. For RocketMQ's clients, the recall also succeeds if the message is not pending, was
-        never delivered and is due in the future.
+        All waiting copies are removed: a producer that retries a send with an unknown outcome can
+        leave several. For RocketMQ's clients, the recall also succeeds if no such message is
+        waiting, none was delivered and the handle's due time is in the future.
 
         Raises:
-            NotFoundError: The message was delivered, was already recalled or was never pending.
+            NotFoundError: The message was delivered, was already recalled or was never stored.
             DLedgerError: The request was rejected and nothing was proposed.
         """
         header = command.header(RecallMessageHeader)
@@ -144,7 +144,11 @@ class RecallProcessor:
         return outcome
 
     def _check_gone(self, handle: RecallHandle, *, is_rocketmq_client: bool) -> None:
-        """Raise unless the recall of a message that is not pending counts as a success."""
+        """Handle the recall of a delayed message that is not waiting for delivery.
+
+        Return if the recall counts as a success, such as a retry of an earlier recall. Otherwise
+        raise `NotFoundError`, or `TopicNotFoundError` if the topic does not exist.
+        """
         store, name = self._context.store, (handle.topic, handle.unique_key)
         topic = store.topic(handle.topic)
         if topic is None:

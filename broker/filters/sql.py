@@ -330,7 +330,7 @@ def _literal(kind: str, value: Value) -> _Node:
 def _deeper(evaluate: _Evaluate, *inner: _Node) -> _Node:
     depth = 1 + max(node.depth for node in inner)
     if depth > DEPTH_MAX:
-        raise _SemanticError(f"more than {DEPTH_MAX} levels deep")
+        raise _SemanticError(f"the expression is nested more than {DEPTH_MAX} levels deep")
     return _Node(evaluate, "condition", depth)
 
 
@@ -373,9 +373,9 @@ def _property_of(node: _Node, operator: str) -> _Evaluate:
 
 def _number_of(node: _Node) -> _Node:
     if node.kind not in ("property", "number"):
-        raise _SemanticError("a sign needs a number or a property")
+        raise _SemanticError("a unary + or - must be followed by a number or a property")
     if node.depth >= DEPTH_MAX:
-        raise _SemanticError(f"more than {DEPTH_MAX} levels deep")
+        raise _SemanticError(f"the expression is nested more than {DEPTH_MAX} levels deep")
     return node
 
 
@@ -429,5 +429,5 @@ def compile_sql(expression: str) -> SqlFilter:
     except UnexpectedInput as error:
         location = f"line {error.line}, column {error.column}" if error.column > 0 else "its end"
         raise SubscriptionParseError(
-            f"SQL filter {expression!r}: unexpected at {location}"
+            f"SQL filter {expression!r}: syntax error at {location}"
         ) from None

@@ -66,16 +66,19 @@ class OffsetCommits:
             self._timer = asyncio.get_running_loop().call_later(self._linger_s, self.flush)
 
     def in_flight(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Return the newest accepted offset of a queue that is not applied yet, or None."""
+        """Return a consumer group's newest offset commit for a queue that is not applied yet.
+
+        Return None if no commit for the queue is in flight.
+        """
         queue = group, topic, queue_id
         return self._offsets.get(queue, self._proposed.get(queue, {}).get(queue))
 
     def discard_proposed(self, group: str, topic: str, queue_id: int) -> None:
-        """Forget a queue's proposed offset, which an earlier reset will cause to be ignored."""
+        """Stop tracking a queue's in-flight offset commit, because an offset reset overrides it."""
         self._proposed.pop((group, topic, queue_id), None)
 
     def flush(self) -> None:
-        """Propose the pending batch."""
+        """Propose the offset commits collected so far as one log entry."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -91,7 +94,9 @@ class OffsetCommits:
                     del self._proposed[queue]
             self._waiting -= len(waiters)
             if error is not None and not waiters:
-                logger.debug("offsets not committed: count=%d reason=%s", len(offsets), error)
+                logger.debug(
+                    "cannot commit consumer offsets: count=%d reason=%s", len(offsets), error
+                )
             for callback in waiters:
                 callback(error)
 
@@ -102,5 +107,5 @@ class OffsetCommits:
             done(None, error)
 
     def close(self) -> None:
-        """Propose the pending batch and stop the timer."""
+        """Propose the offset commits collected so far and stop the flush timer."""
         self.flush()

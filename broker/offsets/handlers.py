@@ -68,10 +68,12 @@ class OffsetProcessor:
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the next offset that a consumer group will consume.
 
-        Without a stored offset there are two fallbacks. A young queue (see
-        `BrokerConfig.young_queue_bytes`) yields its first offset, as RocketMQ's clients expect. A
-        group that starts at the latest message gets the end offset at the time it subscribed,
-        because its clients would query the end too late.
+        If the consumer group has no stored offset, there are two fallbacks:
+
+        * If the queue's first message is recent (see `BrokerConfig.young_queue_bytes`), respond
+          with its offset, as RocketMQ's clients expect.
+        * If the consumer group starts at the latest message, respond with the queue's end offset at
+          the time it subscribed. Its clients would query the end later and miss messages.
 
         Raises:
             NotFoundError: No offset is stored and neither fallback applies.
@@ -100,9 +102,9 @@ class OffsetProcessor:
 
         These commits succeed but have no effect:
 
-        * a commit that predates a pending offset reset
-        * a commit for an earlier generation of a re-created topic
-        * a commit that its EXT_ONLY condition rules out
+        * a commit from a consumer that has not yet moved to the target of an offset reset
+        * a commit for a topic that has since been deleted and re-created
+        * a conditional commit (header field EXT_ONLY) whose condition does not hold
 
         Raises:
             DLedgerError: The request was rejected.
@@ -163,9 +165,9 @@ class OffsetProcessor:
     def commit_from_pull(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         """Commit the offset carried by a pull, on a best-effort basis.
 
-        Pulls repeat the same offset many times, so only a higher offset is proposed. A lower offset
-        has been superseded by an explicit commit. All clients commit explicitly to move backwards:
-        RocketMQ's commit a reset or corrected offset immediately.
+        Pulls repeat the same offset many times, so only an offset above the committed one is
+        proposed. A lower offset is outdated: to move backwards, clients always send an explicit
+        commit request. RocketMQ's clients do so immediately after a reset or correction.
         """
         if not self._context.raft.is_serving or self._context.store.group(group) is None:
             return
@@ -243,7 +245,7 @@ class OffsetProcessor:
         return False
 
     def _young_queue_start(self, name: str, queue_id: int) -> int | None:
-        """Return the first offset of a queue if the queue is young, else None."""
+        """Return a queue's first offset if its first message is near the log's end, else None."""
         store = self._context.store
         topic = store.topic(name)
         if topic is None:
@@ -254,7 +256,10 @@ class OffsetProcessor:
         return first if is_young else None
 
     def _end_at_subscription(self, group: str, name: str, queue_id: int) -> int | None:
-        """Return a queue's end offset when the group subscribed, if it starts at the latest."""
+        """Return the end offset that a queue had when a consumer group subscribed.
+
+        Applies only to a consumer group that starts at the latest message.
+        """
         context, topic = self._context, self._context.store.topic(name)
         entry = context.clients.consumer_group(group)
         at_ms = first_seen_ms(context, group, name)

@@ -97,9 +97,10 @@ class ResetProcessor:
         requires=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup")],
     )
     async def clone(self, connection: Connection, command: Command) -> None:
-        """Copy one consumer group's offsets to another, for one topic or all.
+        """Copy one consumer group's offsets to another consumer group, for one topic or all.
 
-        Unless `offline` is set, skip topics that the source's online members do not subscribe to.
+        If the source consumer group has members online, topics that they do not subscribe to are
+        skipped, unless the request sets `offline`.
         """
         header = command.header(CloneGroupOffsetHeader)
         validate_group(header.source_group)
@@ -133,7 +134,8 @@ class ResetProcessor:
         online = self._context.clients.consumer_group(name)
         if online is not None and online.message_model == "BROADCASTING":
             raise InvalidParameterError(
-                f"group {name} broadcasts: its consumers keep their own offsets"
+                f"cannot set the offsets of consumer group {name}: it broadcasts, so "
+                "its consumers keep their own offsets"
             )
 
     def _target(
@@ -158,7 +160,14 @@ class ResetProcessor:
         def done(_result: object, error: DLedgerError | None) -> None:
             self.pending.settled(key, offset)
             if error is not None:
-                logger.info("offset reset remains pending: group=%s reason=%s", group, error)
+                logger.info(
+                    (
+                        "cannot record that a consumer group has completed an offset reset: "
+                        "group=%s reason=%s"
+                    ),
+                    group,
+                    error,
+                )
 
         self._commits.flush()  # commits made before the consumer reached the target
         topic = self._context.store.topic_by_id(topic_id)

@@ -27,11 +27,11 @@ PoppedMessageKey = tuple[str, str, int, int]  # consumer group, topic, queue ID,
 
 
 class PendingChanges:
-    """The popped messages with a proposal in flight. Call on the event loop.
+    """The popped messages with a proposed change that is not applied yet.
 
-    After an indeterminate error the entry may still be in the log. The message stays in this set
-    until the term changes or the log is applied up to its last index at the time of the error.
-    Within one term, the entry is either at or before that index, or not in the log.
+    If a proposal's outcome is unknown, its entry may still be in the log. The message then stays in
+    this set until the term changes, or until all entries that were in the log at the time of the
+    error are applied. Call on the event loop.
     """
 
     def __init__(self, raft: RaftView, log: LogView) -> None:
@@ -66,7 +66,10 @@ class PendingChanges:
                 self._indeterminate[message_key] = (self._raft.term, self._log.last_index)
 
     def drop_resolved(self) -> None:
-        """Remove all resolved indeterminate proposals. Lookups otherwise remove them lazily."""
+        """Remove proposals whose outcome was unknown and that can no longer take effect.
+
+        Lookups also remove them, but only lazily.
+        """
         for message_key in list(self._indeterminate):
             self._is_indeterminate(message_key)
 

@@ -62,7 +62,10 @@ LINGER_MAX_MS: Final = 200
 
 
 class StaleHandleError(RequestError):
-    """The message was redelivered or already acknowledged. The request had no effect."""
+    """The receipt handle is stale: the message was redelivered or already acknowledged.
+
+    The request had no effect.
+    """
 
     response_code = ResponseCode.NO_MESSAGE
 
@@ -133,14 +136,15 @@ class PopAckProcessor:
 
     @handles(Code.BATCH_ACK_MESSAGE, at=HandledBy.LEADER, requires=[ACKS_IN_BODY])
     def batch_ack(self, connection: Connection, command: Command) -> None:
-        """Acknowledge several messages. The request succeeds only if no handle is stale.
+        """Acknowledge several messages. The request succeeds only if no receipt handle is stale.
 
-        With EXT_PATIENCE_MS the client lets the batch linger, to share a log entry with others.
+        The header field EXT_PATIENCE_MS says how long the broker may wait for other
+        acknowledgements to write in the same log entry.
 
         Raises:
             DLedgerError: The request was rejected and nothing was proposed.
 
-        Durability: as for `ack`.
+        Durability: committed on a majority before a successful response.
         """
         body = decode_batch_ack(command.body)
         if not body.acks:
@@ -259,9 +263,14 @@ class PopAckProcessor:
         if self._context.store.topic(topic) is None:
             raise TopicNotFoundError(f"topic {topic} does not exist")
         if not 0 < len(group.encode()) <= 255 or not 0 <= queue_id < 1 << 31:
-            raise InvalidParameterError(f"group {group[:64]!r} or queue {queue_id} is out of range")
+            raise InvalidParameterError(
+                f"invalid consumer group {group[:64]!r} or queue ID {queue_id}: expected "
+                "a name of 1 to 255 bytes and a non-negative 32-bit ID"
+            )
         if len(bits) > SPAN_MAX // 8 or key.start >= 1 << 62 or key.pop_ms >= 1 << 62:
-            raise InvalidParameterError("the handle is out of range")
+            raise InvalidParameterError(
+                "invalid receipt handle: its offset, pop time or bitmap is out of range"
+            )
         for offset in offsets_of(key.start, unpack_bits(bits)):
             if self._dead_letters.is_in_flight((group, topic, queue_id, offset)):
                 raise StaleHandleError("the message is being moved to the dead letters")
@@ -274,7 +283,9 @@ class PopAckProcessor:
 def _bit_index(handle: ReceiptHandle, queue_offset: int) -> int:
     index = queue_offset - handle.start
     if not 0 <= index < SPAN_MAX:
-        raise InvalidParameterError(f"offset {queue_offset} does not belong to the handle")
+        raise InvalidParameterError(
+            f"offset {queue_offset} is outside the offset range of the receipt handle"
+        )
     return index
 
 
@@ -346,7 +357,9 @@ class PopDeadLetterProcessor:
             run is not None
             and run.until_ms < self._context.group_clock.now_ms() + INVISIBLE_LEFT_MIN_MS
         ):
-            raise StaleHandleError("the message is about to be delivered again")
+            raise StaleHandleError(
+                "cannot dead-letter the message: it is about to be delivered again"
+            )
         for deliveries, bits in () if run is None else run.delivery_counts():
             if offset >= key.start and bits >> offset - key.start & 1:
                 unit = store.read_unit_bytes(topic.topic_id, header.queue_id, offset, 1)

@@ -2,7 +2,7 @@
 
 One log entry stores the dead letter and acknowledges the original. While that entry is in flight,
 the message can be neither dead-lettered again nor acknowledged. A message that cannot be
-dead-lettered is postponed, so that it does not block other redeliveries.
+dead-lettered is made invisible for a while, so that it does not block other redeliveries.
 """
 
 from __future__ import annotations
@@ -45,11 +45,15 @@ class PopDeadLetters:
         store_host: bytes,
         on_dead_lettered: Callable[[str], None],
     ) -> None:
-        """Create the writer.
+        """Create the writer of dead letters.
 
-        `kept` tracks the messages with an acknowledgement or visibility change in flight.
-        `store_host` is the packed address used in message IDs. `on_dead_lettered` is called with
-        the topic after one of its messages was dead-lettered or postponed.
+        Args:
+            context: The broker context.
+            catalog: Creates missing dead-letter topics.
+            kept: The messages with an acknowledgement or visibility change in flight.
+            store_host: The packed broker address used in message IDs.
+            on_dead_lettered: Called with a topic after one of its messages was dead-lettered,
+                or was made invisible for a while because dead-lettering failed.
         """
         self._context = context
         self._catalog = catalog
@@ -72,8 +76,8 @@ class PopDeadLetters:
     ) -> bool:
         """Start dead-lettering a message, unless another change to it is in flight.
 
-        `callback` receives None when the dead letter is committed, or else the error. With a
-        callback, a failure does not postpone the message.
+        `callback` receives None when the dead letter is committed, or else the error. Without a
+        callback, a failure makes the message invisible for a while before the next attempt.
 
         Returns:
             Whether dead-lettering was started.
@@ -93,7 +97,11 @@ class PopDeadLetters:
             elif error is None or not error.definite:
                 self._end(message_key, error)
             else:
-                logger.warning("dead letter not stored: place=%s reason=%s", message_key, error)
+                logger.warning(
+                    ("cannot dead-letter a popped message, will retry later: place=%s reason=%s"),
+                    message_key,
+                    error,
+                )
                 self._postpone(message_key, dead)
 
         def made(letters: TopicConfig | None, error: DLedgerError | None) -> None:
@@ -116,7 +124,7 @@ class PopDeadLetters:
         return True
 
     def _postpone(self, message_key: PoppedMessageKey, dead: DeadLetterCandidate) -> None:
-        """Postpone the redelivery of a message that cannot be dead-lettered now."""
+        """Make a message that cannot be dead-lettered now invisible for `POSTPONE_MS`."""
         change = Change(*message_key[:3], dead.key, dead.offset, POSTPONE_MS)
         now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
         command = ChangeVisibility(now_ms, [change], group_ms)
@@ -128,7 +136,11 @@ class PopDeadLetters:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.debug("message not postponed: place=%s reason=%s", message_key, error)
+            logger.debug(
+                ("cannot delay the next attempt to dead-letter a message: place=%s reason=%s"),
+                message_key,
+                error,
+            )
             self._pending_changes.end([message_key])
 
     def _end(self, message_key: PoppedMessageKey, error: DLedgerError | None) -> None:

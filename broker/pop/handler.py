@@ -110,7 +110,10 @@ def response_fields(topic: str, found: Found, *, order: bool) -> dict[str, str]:
 
 
 def body_of(found: Found, read: Callable[[int, int], memoryview]) -> list[memoryview | bytes]:
-    """Return the stored messages, adding earlier deliveries to their reconsume counts."""
+    """Return the response body: the stored messages with updated reconsume counts.
+
+    Each message's count is increased by the number of times it was popped before.
+    """
     body: list[memoryview | bytes] = []
     for _, choice in found:
         for message in choice.messages:
@@ -135,7 +138,7 @@ SCAN_MAX_MS: Final = 1000
 
 
 class PopProcessor:
-    """Handler that serves pops immediately or parks them. Implements `RaftListener`."""
+    """Handler that serves pops immediately or by long polling. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -174,7 +177,7 @@ class PopProcessor:
 
     @handles(Code.POP_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def pop(self, connection: Connection, command: Command) -> None:
-        """Deliver messages, or park the request until some are available.
+        """Deliver messages, or hold the request until some are available (long polling).
 
         Raises:
             DLedgerError: The request was rejected.
@@ -218,7 +221,7 @@ class PopProcessor:
 
     @handles(Code.POLLING_INFO, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def polling_info(self, connection: Connection, command: Command) -> None:
-        """Respond with the number of a consumer group's pops parked on a queue."""
+        """Respond with the number of a consumer group's long-polling pops on a queue."""
         header = command.header(PollingInfoHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         waiting = self._polls.waiting(topic.topic_id, header.queue_id)
@@ -302,7 +305,7 @@ class PopProcessor:
             self._wait(request, scan)
 
     def _has_time(self, request: PopRequest) -> bool:
-        """Return whether an unfinished scan may continue, even for a pop that does not wait."""
+        """Return whether a pop may keep scanning: until `SCAN_MAX_MS` after its deadline."""
         return self._now_ms() < request.deadline_ms + SCAN_MAX_MS
 
     def _scan(self, request: PopRequest) -> QueueScan:
@@ -410,13 +413,13 @@ class PopProcessor:
             self._fail(request, error)
 
     def _propose_skip(self, request: PopRequest, scan: QueueScan) -> None:
-        """Advance the cursor past filtered messages, on a best-effort basis."""
+        """Advance the consumer group's pop position past filtered messages. Best effort."""
         try:
             self._propose(request, scan, lambda _popped, _error: None)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.debug("cursor not advanced past filtered messages: %s", error)
+            logger.debug("cannot advance the pop position past filtered messages: %s", error)
 
     def _propose(
         self,
@@ -453,7 +456,7 @@ class PopProcessor:
             raise
 
     def _follow_reset(self, queue_ref: tuple[str, int, int]) -> None:
-        """Complete a pending offset reset: pops use the new offset immediately."""
+        """Mark a queue's offset reset as completed, since pops use the new offset immediately."""
         target = self._resets.target(queue_ref)
         if target is not None and self._context.raft.is_serving:
             self._resets.record_reached(queue_ref, target)
@@ -532,7 +535,7 @@ class PopProcessor:
             self._respond(request, QueueScan(), self._context.clock.wall_ms())
 
     def _wake_at(self, request: PopRequest, visible_ms: int) -> None:
-        """Schedule a new scan for the topic's parked pops at `visible_ms`."""
+        """Schedule a new scan for the topic's long-polling pops at `visible_ms`."""
         topic_id = request.topic.topic_id
         self._visible[topic_id] = min(self._visible.get(topic_id, visible_ms), visible_ms)
         self._arm()
@@ -569,32 +572,35 @@ class PopProcessor:
     # --- events ---------------------------------------------------------------------------------
 
     def queues_grew(self, queues: Mapping[tuple[int, int], int]) -> None:
-        """Schedule waking the pops parked on queues, (topic ID, queue ID), with new messages."""
+        """Schedule resuming the long-polling pops on queues that have new messages.
+
+        Each queue is given as (topic ID, queue ID).
+        """
         if len(self._polls):
             for topic_id, queue_id in queues:
                 self._wake_soon(topic_id, queue_id)
 
     def has_waiting(self, topic_id: int, queue_id: int) -> bool:
-        """Return whether new messages in a queue would wake a parked pop."""
+        """Return whether new messages in a queue would resume a long-polling pop."""
         polls = self._polls
         return polls.has_waiting(topic_id, queue_id) or polls.has_waiting(topic_id, ANY_QUEUE)
 
     def acknowledged(self, topic: str) -> None:
-        """Wake a topic's parked pops if the limit on unacked messages was holding them back."""
+        """Resume a topic's long-polling pops if the limit on unacked messages blocked them."""
         config = self._context.store.topic(topic)
         if self._full and config is not None and config.topic_id in self._full:
             self._full.discard(config.topic_id)
             self.visibility_changed(topic)
 
     def visibility_changed(self, topic: str) -> None:
-        """Wake a topic's parked pops because messages may have become available."""
+        """Resume a topic's long-polling pops because messages may have become available."""
         config = self._context.store.topic(topic)
         if config is not None and len(self._polls):
             for queue_id in range(config.read_queue_count):
                 self._wake_soon(config.topic_id, queue_id)
 
     def topics_changed(self) -> None:
-        """Fail the pops parked on deleted topics."""
+        """Fail the long-polling pops whose topic was deleted."""
         for topic_id in self._polls.topic_ids():
             if self._context.store.topic_by_id(topic_id) is not None:
                 continue
@@ -604,18 +610,18 @@ class PopProcessor:
                 request.connection.reply_error(request.command, error)
 
     def connection_lost(self, connection: Connection) -> None:
-        """Drop the parked pops of a closed connection."""
+        """Drop the long-polling pops of a closed connection."""
         self._polls.drop_owner(connection.id)
 
     def withdraw(self, connection: Connection, command: Command) -> None:
-        """Drop a parked pop whose caller has cancelled it."""
+        """Drop a long-polling pop whose caller has cancelled it."""
         self._polls.drop_request(connection.id, lambda request: request.command is command)
 
     def on_serving(self, term: int) -> None:
         """Do nothing."""
 
     def on_stopped_serving(self) -> None:
-        """Redirect all parked pops to the next leader."""
+        """Redirect all long-polling pops to the next leader."""
         for parked in self._polls.drop_all():
             request: PopRequest = parked.request
             self._redirect(request.connection, request.command)
@@ -624,14 +630,14 @@ class PopProcessor:
         """Do nothing."""
 
     def close(self) -> None:
-        """Stop the timer and release all parked pops."""
+        """Stop the timer and respond to all long-polling pops with an empty result."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self.release()
 
     def release(self) -> None:
-        """Respond to all parked pops with an empty result."""
+        """Respond to all long-polling pops with an empty result."""
         for parked in self._polls.drop_all():
             self._guarded(self._respond_empty, parked.request)
 
@@ -651,7 +657,7 @@ class PopProcessor:
         self._wake(woken)
 
     def _wake(self, woken: list[ParkedPull]) -> None:
-        """Retry parked pops. After one finds nothing, park identical pops without a scan."""
+        """Retry long-polling pops. If one finds nothing, identical pops wait without a scan."""
         dry: set[tuple[object, ...]] = set()
         for parked in woken:
             request: PopRequest = parked.request
@@ -675,6 +681,6 @@ class PopProcessor:
                 self._fail(request, error)
                 return
             request.connection.reply_error(request.command, error)
-            logger.error("a waiting pop failed", exc_info=error)
+            logger.error("cannot resume a long-polling pop", exc_info=error)
             if isinstance(error, FATAL_ERRORS):
                 self._context.on_fatal(error)

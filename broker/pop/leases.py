@@ -49,7 +49,7 @@ _ClientId = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]
 
 
 class LiveConsumer(msgspec.Struct, frozen=True, array_like=True):
-    """A live consumer and the `runs` of messages it has received since the last report."""
+    """A live consumer and the message ranges (`runs`) it received since the last report."""
 
     client_id: _ClientId
     runs: list[LeasedRun] = []
@@ -106,7 +106,9 @@ class PopLeases:
 
     @handles(Code.KEEP_POPPED, at=HandledBy.LEADER, requires=[SERVERS])
     def report(self, connection: Connection, command: Command) -> None:
-        """Process a replica's report and respond when it is committed. Idempotent.
+        """Process a replica's report on which consumers are alive. Idempotent.
+
+        The response is sent when the resulting lease changes are committed.
 
         Raises:
             DLedgerError: The request was rejected.
@@ -122,7 +124,9 @@ class PopLeases:
         self.take(report, taken)
 
     def take(self, report: ConsumerReport, callback: Callable[[DLedgerError | None], None]) -> None:
-        """Propose the changes in a report. Call `callback` once, with None or the error.
+        """Propose the lease changes that follow from a replica's report on its consumers.
+
+        `callback` is called once, with None or the error.
 
         Raises:
             DLedgerError: The report was rejected.

@@ -65,10 +65,10 @@ class QueueScan:
 
 
 def is_worth_proposing(choice: Choice) -> bool:
-    """Return whether a selection without messages should be proposed anyway.
+    """Return whether a scan that selected no messages should still be written to the log.
 
-    The next scan starts at the replicated cursor. Without an entry that advances it, an unfinished
-    scan would never make progress.
+    The next scan starts at the consumer group's replicated position in the queue. If no log entry
+    advanced that position, a scan that stops early would never make progress.
     """
     part = choice.part
     return part is not None and (

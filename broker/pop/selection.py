@@ -52,7 +52,7 @@ class State(Protocol):
 
     @property
     def rows(self) -> RowReader:
-        """The reader for feature tables."""
+        """The reader for the state store's additional tables, such as those of popped messages."""
         ...
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
@@ -120,16 +120,16 @@ class DeadLetterCandidate(NamedTuple):
 
 @dataclass(slots=True)
 class Choice:
-    """The selection from one queue.
+    """The messages that a pop selected from one queue, and the state of the scan.
 
     Attributes:
-        part: This queue's part of the pop command, or None if nothing changes.
+        part: The change to this queue to propose in the pop's log entry, or None.
         messages: The messages to deliver.
         dead: Messages found to have reached their delivery limit.
         rest: The number of messages after the scanned range.
         visible_ms: When the next unacked message becomes visible, or None.
         skipped: The number of scanned messages that the filter rejected.
-        is_full: Too many runs are unacked to deliver new messages.
+        is_full: Too many earlier pops are unacked to deliver new messages.
         is_unfinished: The scan stopped early without finding a message.
     """
 
@@ -144,7 +144,10 @@ class Choice:
 
 
 class _RunBuilder:
-    """Builder of a run, bounded in message count, bytes and offset span."""
+    """Builder of a run: the messages that one pop takes from one queue.
+
+    A run is limited in message count, bytes and offset span.
+    """
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
         self.messages: list[SelectedMessage] = []
@@ -155,7 +158,7 @@ class _RunBuilder:
         self._low = self._high = -1
 
     def reaches(self, offset: int) -> bool:
-        """Return whether a message at `offset` could still fit."""
+        """Return whether a message at `offset` could still be added within the limits."""
         return not self.messages or (self.count_left > 0 and offset - self._low < SPAN_MAX)
 
     def put(self, message: SelectedMessage) -> bool:
@@ -187,7 +190,7 @@ class QueueView:
         queue_id: int,
         first_offset: Callable[[], int],
     ) -> None:
-        """Read the group's cursor. `first_offset` supplies it if the group has no offset."""
+        """Read the consumer group's position. `first_offset` supplies it if none is stored."""
         self._state = state
         self._is_new = state.level >= Level.SECOND_RELEASE
         self._criteria = criteria
@@ -263,9 +266,9 @@ class QueueView:
         return bool(attempt_id) and self._row is not None and self._row.attempt_id == attempt_id
 
     def _can_join(self, messages: list[SelectedMessage], chosen: SelectedMessage) -> bool:
-        """Return whether a message may join the run.
+        """Return whether a message may be delivered together with those already selected.
 
-        Below `Level.SECOND_RELEASE`, all messages of a run must have the same delivery count.
+        Below `Level.SECOND_RELEASE`, they must all have the same delivery count.
         """
         return self._is_new or not messages or messages[0].earlier == chosen.earlier
 
@@ -274,7 +277,7 @@ class QueueView:
         return limit is not None and chosen.earlier >= limit
 
     def _candidates(self, keys: list[RunKey], is_repeated: bool) -> Iterator[_Candidate]:
-        """Yield the messages of the given runs, reading them lazily."""
+        """Yield the unacked messages of the earlier pops named by `keys`, reading them lazily."""
         for key in keys:
             run = run_row(self._state.rows, self._key, key)
             for deliveries, bits in () if run is None else run.delivery_counts():

@@ -174,7 +174,11 @@ class Pull:
 
 
 class Outcome(NamedTuple):
-    """The result of a pull. With `must_confirm`, it is valid only after a read barrier."""
+    """The result of a pull.
+
+    If `must_confirm` is set, it may be sent only after a majority has confirmed this replica's
+    leadership.
+    """
 
     code: ResponseCode
     status: str
@@ -187,7 +191,7 @@ class Outcome(NamedTuple):
 
 
 class PullProcessor:
-    """Handler that serves pulls immediately or parks them until messages arrive."""
+    """Handler that serves pulls immediately or holds them until messages arrive."""
 
     def __init__(
         self,
@@ -222,7 +226,7 @@ class PullProcessor:
         requires=[on_group(SUB), on_topic(SUB)],
     )
     def pull(self, connection: Connection, command: Command) -> None:
-        """Respond to a pull, or park it until messages arrive.
+        """Respond to a pull, or hold it until messages arrive (long polling).
 
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
@@ -244,7 +248,7 @@ class PullProcessor:
             self._respond(pull, outcome)
 
     def _complete_reset(self, pull: Pull) -> None:
-        """Complete a pending offset reset if this pull is at the reset's target.
+        """Mark an offset reset as completed if this pull reads from the reset's target offset.
 
         Raises:
             NotLeaderError: The pull completes a reset, which only the leader can record.
@@ -257,7 +261,10 @@ class PullProcessor:
         self._resets.record_reached(key, pull.offset)
 
     def queues_reset(self, queues: Sequence[tuple[int, int]]) -> None:
-        """Re-evaluate the pulls parked on queues, (topic ID, queue ID), after an offset reset."""
+        """Re-evaluate the long-polling pulls on queues whose consumer offsets were reset.
+
+        Each queue is given as (topic ID, queue ID).
+        """
         self._resets.changed()
         if queues and len(self._context.long_polls):
             asyncio.get_running_loop().call_soon(self._wake_queues, list(queues))
@@ -288,10 +295,11 @@ class PullProcessor:
     # --- events -----------------------------------------------------------------------------
 
     def queues_grew(self, queues: Mapping[tuple[int, int], int]) -> None:
-        """Record new maximum offsets by (topic ID, queue ID) and schedule waking parked pulls.
+        """Record the new end offsets of queues and schedule resuming their long-polling pulls.
 
-        Waking is deferred because the caller is applying entries. The responses of the next loop
-        iteration also share one write per connection.
+        `queues` is keyed by (topic ID, queue ID). The pulls resume in the next loop iteration,
+        because the caller is still applying entries. This also lets their responses share one write
+        per connection.
         """
         if not len(self._context.long_polls):
             return
@@ -300,7 +308,7 @@ class PullProcessor:
         self._grown.update(queues)
 
     def topics_changed(self) -> None:
-        """Fail the pulls parked on deleted topics."""
+        """Fail the long-polling pulls whose topic was deleted."""
         long_polls = self._context.long_polls
         for topic_id in long_polls.topic_ids():
             if self._context.store.topic_by_id(topic_id) is not None:
@@ -311,24 +319,24 @@ class PullProcessor:
                 pull.connection.reply_error(pull.command, error)
 
     def state_replaced(self) -> None:
-        """Release all parked pulls after a snapshot has replaced the state."""
+        """Respond to all long-polling pulls after a snapshot has replaced the state."""
         self._selected = None
         self.topics_changed()
         self.release()
 
     def connection_lost(self, connection: Connection) -> None:
-        """Drop the parked pulls of a closed connection."""
+        """Drop the long-polling pulls of a closed connection."""
         self._context.long_polls.drop_owner(connection.id)
 
     def close(self) -> None:
-        """Stop the timer and release all parked pulls."""
+        """Stop the timer and respond to all long-polling pulls."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self.release()
 
     def release(self) -> None:
-        """Respond to all parked pulls now, as if they had timed out."""
+        """Respond to all long-polling pulls now, as if they had timed out."""
         for parked in self._context.long_polls.drop_all():
             self._guarded(self._finish, parked)
 
@@ -340,7 +348,7 @@ class PullProcessor:
                 self._guarded(self._rerun, parked)
 
     def _guarded(self, action: Callable[[ParkedPull], None], parked: ParkedPull) -> None:
-        """Run an action on a parked pull, so that its failure does not affect other pulls."""
+        """Run an action on a long-polling pull, so that its failure does not affect others."""
         try:
             action(parked)
         except Exception as error:
@@ -349,7 +357,7 @@ class PullProcessor:
             if isinstance(error, FATAL_ERRORS):
                 self._context.on_fatal(error)
             elif not isinstance(error, DLedgerError):
-                logger.error("waking a pull failed", exc_info=error)
+                logger.error("cannot resume a long-polling pull", exc_info=error)
 
     def _rerun(self, parked: ParkedPull) -> None:
         pull: Pull = parked.request

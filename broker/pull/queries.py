@@ -52,7 +52,7 @@ class QueryProcessor:
 
     @handles(Code.QUERY_MESSAGE, at=HandledBy.HERE_THEN_LEADER, requires=[on_topic(SUB)])
     def query(self, connection: Connection, command: Command) -> None:
-        """Respond with the newest messages of a topic that have a key.
+        """Respond with a topic's newest messages that have the key given in the request.
 
         Raises:
             NotFoundError: No message matches.
@@ -125,9 +125,11 @@ class QueryProcessor:
         ],
     )
     async def find(self, connection: Connection, command: Command) -> None:
-        """Respond with messages of any topic that have a key or unique key, up to a limit.
+        """Search all topics for messages whose key or unique key equals the requested key.
 
-        FIND_MESSAGES is a dledger extension.
+        The search stops once it has found `FOUND_MAX` messages, and the response holds at most
+        `FOUND_BYTES_MAX` bytes. Messages that the user may not consume are omitted. FIND_MESSAGES
+        is a dledger extension.
         """
         key = command.header(FindMessagesHeader).key
         if not 0 < len(key) <= KEY_LENGTH_MAX:
@@ -160,15 +162,15 @@ class QueryProcessor:
     def _with_shared_host(self, data: memoryview) -> memoryview | bytes:
         """Return a message with its store host set to the broker group's shared address, if any.
 
-        RocketMQ's tools match the store host against leader addresses to determine which groups
-        have consumed the message.
+        RocketMQ's tools match the store host against leader addresses to determine which consumer
+        groups have consumed the message.
         """
         host = self._context.shared_host()
         return with_store_host(data, host) if host else data
 
 
 def _has_key(data: memoryview, key: str, *, unique: bool) -> bool:
-    """Return whether a message really has the key. The index stores long keys as hashes."""
+    """Return whether a message has the given key. An index hit may be a hash collision."""
     properties = decode_properties(stored_properties(data))
     if unique:
         return properties.get(Property.UNIQUE_KEY) == key

@@ -24,7 +24,7 @@ async def change_each(names: Iterable[str], change: Callable[[str], Awaitable[No
 
     Raises:
         PartlyDoneError: A change failed after others succeeded. The message names them.
-        DLedgerError: As raised by `change`. If the error is definite, nothing was changed.
+        DLedgerError: As raised by `change`. Nothing was changed if `error.definite` is true.
     """
     done: list[str] = []
     for name in names:
@@ -34,7 +34,7 @@ async def change_each(names: Iterable[str], change: Callable[[str], Awaitable[No
             if not done or not error.definite:
                 raise
             raise PartlyDoneError(
-                f"{name} and all later items were not changed: {error}; done before: "
-                f"{', '.join(done)[:_NAMES_LENGTH_MAX]}"
+                f"cannot change {name}, so the rest of the request was skipped: "
+                f"{error}; already changed: {', '.join(done)[:_NAMES_LENGTH_MAX]}"
             ) from error
         done.append(name)

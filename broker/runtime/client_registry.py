@@ -79,7 +79,7 @@ class ClientIdentity:
 
 @dataclass(slots=True)
 class Member:
-    """One connection of a client in one group."""
+    """One connection of a client in one producer or consumer group."""
 
     identity: ClientIdentity
     last_seen_ms: int
@@ -92,7 +92,7 @@ class Member:
 
 @dataclass(slots=True)
 class ConsumerGroup:
-    """The registered consumers of one group. Invariant: it has at least one member.
+    """The registered members of one consumer group. Invariant: it has at least one member.
 
     Attributes:
         consume_type, message_model, consume_from: The values from the latest heartbeat.
@@ -139,7 +139,7 @@ class ClientRegistry:
     """The members and subscriptions of all producer and consumer groups."""
 
     def __init__(self, *, expiry_ms: int, groups_max: Callable[[], int], members_max: int) -> None:
-        """`groups_max` returns the current limit, which can change at run time."""
+        """`groups_max` returns the limit on producer and consumer groups, which can change."""
         self._expiry_ms = expiry_ms
         self._groups_max = groups_max
         self._members_max = members_max
@@ -201,7 +201,7 @@ class ClientRegistry:
             SubscriptionDiffersError: The member was rejected because of `reject_different`.
         """
         if subscriptions is not None and len(subscriptions) > TOPICS_PER_GROUP_MAX:
-            text = f"group {group} subscribes to more than {TOPICS_PER_GROUP_MAX} topics"
+            text = f"consumer group {group} subscribes to more than {TOPICS_PER_GROUP_MAX} topics"
             raise InvalidParameterError(text)
         entry = self._consumers.get(group)
         member = entry.members.get(identity.connection_id) if entry else None
@@ -252,7 +252,7 @@ class ClientRegistry:
         return self._remove_consumer(connection_id, client_id, consumer_group)
 
     def connection_lost(self, connection_id: int) -> list[str]:
-        """Remove a connection from all groups. Return the affected consumer groups, sorted."""
+        """Remove all memberships of a connection. Return the affected consumer groups, sorted."""
         for group in sorted(self._producer_groups_of.get(connection_id, ())):
             self._remove_producer(connection_id, None, group)
         groups = sorted(self._consumer_groups_of.get(connection_id, ()))
@@ -310,10 +310,10 @@ class ClientRegistry:
                 if other[0] == wanted[0] and other != wanted:
                     self.guard_counts.refused += 1
                     raise SubscriptionDiffersError(
-                        f"{member.identity.client_id} of group {group} subscribes to "
-                        f"{_describe((other,))}, not {_describe((wanted,))}: "
-                        "members share offsets; "
-                        f"another filter needs another group ({GUARD}={WARN} allows it)"
+                        f"member {member.identity.client_id} of consumer group "
+                        f"{group} subscribes to {_describe((other,))}, not "
+                        f"{_describe((wanted,))}: members share offsets; another "
+                        f"filter needs another group ({GUARD}={WARN} allows it)"
                     )
 
     def client_id_of(self, group: str, connection_id: int) -> str:
@@ -345,7 +345,10 @@ class ClientRegistry:
         return sorted(self._producers)
 
     def differences(self) -> dict[str, list[tuple[str, dict[str, str]]]]:
-        """Return each inconsistent group's members as (client ID, expressions by topic)."""
+        """Return the members of each consumer group whose members' subscriptions differ.
+
+        Each member is given as (client ID, filter expressions by topic).
+        """
         return {
             group: sorted(
                 (member.identity.client_id, {topic: text for topic, _, text in member.wanted or ()})
@@ -361,7 +364,7 @@ class ClientRegistry:
         return entry.subscriptions.get(topic) if entry else None
 
     def has_left(self, group: str, topic: str) -> bool:
-        """Return whether a group has online members and all subscribe to other topics only."""
+        """Return whether a consumer group is online but no member subscribes to the topic."""
         entry = self._consumers.get(group)
         wanted = [member.wanted for member in entry.members.values()] if entry else []
         topics = {name for each in wanted if each is not None for name, _, _ in each}
@@ -392,13 +395,18 @@ class ClientRegistry:
 
     def _admit(self, *, new_group: bool) -> None:
         if self._member_count >= self._members_max:
-            raise FlowControlError(f"members_max = {self._members_max} is reached")
+            raise FlowControlError(
+                "too many producer and consumer group members: members_max = "
+                f"{self._members_max} is reached"
+            )
         groups_max = self._groups_max()
         if new_group and len(self._consumers) + len(self._producers) >= groups_max:
-            raise FlowControlError(f"groups_max = {groups_max} is reached")
+            raise FlowControlError(
+                f"too many producer and consumer groups: groups_max = {groups_max} is reached"
+            )
 
     def _compare(self, entry: ConsumerGroup) -> None:
-        """Update `entry.differs` and log when it changes."""
+        """Record whether the members' subscriptions differ, and log when that changes."""
         kinds = {member.wanted for member in entry.members.values() if member.wanted is not None}
         differs = len(kinds) > 1
         if differs and not entry.differs:
@@ -429,8 +437,9 @@ class ClientRegistry:
         if others and wanted not in others:
             self.guard_counts.refused += 1
             raise SubscriptionDiffersError(
-                f"group {entry.name} refuses a member that subscribes to other things than the "
-                f"others ({GUARD}={REFUSE}): {_describe(wanted)} instead of {_describe(others[0])}"
+                f"consumer group {entry.name} rejects a member whose subscriptions "
+                f"differ from those of the other members ({GUARD}={REFUSE}): "
+                f"{_describe(wanted)} instead of {_describe(others[0])}"
             )
 
     def _index_producer(self, identity: ClientIdentity) -> None:

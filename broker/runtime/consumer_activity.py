@@ -39,11 +39,11 @@ class Activity:
         self._moves: dict[GroupQueue, tuple[int, int]] = {}
 
     def popped(self, queue: GroupQueue, run: RunKey, client_id: str) -> None:
-        """Record the consumer that received a run of messages."""
+        """Record which consumer received a run (the messages of one pop from one queue)."""
         _put(self._pops, (queue, run), client_id, self._pops_max)
 
     def holder(self, queue: GroupQueue, run: RunKey) -> str:
-        """Return the consumer that received a run of messages, or "" if it is unknown."""
+        """Return the consumer that received the messages of a pop, or "" if it is unknown."""
         return self._pops.get((queue, run), "")
 
     def committed(self, queue: GroupQueue, offset: int, now_ms: int) -> None:
@@ -54,7 +54,7 @@ class Activity:
             _put(self._moves, queue, (offset, 0 if known is None else now_ms), self._moves_max)
 
     def moved_ms(self, queue: GroupQueue) -> int:
-        """Return when a group's offset in a queue last changed, or 0 if no change was seen."""
+        """Return when a consumer group's offset in a queue last changed, or 0 if not seen."""
         return self._moves.get(queue, (0, 0))[1]
 
 

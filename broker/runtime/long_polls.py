@@ -21,13 +21,13 @@ BUCKET_MS = 50
 
 
 class ParkedPull:
-    """A parked pull or pop.
+    """A long-polling pull or pop that is waiting for messages ("parked").
 
     Attributes:
         owner: The ID of the client's connection.
-        topic_id, queue_id: The queue on which the request is parked.
+        topic_id, queue_id: The queue on which the request waits.
         offset: The first queue offset not scanned yet. Invariant: no message between the
-            client's offset and this one passes the pull's filter.
+            client's offset and `offset` passes the pull's filter.
         deadline_ms: The time at which the request expires.
         request: The caller's data for building the response.
     """
@@ -59,7 +59,7 @@ class ParkedPull:
 
 @dataclass(frozen=True, slots=True)
 class LongPollStatistics:
-    """The size of the table."""
+    """The size of the table of long-polling requests."""
 
     parked_count: int
     queue_count: int
@@ -67,7 +67,7 @@ class LongPollStatistics:
 
 
 class LongPolls:
-    """Parked pulls, indexed by queue, by connection and by deadline."""
+    """Long-polling pulls that wait for messages, indexed by queue, connection and deadline."""
 
     def __init__(self, *, parked_max: int, parked_per_owner_max: int) -> None:
         self._parked_max = parked_max
@@ -85,17 +85,22 @@ class LongPolls:
         return self._count
 
     def park(self, pull: ParkedPull) -> None:
-        """Park a pull until it is woken, expires or is dropped.
+        """Add a pull that waits until messages arrive, it expires or it is dropped.
 
         Raises:
-            FlowControlError: The limit named in the message is reached. Nothing was parked.
+            FlowControlError: Too many pulls are waiting. The pull was not added.
         """
         if self._count >= self._parked_max:
-            raise FlowControlError(f"parked_pulls_max = {self._parked_max} is reached")
+            raise FlowControlError(
+                f"too many long-polling requests: parked_pulls_max = {self._parked_max} is reached"
+            )
         owned = self._owners.get(pull.owner)
         if owned is not None and len(owned) >= self._parked_per_owner_max:
             limit = self._parked_per_owner_max
-            raise FlowControlError(f"parked_pulls_per_connection_max = {limit} is reached")
+            raise FlowControlError(
+                "too many long-polling requests on this connection: "
+                f"parked_pulls_per_connection_max = {limit} is reached"
+            )
         invariant(pull.bucket == -1, "a pull is parked twice", pull=pull)
         # Round up, so that a pull never expires before its deadline.
         pull.bucket = -(-pull.deadline_ms // BUCKET_MS)
@@ -122,11 +127,11 @@ class LongPolls:
         return woken
 
     def has_waiting(self, topic_id: int, queue_id: int) -> bool:
-        """Return whether any pull is parked on a queue."""
+        """Return whether any pull is waiting for messages in a queue."""
         return (topic_id, queue_id) in self._queues
 
     def waiting(self, topic_id: int, queue_id: int) -> list[ParkedPull]:
-        """Return the pulls parked on a queue, without removing them."""
+        """Return the pulls that are waiting for messages in a queue, without removing them."""
         return list(self._queues.get((topic_id, queue_id), ()))
 
     def expire(self, now_ms: int) -> list[ParkedPull]:
@@ -155,7 +160,7 @@ class LongPolls:
         return self._take([pull for key in keys for pull in self._queues[key]])
 
     def topic_ids(self) -> list[int]:
-        """Return the IDs of the topics with parked pulls, sorted."""
+        """Return the IDs of the topics with waiting pulls, sorted."""
         return sorted({topic_id for topic_id, _ in self._queues})
 
     def drop_all(self) -> list[ParkedPull]:
@@ -163,7 +168,7 @@ class LongPolls:
         return self._take([pull for owned in self._owners.values() for pull in owned])
 
     def next_deadline_ms(self) -> int | None:
-        """Return when to call `expire` next, or None if no pull is parked."""
+        """Return when to call `expire` next, or None if no pull is waiting."""
         heap = self._bucket_heap
         while heap and not self._buckets[heap[0]]:
             del self._buckets[heapq.heappop(heap)]

@@ -117,7 +117,9 @@ class Quotas:
         exceeded = self._pair("group", group, now_s).exceeded(now_s)
         if exceeded is not None:
             self.refused += 1
-            raise PullQuotaExceededError(f"[QUOTA] group {group.name}: {exceeded} is used up")
+            raise PullQuotaExceededError(
+                f"[QUOTA] consumer group {group.name}: {exceeded} is used up"
+            )
 
     def pulled(self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float) -> None:
         """Charge delivered messages to a consumer group's quota."""

@@ -38,7 +38,7 @@ Key = TypeVar("Key")
 
 
 class Sample(NamedTuple):
-    """The totals of a flow at one point in time."""
+    """The traffic totals of a `Flow` at one point in time."""
 
     at_s: float
     messages: int
@@ -115,7 +115,7 @@ class Flow:
         return len(self._days) == _DAY_SAMPLES and self._days[0].times == self._now[_TIMES]
 
     def total(self, field: int) -> float:
-        """Return the total with the given index."""
+        """Return one total (messages, bytes, seconds or requests), selected by its index."""
         return self._now[field]
 
     def sample(self, now_s: float, number: int) -> None:
@@ -145,7 +145,7 @@ class Flow:
 
 
 class Meter:
-    """A view of one of a flow's totals and its recent rates."""
+    """A view of one traffic total, such as messages or bytes, and its recent rates."""
 
     __slots__ = ("_field", "_flow")
 
@@ -257,7 +257,7 @@ class Statistics:
             flow.add(count, size_bytes)
 
     def record_pull_offset(self, group: str, topic_id: int, queue_id: int, offset: int) -> None:
-        """Record the offset up to which a group has pulled a queue, committed or not."""
+        """Record how far a consumer group has pulled a queue, whether committed or not."""
         offsets, key = self._pull_offsets, (group, topic_id, queue_id)
         if key in offsets or len(offsets) < PULL_OFFSETS_MAX:
             offsets[key] = offset
@@ -276,37 +276,37 @@ class Statistics:
     # --- queries ----------------------------------------------------------------------------
 
     def topic(self, name: str) -> Flow | None:
-        """Return the flow of sends to a topic, or None."""
+        """Return the traffic totals of sends to a topic, or None."""
         return self._topics.get(name)
 
     def group(self, name: str, topic: str) -> Flow | None:
-        """Return the flow of deliveries from a topic to a consumer group, or None."""
+        """Return the traffic totals of deliveries from a topic to a consumer group, or None."""
         return self._groups.get((name, topic))
 
     def returns(self, name: str, topic: str) -> Flow | None:
-        """Return the flow of a topic's messages that a consumer group sent back, or None."""
+        """Return the totals of a topic's messages that a consumer group sent back, or None."""
         return self._returns.get((name, topic))
 
     def pull_offset(self, group: str, topic_id: int, queue_id: int) -> int | None:
-        """Return the offset up to which a group has pulled a queue from here, or None."""
+        """Return how far a consumer group has pulled a queue from this replica, or None."""
         return self._pull_offsets.get((group, topic_id, queue_id))
 
     def topics(self) -> Iterator[tuple[str, Flow]]:
-        """Yield each topic with its flow of sends, sorted."""
+        """Yield each topic with the traffic totals of its sends, sorted."""
         yield from sorted(self._topics.items())
 
     def groups(self) -> Iterator[tuple[tuple[str, str], Flow]]:
-        """Yield each (consumer group, topic) with its flow of deliveries, sorted."""
+        """Yield each (consumer group, topic) with the totals of its deliveries, sorted."""
         yield from sorted(self._groups.items())
 
     def returned_flows(self) -> Iterator[tuple[tuple[str, str], Flow]]:
-        """Yield each (consumer group, topic) with its flow of send-backs, sorted."""
+        """Yield each (consumer group, topic) with the totals of messages sent back, sorted."""
         yield from sorted(self._returns.items())
 
     # --- sampling ---------------------------------------------------------------------------
 
     def sample(self, now_s: float, now_ms: int) -> None:
-        """Sample all flows. Call every `SAMPLE_S` seconds."""
+        """Record all current totals, from which rates are computed. Call every `SAMPLE_S` s."""
         self._number += 1
         for flow in (self.put, self.got, self.missed):
             flow.sample(now_s, self._number)

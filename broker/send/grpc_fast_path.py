@@ -76,7 +76,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
     def __init__(
         self, context: BrokerContext, encoder: MessageEncoder, message_ids: MessageIdDeduplicator
     ) -> None:
-        """`message_ids` must be the table that the appender uses."""
+        """`message_ids` is the deduplication table, which must be shared with the appender."""
         super().__init__(context, _Batch)
         self._encoder = encoder
         self._ids = message_ids

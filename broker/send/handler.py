@@ -276,7 +276,7 @@ class SendProcessor:
             repeats = appender.append_once(target, target_queue, messages, appended, message_id)
 
     def _divert_dead(self, header: _Header) -> None:
-        """Redirect a send to a retry topic to the dead-letter topic if retries are exhausted.
+        """Change a send's retry topic to the dead-letter topic if no retries are left.
 
         Ordered consumers, which hold queue locks, send a message back only when they abandon it, so
         their messages are always dead-lettered.
@@ -363,7 +363,8 @@ class SendProcessor:
         Raises:
             InvalidParameterError: The topic name is invalid.
             GroupNotFoundError: It is the retry or dead-letter topic of an unknown consumer group.
-            TopicNotFoundError: Automatic creation is off, or is not allowed from this template.
+            TopicNotFoundError: Automatic creation is off, or the default topic that the send
+                names may not be used as a model for new topics.
         """
         name = header.topic
         validate_topic(name)

@@ -70,7 +70,11 @@ class _Batch(SendBatch):
 
 
 class RemotingFastPath(SendBatcher[_Batch]):
-    """Batcher of single remoting sends. Runs on the serving leader only."""
+    """Fast path that stores single-message sends from remoting clients in batches.
+
+    It handles sends that are neither delayed nor transactional. All such sends of one event loop
+    iteration become one append request. Leader only.
+    """
 
     def __init__(
         self, context: BrokerContext, encoder: MessageEncoder, *, store_host: bytes, fail: Fail
@@ -174,7 +178,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
             self._respond(batch, singles, missing)
 
     def _destination(self, name: str, sys_flag: int) -> _Destination | None:
-        """Return and cache the destination, or None if the general handler is needed."""
+        """Return a topic's cached send data, or None if the fast path cannot handle the send."""
         topic = self._context.store.topic(name)
         if (
             topic is None

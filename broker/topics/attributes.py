@@ -33,7 +33,8 @@ def change_attributes(attributes: Mapping[str, str], text: str) -> dict[str, str
         fixed = _FIXED.get(name[1:], value)
         if separator and value != fixed:
             raise InvalidParameterError(
-                f"attribute {name[1:]}={value[:80]} has no effect here, where it is always {fixed}"
+                f"attribute {name[1:]}={value[:80]} has no effect in dledger, where "
+                f"the value is always {fixed}"
             )
         changes[name] = value
     return alter(attributes, changes)

@@ -32,7 +32,7 @@ Created = Callable[[T | None, DLedgerError | None], None]
 
 
 class NotCreatedYetError(RequestError):
-    """A required topic or group was not created in time. The request had no effect."""
+    """A required topic or consumer group was not created in time. Nothing took effect."""
 
     retryable = True
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
@@ -50,9 +50,9 @@ def check_capacity(name: str, limit: int, known: Mapping[str, object], wanted: S
 
 
 def definite_failure(error: DLedgerError | None, what: str) -> DLedgerError:
-    """Return a definite error for a request whose topic or group was not created.
+    """Return the error for a request whose topic or consumer group could not be created.
 
-    The outcome of the creation may be unknown, but the request itself had no effect.
+    The error says that the request had no effect, even if the outcome of the creation is unknown.
     """
     if error is not None and error.definite:
         return error
@@ -115,7 +115,11 @@ class Catalog:
         )
 
     def template(self, name: str) -> TopicConfig | None:
-        """Return a template topic, or None if sends may not create topics from it."""
+        """Return the named topic if automatically created topics may inherit its settings.
+
+        Return None if it does not exist, lacks the INHERIT permission, or automatic creation is
+        off.
+        """
         if not self._config.auto_create_topics:
             return None
         topic = self._store.topic(name)
@@ -180,7 +184,9 @@ class Catalog:
         try:
             self.ensure_group(name, _report("group", name))
         except DLedgerError as error:
-            logger.debug("group not created: group=%s reason=%s", name, error)
+            logger.debug(
+                "cannot create a consumer group automatically: group=%s reason=%s", name, error
+            )
 
     def ensure_topic_soon(self, config: TopicConfig) -> None:
         """Create a topic in the background. Do nothing unless this replica leads."""
@@ -189,7 +195,9 @@ class Catalog:
         try:
             self.ensure_topic(config, _report("topic", config.name))
         except DLedgerError as error:
-            logger.debug("topic not created: topic=%s reason=%s", config.name, error)
+            logger.debug(
+                "cannot create a topic automatically: topic=%s reason=%s", config.name, error
+            )
 
     def _commit_initial_offsets(self, config: TopicConfig) -> None:
         """Commit initial offsets for a new topic's subscribers and former consumer groups."""
@@ -222,6 +230,6 @@ def _report(what: str, name: str) -> Callable[[object, DLedgerError | None], Non
         if error is None:
             logger.info("%s created: name=%s", what, name)
         else:
-            logger.warning("%s not created: name=%s reason=%s", what, name, error)
+            logger.warning("cannot create the %s: name=%s reason=%s", what, name, error)
 
     return done

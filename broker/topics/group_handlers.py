@@ -118,7 +118,7 @@ class GroupProcessor:
         await self._context.raft.submit(
             commands.encode_delete_group(name, delete_offsets=with_offsets)
         )
-        logger.info("group deleted: group=%s", name)
+        logger.info("consumer group deleted: group=%s", name)
 
     @handles(
         Code.GET_SUBSCRIPTION_GROUP_CONFIG,
@@ -158,7 +158,11 @@ class GroupProcessor:
     # --- helpers ----------------------------------------------------------------------------
 
     def _altered(self, group: GroupConfig) -> GroupConfig:
-        """Apply a request's attributes as changes to the stored ones, as RocketMQ does."""
+        """Return a requested consumer group configuration with its attributes merged.
+
+        As in RocketMQ, the request's attributes are changes to the stored attributes: `+name` or
+        `name` sets an attribute, and `-name` removes it.
+        """
         known = self._context.store.group(group.name)
         attributes = alter({} if known is None else known.attributes, group.attributes)
         return msgspec.structs.replace(group, attributes=attributes)
@@ -172,7 +176,7 @@ class GroupProcessor:
         self._context.gate.check()
         self._check_capacity({group.name})
         await self._context.raft.submit(commands.encode_put_group(group))
-        logger.info("group put: group=%s", group.name)
+        logger.info("consumer group created or updated: group=%s", group.name)
 
     def _check_capacity(self, wanted: Set[str]) -> None:
         limit = self._context.config.limits.groups_max

@@ -44,7 +44,7 @@ def groups_with_offsets(store: StateStore, topic: str) -> set[str]:
 def encode_initial_offsets(
     store: StateStore, topic: str, queues: dict[int, int], groups: Iterable[str]
 ) -> list[bytes]:
-    """Return the commands that commit initial offsets where a group has no offset yet.
+    """Return the commands that commit initial offsets for consumer groups in new queues.
 
     Propose them directly after the command that adds the queues. Offsets that already exist are
     left out, so repeating the change has no effect.

@@ -37,9 +37,9 @@ QUEUES_PER_ITERATION: Final = 10_000
 
 
 class _Consumed(NamedTuple):
-    """The offset up to which a queue is consumed, except by the `absent` groups.
+    """The offset up to which all consumer groups except `absent` have consumed a queue.
 
-    Absent groups currently subscribe to other topics only.
+    The `absent` consumer groups currently subscribe to other topics only.
     """
 
     offset: int
@@ -73,7 +73,11 @@ class TopicChanges:
             await self._finish(config.name)
         except DLedgerError as error:
             # The update has succeeded, and the periodic check will retry the removal.
-            logger.info("queue removal postponed: topic=%s reason=%s", config.name, error)
+            logger.info(
+                ("cannot remove a topic's surplus queues yet, will retry: topic=%s reason=%s"),
+                config.name,
+                error,
+            )
 
     async def run(self) -> None:
         """Check the removed and draining queues periodically, until cancelled."""
@@ -107,7 +111,14 @@ class TopicChanges:
         topic = self._context.store.topic(name)
         if topic is None or topic.read_queue_count >= count:
             return
-        logger.info("removed queues still hold messages: topic=%s queues=%d", name, count)
+        logger.info(
+            (
+                "making removed queues readable again because they have unconsumed messages: "
+                "topic=%s queues=%d"
+            ),
+            name,
+            count,
+        )
         goal = topic.read_queue_count
         await self._submit(
             msgspec.structs.replace(topic, read_queue_count=count, read_queue_goal=goal)
@@ -169,7 +180,7 @@ class TopicChanges:
         return held == 0 or now_s - since_s >= QUIET_S
 
     def _is_stray(self, topic: TopicConfig, queue_id: int) -> bool:
-        """Return whether a removed queue has messages that a group has not consumed."""
+        """Return whether a removed queue has messages that a consumer group has not consumed."""
         if queue_id < max(topic.read_queue_count, topic.write_queue_count):
             return False
         queue = (topic.topic_id, queue_id)
@@ -185,7 +196,11 @@ class TopicChanges:
         return False
 
     def _stays_consumed(self, topic: str, queue: tuple[int, int], high: int) -> bool:
-        """Return whether a consumed queue has not grown and no absent group has returned."""
+        """Return whether a queue that was found fully consumed earlier is still consumed.
+
+        That holds if it has no new messages and no consumer group has subscribed to the topic
+        again.
+        """
         known = self._consumed.get(queue)
         has_left = self._context.clients.has_left
         return (
@@ -195,7 +210,7 @@ class TopicChanges:
         )
 
     def _is_consumed(self, topic: TopicConfig, queue_id: int, groups: Collection[str]) -> bool:
-        """Return whether a queue is empty, or `groups` is non-empty and all are at its end."""
+        """Return whether a queue is empty or all of `groups` (at least one) have consumed it."""
         store = self._context.store
         low, high = store.queue_bounds(topic.topic_id, queue_id)
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)

@@ -41,7 +41,12 @@ async def topic_route(
         except asyncio.CancelledError:
             raise
         except DLedgerError as error:
-            logger.debug("no route: nameserver=%s topic=%s reason=%s", address, topic, error)
+            logger.debug(
+                ("cannot get a topic's route from a nameserver: nameserver=%s topic=%s reason=%s"),
+                address,
+                topic,
+                error,
+            )
     return None
 
 

@@ -236,7 +236,9 @@ class TopicProcessor:
         self._context.gate.check()
         self._check_capacity({config.name})
         await self._changes.put(config)
-        logger.info("topic put: topic=%s queues=%d", config.name, config.write_queue_count)
+        logger.info(
+            "topic created or updated: topic=%s queues=%d", config.name, config.write_queue_count
+        )
 
     def _check_capacity(self, wanted: Set[str]) -> None:
         limit = self._context.config.limits.topics_max

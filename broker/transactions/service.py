@@ -62,7 +62,10 @@ class TransactionStateError(RequestError):
 
 
 class ImmunityOverError(RequestError):
-    """The check immunity time has passed, so only a check-back can end the transaction."""
+    """The producer's deadline for ending the transaction (check immunity time) has passed.
+
+    Only its response to a check-back, in which the broker asks for the outcome, can end it now.
+    """
 
     response_code = ResponseCode.ILLEGAL_OPERATION
 
@@ -73,10 +76,13 @@ class Producers(Protocol):
     async def check_back(
         self, group: str, code: RequestCode, ext: dict[str, object], body: bytes, opener: str
     ) -> bool:
-        """Send a one-way request to a live producer of a group. Return False if there is none.
+        """Ask a live member of a producer group for a transaction's outcome (one-way).
 
-        Only a producer that may end the transaction qualifies. `opener` is the user that opened it,
-        and `ext` names its topic.
+        Only a producer that is permitted to end the transaction qualifies. `opener` is the user
+        that opened the transaction, and `ext` holds the header fields, including the topic.
+
+        Returns:
+            Whether a producer was found.
         """
         ...
 
@@ -217,7 +223,8 @@ class TransactionService:
                 return
             if half.physical_offset != end.physical_offset or half.group != end.group:
                 raise TransactionStateError(
-                    f"half message {end.half_offset} is not at {end.physical_offset} or not of "
+                    f"the request does not match half message {end.half_offset}: it "
+                    f"is not at physical offset {end.physical_offset} or not of "
                     f"producer group {end.group}"
                 )
             if in_flight is None:
@@ -229,7 +236,9 @@ class TransactionService:
                 )
         message = self._read(end.half_offset, half)
         if message is None:
-            raise TransactionStateError(f"half message {end.half_offset} is gone")
+            raise TransactionStateError(
+                f"cannot end the transaction: half message {end.half_offset} is no longer stored"
+            )
         if not end.is_check_back:
             self._check_immunity(message)
         if end.is_commit:
@@ -247,7 +256,9 @@ class TransactionService:
     def _check_ended(self, end: EndRequest, wanted: Outcome) -> None:
         row = transaction_table.ended_half(self._context.store.rows, end.half_offset)
         if row is None or row.physical_offset != end.physical_offset:
-            raise TransactionStateError(f"no open transaction of half message {end.half_offset}")
+            raise TransactionStateError(
+                f"no open transaction has a half message at offset {end.half_offset}"
+            )
         if row.outcome != wanted:
             name = Outcome(row.outcome).name.lower().replace("_", " ")
             raise TransactionStateError(f"transaction {end.half_offset} was {name} already")
@@ -270,7 +281,9 @@ class TransactionService:
         name, queue_id = half_messages.target_queue(half)
         topic = self._context.store.topic(name)
         if topic is None:
-            raise TopicNotFoundError(f"topic {name} of the transaction is gone")
+            raise TopicNotFoundError(
+                f"cannot commit the transaction: topic {name} no longer exists"
+            )
         queue_id = queue_for(topic, queue_id)
         record, properties = half_messages.committed(half, queue_id, store_host=self._store_host)
         message = self._encoder.indexed(record, properties)
@@ -351,7 +364,7 @@ class TransactionService:
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.info("transactions not checked: %s", error)
+                logger.info("cannot ask producers for the outcome of open transactions: %s", error)
 
     async def _check_some(self) -> int:
         context, config = self._context, self._config
@@ -382,14 +395,18 @@ class TransactionService:
         return len(due)
 
     async def _check_back(self, half_offset: int, half: HalfRow) -> bool:
-        """Send a check-back. Return whether the attempt counts towards `check_max`."""
+        """Ask a producer for a transaction's outcome. Return whether this counts to `check_max`."""
         try:
             return await self._send_check_back(half_offset, half)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
             # Count the failure, so that this transaction does not block later ones.
-            logger.warning("transaction not checked: half=%d error=%s", half_offset, error)
+            logger.warning(
+                "cannot ask the producer for a transaction's outcome: half=%d error=%s",
+                half_offset,
+                error,
+            )
             return True
 
     async def _send_check_back(self, half_offset: int, half: HalfRow) -> bool:
@@ -418,7 +435,8 @@ class TransactionService:
         """Move an unresolved half message to `GIVEN_UP_TOPIC`, where operators can find it.
 
         Returns:
-            False if that failed. The caller then postpones it, so that it does not block others.
+            False if that failed. The caller then retries later and continues with other
+            transactions.
         """
         try:
             topic = await self._given_up_topic()
@@ -429,14 +447,21 @@ class TransactionService:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.warning("transaction not given up: half=%d error=%s", half_offset, error)
+            logger.warning(
+                ("cannot give up an unresolved transaction, will retry: half=%d error=%s"),
+                half_offset,
+                error,
+            )
             return False
         return True
 
     async def _store_given_up(self, half_offset: int, half: HalfRow, topic: TopicConfig) -> None:
         message = self._read(half_offset, half)
         logger.warning(
-            "transaction given up: half_offset=%d group=%s checks=%d found=%s",
+            (
+                "giving up a transaction that its producer never resolved: "
+                "half_offset=%d group=%s checks=%d found=%s"
+            ),
             half_offset,
             half.group,
             half.checks,
