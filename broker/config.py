@@ -97,7 +97,11 @@ def parse_address(text: str, name: str = "address") -> tuple[str, int]:
     address = split_address(text)
     if address is None:
         if is_invalid_ipv4(text.strip().rpartition(":")[0]):
-            raise ConfigError(name, text, "must have four numbers of at most 255 before the port")
+            raise ConfigError(
+                name,
+                text,
+                ("must have an IPv4 address of four numbers from 0 to 255 before the port"),
+            )
         rule = "must be host:port (IPv6: [host]:port) with a port of at most 65535"
         raise ConfigError(name, text, rule)
     return address
@@ -530,11 +534,16 @@ class BrokerConfig:
         if len(set(fixed)) != len(fixed):
             raise ConfigError("replicas", addresses, "must have different addresses")
         if len(self.replicas) > 1 and len(fixed) != len(addresses):
-            raise ConfigError("replicas", addresses, "must have fixed ports if there are several")
+            raise ConfigError(
+                "replicas", addresses, ("must not use port 0 if there is more than one replica")
+            )
         balancers = Balancers(self.balancers)
         for replica in self.replicas:
             if parse_address(replica.address)[0] in balancers:
-                rule = f"must not cover {replica.id}, which sends no PROXY header"
+                rule = (
+                    f"must not include the address of replica {replica.id}, which sends "
+                    "no PROXY header"
+                )
                 raise ConfigError("balancers", self.balancers, rule)
 
     @property

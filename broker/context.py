@@ -42,7 +42,8 @@ class BrokerContext:
     Attributes:
         config: The loaded configuration, with the broker group's replicated settings applied.
         clock: The local clock.
-        group_clock: The replicated clock that measures ages, regardless of wall clock changes.
+        group_clock: The broker group's replicated clock, which measures ages, regardless of wall
+            clock changes.
         store: The replicated state as applied on this replica.
         log: The CommitLog.
         raft: Proposals and leadership.
@@ -62,7 +63,7 @@ class BrokerContext:
         authorizer: The authorizer; None if access control is off.
         pid: The process ID shown to operators.
         counters: Event counters shown in the runtime information.
-        shared_host: Returns the packed shared address while this replica holds it.
+        shared_host: Returns the packed `shared_address` while this replica listens on it.
     """
 
     config: BrokerConfig
@@ -131,7 +132,7 @@ class BrokerContext:
 
     @property
     def follower_broker_id(self) -> int:
-        """The broker ID under which this replica registers while it is a follower."""
+        """The broker ID that this replica registers with nameservers while it is a follower."""
         member = self.member
         return self.config.follower_broker_id if member is None else member.number + 1
 

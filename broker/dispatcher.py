@@ -79,7 +79,7 @@ class Dispatcher:
             self._fail(connection, command, error, route.handled_by)
 
     def redirect(self, connection: Connection, command: Command) -> None:
-        """Forward a request that had no effect here to the leader, or reject it."""
+        """Forward a request to the leader, or reject it. It must have had no effect here."""
         self._flush_offset_commits()  # earlier offset commits must reach the leader first
         if self._forwarder is None:
             connection.reply_error(command, NotLeaderError())

@@ -2,7 +2,7 @@
 
 RocketMQ's clients learn of a new leader only at their next route refresh, up to 30 s later. A
 follower therefore forwards such requests, for one hop only, and waits briefly for an election to
-finish. The dledger client opts out: it gets a definite rejection with the leader's address and
+finish. The dledger client opts out: it gets a "not the leader" error with the leader's address and
 connects to the leader itself.
 
 A request that fails before it is sent is retried until its deadline. A request that fails
@@ -92,7 +92,7 @@ class LeaderWaitQueue:
             self._waiting.pop(waiter, None)
 
     def wake_first(self) -> None:
-        """Wake the first few requests to probe for a leader."""
+        """Wake the first few waiting requests, whose retries show whether there is a leader."""
         self._wake(FIRST)
 
     def wake_all(self) -> None:
@@ -220,10 +220,16 @@ class Forwarder:
         size = len(command.body)
         is_poll = command.code in LONG_POLLS
         if (self._polls if is_poll else self._count) >= self._limits.count_max:
-            raise FlowControlError(f"limits.forwards_max = {self._limits.count_max} is reached")
+            raise FlowControlError(
+                "too many requests are being forwarded to the leader: "
+                f"limits.forwards_max = {self._limits.count_max} is reached"
+            )
         if self._bytes + size > self._limits.bytes_max:
             limit = self._limits.bytes_max
-            raise FlowControlError(f"limits.forward_bytes_max = {limit} is reached")
+            raise FlowControlError(
+                "too many bytes are being forwarded to the leader: "
+                f"limits.forward_bytes_max = {limit} is reached"
+            )
         self._bytes += size
         if is_poll:
             self._polls += 1
@@ -254,7 +260,10 @@ class Forwarder:
         """Do nothing: there is no new leader yet."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Probe the new leader, and abandon requests to the old one after a grace period."""
+        """Retry a few waiting requests with the new leader.
+
+        Requests still in flight to the old leader are failed after a grace period.
+        """
         if leader_id is not None:
             self._waiting.wake_first()
             if self._in_flight:

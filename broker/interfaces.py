@@ -76,7 +76,7 @@ class RaftView(Protocol):
         ...
 
     def apply_deferred(self) -> None:
-        """Apply the entries that were acknowledged before being applied."""
+        """Apply the committed entries whose clients got a response before the entry was applied."""
         ...
 
     async def read_barrier(self) -> None:

@@ -1,8 +1,8 @@
 """Names of system topics, system consumer groups, and retry and dead-letter topics. No I/O.
 
 System topics are ordinary replicated topics. A leader creates any that are missing when it starts
-to serve. Registrations always list them from this module, so the template topic has a route from
-the first registration on.
+to serve. Registrations always list them from this module, so TBW102, the template for automatically
+created topics, has a route from the first registration on.
 
 Source: RocketMQ `TopicValidator`, `MixAll`, `TopicConfigManager`. Unlike in RocketMQ, the
 transaction topics are created with the first transaction, and the trace topic always exists.
@@ -80,9 +80,10 @@ def system_topics(
     Args:
         cluster_name: Becomes a topic, whose route clients use as a fallback.
         broker_name: Becomes a topic, used to check a single broker group.
-        template_queue_count: Number of queues of the template topic TBW102.
-        auto_create: Whether to include the template. Without it, sends to unknown topics fail
-            early, because they find no route.
+        template_queue_count: Number of queues of TBW102, the topic whose settings automatically
+            created topics copy.
+        auto_create: Whether to include TBW102. Without it, sends to unknown topics fail early,
+            because they find no route.
     """
     everything = int(Permission.READ | Permission.WRITE | Permission.INHERIT)
     topics = [
@@ -107,7 +108,10 @@ def reply_topic(cluster_name: str) -> str:
 
 
 def parking_topics() -> list[TopicConfig]:
-    """Return the topics for pending delayed messages: one for delay levels, one for times."""
+    """Return the internal topics in which delayed messages wait until they are due.
+
+    One holds messages delayed by a delay level, and the other messages delayed by a time.
+    """
     return [_topic(SCHEDULE_TOPIC, DELAY_LEVELS), _topic(TIMER_TOPIC, 1)]
 
 

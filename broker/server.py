@@ -315,7 +315,7 @@ class Broker:
             self._dispatcher.handle(connection, command)
 
     def connection_lost(self, connection: Connection) -> None:
-        """Drop the long polls and group memberships of a closed connection."""
+        """Drop a closed connection's long polls and its consumer and producer group memberships."""
         services = self._services
         if services is not None:
             services.pulls.connection_lost(connection)
@@ -335,7 +335,7 @@ class Broker:
         services.clients.notify_all()
 
     def on_stopped_serving(self) -> None:
-        """Do nothing: each service is a listener itself."""
+        """Do nothing: each service that depends on leadership gets this notification from Raft."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Do nothing."""
@@ -557,7 +557,7 @@ class Broker:
             services.pops.release()
 
     def _log_digest(self, index: int, digest: bytes) -> None:
-        """On the leader, propose the digest at `index` for all replicas to compare."""
+        """On the leader, propose the state hash at `index`, so that each replica checks its own."""
         services = self._services
         if services is None or not services.raft.is_serving:
             return

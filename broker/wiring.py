@@ -134,7 +134,9 @@ def pack_store_host(host: str, port: int) -> bytes:
     try:
         found = NAMES.find_blocking(host)
     except OSError as error:
-        raise ConfigError("advertised_host", host, f"has no address: {error}") from error
+        raise ConfigError(
+            "advertised_host", host, f"cannot be resolved to an IP address: {error}"
+        ) from error
     address = next((each for each in found if ":" not in each), found[0])
     return pack_host(address, port)
 
@@ -348,7 +350,7 @@ EXPIRY_SWEEP_S = 10.0
 
 
 async def watch_disk(context: BrokerContext, fs: FileSystem) -> None:
-    """Report the free disk space to the write gate periodically.
+    """Measure the free disk space periodically, so that writes stop when it is too low.
 
     Raises:
         DiskFailureError: The free space of the data directory cannot be read.

@@ -111,7 +111,8 @@ class CachedUser:
 class Principal(NamedTuple):
     """The user and source address of a request, stored with the `Command`.
 
-    `user` is None for an unauthenticated request in report-only mode.
+    `user` is None for an unauthenticated request when denials are only logged
+    (`access.report_only`).
     """
 
     user: CachedUser | None
@@ -166,7 +167,7 @@ class Authorizer:
         self.users_changed()
 
     def users_changed(self) -> None:
-        """Reload the users and rules, and invalidate the records of changed users."""
+        """Reload the users and their rules, and invalidate the cached data of changed users."""
         rules = read_rules(self._rows)
         stored = {
             name: (user, rules.get(name, ())) for name, user in read_users(self._rows).items()
@@ -188,7 +189,7 @@ class Authorizer:
         self._users, self._stored = users, stored
 
     def is_own(self, name: str) -> bool:
-        """Return whether a name is that of the cluster's own user."""
+        """Return whether `name` is the user as which the cluster's own servers log in."""
         return name == self._own.name
 
     def seal(self, name: str, secret: str) -> bytes:
@@ -251,18 +252,21 @@ class Authorizer:
         return self._logged_in_user(connection) is not None
 
     def is_server(self, connection: Connection) -> bool:
-        """Return whether the peer is logged in as the cluster's own user."""
+        """Return whether the peer is logged in as the user of the cluster's own servers."""
         return self._logged_in_user(connection) is self._own
 
     def may_send(self, connection: Connection, frame: Frame, topic: str) -> bool:
-        """Return whether a send is authorized on the fast path. If not, `check` decides."""
+        """Return whether a send is authorized, without auditing a denial.
+
+        The fast path for sends calls this. After False, the request must go through `check`.
+        """
         user = self._logged_in_user(connection)
         if user is None:
             user = self._signer(*signed_fields(frame), frame.body)
         return user is not None and user.may_send(topic, connection.peer_host)
 
     def _login(self, name: str, fits: Callable[[str], bool]) -> _Login | None:
-        """Return a login for the first of a user's valid secrets that `fits`, or None."""
+        """Return a login with the user's first unexpired secret that `fits` accepts, or None."""
         user = self._users.get(name)
         for secret, until_ms in () if user is None else self._secrets(user):
             if user is not None and fits(secret):
@@ -411,11 +415,17 @@ class Authorizer:
     # --- members ------------------------------------------------------------------------------
 
     def joined(self, connection: Connection, command: Command) -> None:
-        """Record the principal of a connection's clients, to authorize later requests to them."""
+        """Remember the user and source address of a producer or consumer on a connection.
+
+        They are used to authorize what the broker later sends to that client.
+        """
         connection.context[_MEMBER] = _checked(command)
 
     def may_end(self, connection: Connection, topic: str, opener: str) -> bool:
-        """Return whether a producer may receive checks for a transaction that `opener` opened."""
+        """Return whether the producer on `connection` may be asked to end a transaction.
+
+        `opener` is the user who sent the transactional message to `topic`.
+        """
         user, source = self._member(connection)
         if self._report_only or user is None:
             return self._report_only
@@ -463,7 +473,10 @@ class Authorizer:
         required: Iterable[RequiredPermission],
         names: Collection[str] | None = None,
     ) -> None:
-        """Check permissions. If `names` is given, the error reveals no other resource names."""
+        """Deny the request unless the principal has every required permission.
+
+        If `names` is given, the error mentions no topic or consumer group outside `names`.
+        """
         if principal.user is None:
             return  # report-only mode: the failed authentication is already audited
         for need in required:
@@ -496,7 +509,7 @@ class Authorizer:
 
 
 def _rare_field(command: Command, name: str) -> str | None:
-    """Return an extension field, without decoding the fields if it is absent."""
+    """Return a header field that is usually absent, decoding the header only if it is present."""
     raw = command.raw_ext
     return command.ext.get(name) if raw is None or name.encode() in bytes(raw) else None
 
@@ -527,7 +540,7 @@ def _operation(command: Command) -> dict[str, str]:
 def _checked(command: Command) -> Principal:
     principal = command.principal
     if not isinstance(principal, Principal):
-        raise UnknownUserError(f"{name_of(command.code)} was not checked")
+        raise UnknownUserError(f"the {name_of(command.code)} request has not been authenticated")
     return principal
 
 
@@ -538,9 +551,10 @@ def principal_of(command: Command) -> tuple[str, str]:
 
 
 def on_behalf_of(command: Command) -> dict[str, object]:
-    """Return the fields that name the principal of a forwarded request.
+    """Return the header fields that tell the leader which user sent a forwarded request.
 
-    An anonymous request gets an empty name. Without one it would count as the forwarding server's.
+    An anonymous request gets an empty user name. Without that field, the leader would attribute the
+    request to the forwarding server.
     """
     principal = command.principal
     if not isinstance(principal, Principal):
@@ -559,6 +573,8 @@ def make_authorizer(config: AccessSection, rows: RowReader, clock: Clock) -> Aut
         return None
     credentials = read_credentials(path)
     if not credentials.seal_key:
-        rule = "has no seal_key: it is a user's file, not that of the cluster's servers"
+        rule = (
+            "has no seal_key: expected the credentials file of the cluster's servers, not of a user"
+        )
         raise ConfigError("access.credentials", str(path), rule)
     return Authorizer(credentials, rows, clock, report_only=config.report_only)

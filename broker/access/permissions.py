@@ -104,8 +104,9 @@ def on_group(
 ) -> Requirement:
     """Require one of `actions` on the consumer group named in a header field.
 
-    With `is_optional`, a request that names no group requires nothing. The probe group, which
-    clients use to find the leader, is exempt. So are reads under the tools' groups.
+    With `is_optional`, a request that names no consumer group requires nothing. No permission is
+    required for the built-in consumer group that clients use to find the leader, or for reading as
+    a consumer group of the admin tools.
     """
 
     def requires(command: Command) -> Iterable[RequiredPermission]:
@@ -121,7 +122,7 @@ def on_group(
 
 
 def on_group_or_cluster(field: str) -> Requirement:
-    """Require visibility of the named consumer group, or of the cluster if none is named."""
+    """Require permission to see the consumer group in `field`, or the cluster if there is none."""
 
     def requires(command: Command) -> Iterable[RequiredPermission]:
         name = command.ext.get(field, "")
@@ -198,9 +199,10 @@ def needs_to_send(name: str) -> Sequence[RequiredPermission]:
 
 
 def needs_to_end(name: str, opener: str, user: str) -> Sequence[RequiredPermission]:
-    """Return the permissions required to receive checks for a transaction and to end it.
+    """Return the permissions that `user` needs to end a transaction on the topic `name`.
 
-    A check contains the message, so any user other than the opener also needs Sub on the topic.
+    `opener` is the user who sent the transactional message. Any other user also needs Sub on the
+    topic, because the broker includes the message when it asks for the transaction's outcome.
     """
     required = (of_topic(name, PUB), of_topic(name, SUB))
     return required if opener and opener != user else required[:1]

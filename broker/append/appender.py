@@ -6,14 +6,14 @@ than `command_bytes_max` is split into several entries.
 
 Queue offsets are assigned when an entry is appended to the log (`encode`), not when a message
 arrives, so a rejection in between leaves no gap. A queue's next offset is its applied maximum plus
-the messages in flight. The appender tracks this for one serving term. A new term starts from the
+the messages in flight. The appender tracks this for one term as leader. A new term starts from the
 store, which by then has applied everything that earlier terms can have committed.
 
 A request with a `SendIdentity` is stored at most once. A duplicate gets the original's offsets, or
 waits for its outcome if it is still in flight. The applied producer state and the in-flight
 requests together cover every request that can commit, because entries of earlier terms are applied
-or discarded before this replica serves. Deduplicating before the append is therefore sufficient,
-and the state machine does not check again.
+or discarded before this replica accepts writes. Deduplicating before the append is therefore
+sufficient, and the state machine does not check again.
 """
 
 from __future__ import annotations
@@ -81,8 +81,8 @@ class AppenderConfig:
         command_bytes_max: Target size of a log entry. Larger entries gain nothing and delay
             heartbeats.
         request_bytes_max: Largest command for a single request. At most Raft's entry limit.
-        pending_bytes_max: Total size of pending and in-flight batches, beyond which appends are
-            rejected.
+        pending_bytes_max: Total size of the batches that are not proposed or not applied yet,
+            beyond which appends are rejected.
         commands_in_flight_max: Most entries in flight. At the limit, messages keep accumulating, so
             entries grow when the disk or network is slow.
         deduplication: Limits of the producer state used for deduplication.
@@ -108,7 +108,7 @@ class AppenderConfig:
 
 @dataclass(frozen=True)
 class AppenderStatistics:
-    """Sizes of the appender's pending and in-flight work."""
+    """The amount of data that the appender has accepted and that is not applied yet."""
 
     pending_bytes: int
     commands_in_flight: int
@@ -128,7 +128,7 @@ class AppliedState(SendTable, Protocol):
 
 
 class _SinglesRequest(NamedTuple):
-    """Single messages from the fast path, with their callbacks."""
+    """Single messages of many send requests that are appended together, and their callbacks."""
 
     singles: SingleMessages
     callback: SinglesCallback
@@ -136,7 +136,10 @@ class _SinglesRequest(NamedTuple):
 
 
 class _PendingBatch:
-    """A MESSAGES command that is being filled or is in flight. Implements `StampedCommand`."""
+    """A batch of messages for one log entry, which is being filled or replicated.
+
+    Implements `StampedCommand`.
+    """
 
     __slots__ = (
         "_attached_bytes",
@@ -195,7 +198,11 @@ class _PendingBatch:
         return bytearray().join((prefix, messages))
 
     def takes(self, attached: AttachedCommand | None) -> bool:
-        """Return whether a request with this attached command, or with none, may join."""
+        """Return whether a request may be added to this batch.
+
+        `attached` is the state change to apply atomically with the request's messages, if any.
+        Requests with and without such a change never share a batch.
+        """
         if self.whole is not None:
             return False
         if attached is None:
@@ -222,12 +229,13 @@ class Appender:
         """Create an appender and register it as a listener of `raft`.
 
         Args:
-            raft: Receives the proposals.
-            store: The applied state.
-            config: The limits.
+            raft: The Raft node to which batches of messages are proposed.
+            store: The state store, from which queue offsets and topics are read.
+            config: The limits on the size and number of batches.
             clock: The source of store timestamps.
             message_ids: Deduplicates by message ID. If None, `append_once` does not deduplicate.
-            group_ms: Returns the time for attached commands. Defaults to the wall clock.
+            group_ms: Returns the timestamp for state changes that are applied together with
+                messages (`AttachedCommand`). Defaults to the wall clock.
         """
         self._raft = raft
         self._store = store
@@ -252,16 +260,16 @@ class Appender:
 
     @property
     def pending_bytes(self) -> int:
-        """Total size of the pending and in-flight batches."""
+        """Total size of the batches that are waiting to be proposed or are being replicated."""
         return self._pending_bytes
 
     @property
     def request_bytes_max(self) -> int:
-        """Largest command for a single request."""
+        """Largest size that the messages of one request may have in a log entry."""
         return self._config.request_bytes_max
 
     def statistics(self) -> AppenderStatistics:
-        """Return the sizes of the pending and in-flight work."""
+        """Return the amount of data that is waiting to be proposed or is being replicated."""
         return AppenderStatistics(self._pending_bytes, self._commands_in_flight, len(self._waiting))
 
     def append(
@@ -297,8 +305,9 @@ class Appender:
             the first physical offset.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader.
-            FlowControlError: Too many bytes are pending.
+            NotLeaderError: This replica is not the leader, or has not yet applied an entry of its
+                own term.
+            FlowControlError: Too many bytes are waiting to be replicated.
             MessageRejectedError: The request is too large for one log entry.
             StaleSequenceError: The producer has stored later messages, and it is no longer known
                 whether this request was stored.
@@ -328,7 +337,7 @@ class Appender:
         return False
 
     def has_seen(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
-        """Return whether `append` would treat a single message as a duplicate or as stale."""
+        """Return whether the producer has sent this message, or a later one, to the queue."""
         return self._numbered.has_seen(topic_id, queue_id, identity)
 
     def append_once(
@@ -386,7 +395,7 @@ class Appender:
         self._schedule_flush()
 
     def before_flush(self, callback: Callable[[], None]) -> None:
-        """Register a callback to run once, just before the pending batches are proposed.
+        """Register a callback to run once, just before batches are next proposed to Raft.
 
         A caller that collects messages itself uses the callback to append them.
         """
@@ -394,7 +403,7 @@ class Appender:
         self._schedule_flush()
 
     def _pending_batch(self, size: int, attached: AttachedCommand | None) -> _PendingBatch:
-        """Return the pending batch that can take `size` more bytes, creating it if needed."""
+        """Return a batch not yet proposed with space for `size` bytes, creating it if needed."""
         batch = self._waiting[-1] if self._waiting else None
         if (
             batch is None
@@ -407,17 +416,17 @@ class Appender:
         return batch
 
     def _check_capacity(self, count: int, size: int) -> None:
-        """Raise an error if a request is too large or too many bytes are pending."""
+        """Raise an error if a request is too large or too many bytes await replication."""
         config = self._config
         if size > config.request_bytes_max:
             raise MessageRejectedError(
-                f"{count} messages with their index make {size} bytes, more than the "
-                f"{config.request_bytes_max} that one request may have"
+                f"the request's {count} messages take {size} bytes with their index "
+                f"records; the limit is {config.request_bytes_max}"
             )
         if self._pending_bytes + size > config.pending_bytes_max:
             raise FlowControlError(
                 f"limits.pending_bytes_max = {config.pending_bytes_max} is reached: "
-                f"{self._pending_bytes} bytes wait for a majority"
+                f"{self._pending_bytes} bytes are waiting to be replicated"
             )
 
     def append_within(
@@ -462,14 +471,18 @@ class Appender:
         self._serving_term = term
 
     def on_stopped_serving(self) -> None:
-        """Stop accepting messages, and fail unproposed batches as definitely not stored."""
+        """Stop accepting messages, because this replica is no longer the leader.
+
+        Requests that were not proposed to Raft yet fail with an error that says that nothing was
+        stored.
+        """
         self._serving_term = None
         self._next_offsets.clear()
         self._fail_waiting()
         self._in_flight.clear()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing: only the serving state matters."""
+        """Do nothing: the appender reacts only to `on_serving` and `on_stopped_serving`."""
 
     def _deduplicate(
         self,
@@ -479,7 +492,7 @@ class Appender:
         count: int,
         callback: AppendCallback,
     ) -> bool:
-        """If the request is a duplicate, arrange its callback and return True."""
+        """Return whether a request is a duplicate; if so, `callback` gets the first outcome."""
         return self._numbered.deduplicate(topic_id, queue_id, identity, count, callback)
 
     # --- proposing --------------------------------------------------------------------------
@@ -534,7 +547,7 @@ class Appender:
     # --- responding -------------------------------------------------------------------------
 
     def _respond_early(self, batch: _PendingBatch) -> bool:
-        """Respond after the commit, before the apply, to requests that need only offsets.
+        """Respond to sends whose entry is committed but not applied, if they need only offsets.
 
         `Dispatcher` and `GrpcService` apply the entry before handling any request other than a
         send, so every later read sees the acknowledged messages.
@@ -607,4 +620,4 @@ def _call_whole(callback: ProposalCallback, result: object, error: DLedgerError 
 
 
 def _nothing(first: int, offsets: list[int], error: DLedgerError | None) -> None:
-    """Do nothing: the enclosing command has the only callback."""
+    """Ignore the outcome of an append; `append_within` reports it through its own callback."""

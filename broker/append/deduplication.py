@@ -1,4 +1,4 @@
-"""Deduplication of retried sends. Serving leader only; call on the event loop.
+"""Deduplication of retried sends. Leader only; call on the event loop.
 
 Idempotent producers number their messages. `SequenceDeduplicator` looks a request up in the applied
 producer state and among the in-flight requests.
@@ -93,7 +93,7 @@ class AppendRequest:
 class InFlightRequests:
     """In-flight requests of idempotent producers, by producer and queue.
 
-    A proposal that timed out may still be applied while this replica serves. Its request stays here
+    A proposal that timed out may still be applied while this replica leads. Its request stays here
     until a later proposal is applied.
     """
 
@@ -102,7 +102,7 @@ class InFlightRequests:
         self._overdue: list[AppendRequest] = []
 
     def clear(self) -> None:
-        """Forget all requests. The next term either commits or discards them."""
+        """Forget all in-flight requests. The next leader commits or discards their entries."""
         self._by_producer.clear()
         self._overdue.clear()
 
@@ -136,7 +136,7 @@ class InFlightRequests:
         self._remove(request)
 
     def applied(self) -> None:
-        """Drop timed-out requests: a later proposal was applied, and so were they."""
+        """Forget timed-out requests, which must have been applied once a later proposal is."""
         overdue, self._overdue = self._overdue, []
         for request in overdue:
             self._remove(request)
@@ -171,7 +171,7 @@ RECHECK_S: Final = 0.5
 
 
 class SendTable(Protocol):
-    """The part of the state store that holds producer state."""
+    """The state store's methods for looking up the stored sends of idempotent producers."""
 
     def find_send(
         self, producer_id: int, topic_id: int, queue_id: int, sequence: int, count: int
@@ -180,7 +180,7 @@ class SendTable(Protocol):
         ...
 
     def read_units(self, topic_id: int, queue_id: int, start: int, count: int) -> list[QueueUnit]:
-        """Return ConsumeQueue units."""
+        """Return up to `count` entries of a queue's index (ConsumeQueue), from offset `start`."""
         ...
 
 
@@ -199,7 +199,7 @@ class SequenceDeduplicator:
         count: int,
         callback: AppendCallback,
     ) -> bool:
-        """If the request is a duplicate, arrange its callback and return True.
+        """Return whether a request is a duplicate; if so, `callback` gets the first outcome.
 
         Raises:
             StaleSequenceError: The producer has sent later messages, and it is no longer known
@@ -222,12 +222,14 @@ class SequenceDeduplicator:
             return True
         if DuplicateStatus.TOO_OLD in (stored, first):
             raise StaleSequenceError(
-                f"producer {producer_id:016x} has later messages than {sequence} in the queue"
+                f"cannot tell whether sequence number {sequence} of producer "
+                f"{producer_id:016x} is a duplicate: the producer has since sent "
+                "later messages to the queue"
             )
         return False
 
     def has_seen(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
-        """Return whether this single message, or a later one, was already received."""
+        """Return whether the producer has sent this message, or a later one, to the queue."""
         producer_id, sequence = identity
         stored = self._store.find_send(producer_id, topic_id, queue_id, sequence, 1)
         first = self._in_flight.find((producer_id, topic_id, queue_id), sequence, 1)
@@ -324,7 +326,7 @@ class KeyIndex(Protocol):
 
     @property
     def timers(self) -> Timers:
-        """The pending delayed messages."""
+        """The table of delayed messages that are not delivered yet."""
         ...
 
     def find_by_key(self, topic_id: int, key: str, *, unique: bool) -> list[int]:
@@ -360,15 +362,15 @@ class MessageIdDeduplicator:
         self._evict_at = _PROCESSES_MAX
 
     def begin_term(self) -> None:
-        """Clear all state, because another leader may have stored messages in between."""
+        """Clear all state on becoming leader, since another leader may have stored messages."""
         self._in_flight.clear()
         self._overdue.clear()
         self._highest.clear()
 
     def deduplicate(self, message_id: MessageId, callback: AppendCallback) -> bool:
-        """If the message is a duplicate, arrange its callback and return True.
+        """Return whether a message with this ID is already stored or being appended.
 
-        `callback` later receives the outcome of the first attempt.
+        If so, `callback` later receives the outcome of the first attempt.
 
         Cost: one key index lookup, unless the ID is the highest of its producer.
         """
@@ -407,7 +409,7 @@ class MessageIdDeduplicator:
             call_back(callback, first, offsets, error)
 
     def applied(self) -> None:
-        """Drop timed-out attempts: a later proposal was applied, and so were they."""
+        """Forget timed-out appends, which must have been applied once a later proposal is."""
         if self._overdue:
             overdue, self._overdue = self._overdue, []
             for attempt in overdue:
@@ -418,7 +420,7 @@ class MessageIdDeduplicator:
             del self._in_flight[attempt.key]
 
     def _is_highest(self, message_id: MessageId) -> bool:
-        """Return whether an ID exceeds all earlier IDs of its process, and so must be new."""
+        """Return whether a message ID is higher than all earlier IDs of its producer process."""
         topic_id, key = message_id.topic_id, message_id.unique_key
         if len(key) != _ID_LENGTH or message_id.is_half or message_id.is_timed or not key.isascii():
             return False
@@ -433,7 +435,7 @@ class MessageIdDeduplicator:
         return is_highest
 
     def _evict_idle_processes(self) -> None:
-        """Drop the cached IDs of all processes that have no message in flight."""
+        """Forget the highest message ID of each producer process with no message in flight."""
         busy = {(topic_id, key[:_PROCESS_LENGTH]) for topic_id, key in self._in_flight}
         self._highest = {process: key for process, key in self._highest.items() if process in busy}
         # Relative to the entries kept, or many busy processes would cause a scan on every miss.

@@ -179,7 +179,9 @@ class MessageEncoder:
         try:
             raw = header.properties.encode()
         except UnicodeEncodeError as error:
-            raise MessageRejectedError("message properties hold a lone surrogate") from error
+            raise MessageRejectedError(
+                "message properties are not valid Unicode: they contain a lone surrogate"
+            ) from error
         message = self._encode_one(template, born, queue_id, header.flag, body, raw)
         _check_stored((message,))
         return EncodedRequest([message], str(message.unique_key, "utf-8", "replace"))
@@ -253,10 +255,10 @@ class MessageEncoder:
         queue_id: int,
         body: bytes,
     ) -> UniformMessages | None:
-        """Encode a uniform batch on the fast path. Return None for any other batch.
+        """Encode a batch quickly if its messages differ only in body and unique key.
 
-        This method rejects nothing. Oversized batches and unfamiliar properties take the general
-        path.
+        Return None for any other batch, including an oversized one or one with unfamiliar
+        properties. The caller then uses `_encode_batch`. This method rejects nothing.
         """
         batch = decode_uniform_batch(body) if len(body) <= STORED_BYTES_MAX else None
         if batch is None or not 0 < len(batch.keys[0]) <= UNIQUE_KEY_BYTES_MAX:
@@ -286,7 +288,9 @@ class MessageEncoder:
         the cost.
         """
         if len(body) > STORED_BYTES_MAX:
-            raise MessageRejectedError(f"batch of {len(body)} bytes exceeds {STORED_BYTES_MAX}")
+            raise MessageRejectedError(
+                f"batch of {len(body)} bytes exceeds the limit of {STORED_BYTES_MAX}"
+            )
         stored: list[EncodedMessage] = []
         add, encode, plain, suffix = stored.append, template.encode, self._plain, self._suffix
         for flag, piece, raw in iter_batch(body):
@@ -315,7 +319,7 @@ class MessageEncoder:
                     plain.clear()
                 plain[others] = message.tag_hash
         if not stored:
-            raise MessageRejectedError("a batch without messages")
+            raise MessageRejectedError("cannot store a batch without messages")
         _check_stored(stored)
         return stored
 
@@ -336,7 +340,7 @@ class MessageEncoder:
     def template(
         self, topic: str, sys_flag: int, reconsume_times: int = 0, born_host_bytes: int = 8
     ) -> StoredTemplate:
-        """Return the cached template for the fields that a topic's messages share.
+        """Return a cached encoder, prefilled with the fields that a topic's messages share.
 
         Raises:
             MessageRejectedError: The topic is too long, or a number does not fit its field.
@@ -358,11 +362,17 @@ class MessageEncoder:
         return template
 
     def indexed(self, record: bytes, properties: bytes) -> EncodedMessage:
-        """Wrap a record that the broker derived from a stored message, with its index values."""
+        """Return an encoded message together with the tag hash and keys from its `properties`.
+
+        Used for messages that the broker derives from a stored message.
+        """
         return self._encoded(record, properties, get_property(properties, _UNIQUE_KEY) or b"")
 
     def hidden(self, message: EncodedMessage, key: str = "") -> EncodedMessage:
-        """Return the message with its index values removed, except for an optional `key`."""
+        """Return the message without its tag hash and keys, so that queries do not find it.
+
+        If `key` is given, the message is indexed under that key only.
+        """
         return EncodedMessage(message.stored, unique_key=key.encode())
 
     def _complete(self, raw: bytes) -> tuple[bytes, bytes]:
@@ -429,8 +439,8 @@ def _without_words(properties: bytes) -> tuple[bytes, Sequence[bytes]]:
 
 def _too_long(properties: bytes) -> MessageRejectedError:
     return MessageRejectedError(
-        f"message properties of {len(properties)} bytes, with those that the broker adds, "
-        f"exceed {PROPERTIES_BYTES_MAX}"
+        f"message properties of {len(properties)} bytes, including those that the "
+        f"broker adds, exceed the limit of {PROPERTIES_BYTES_MAX}"
     )
 
 
@@ -445,7 +455,8 @@ def _check_stored(messages: Sequence[EncodedMessage]) -> None:
     total_bytes = sum([len(message.stored) for message in messages])
     if total_bytes > STORED_BYTES_MAX:
         raise MessageRejectedError(
-            f"{len(messages)} messages of {total_bytes} stored bytes exceed {STORED_BYTES_MAX}"
+            f"the {len(messages)} messages take {total_bytes} bytes when stored, "
+            f"which exceeds the limit of {STORED_BYTES_MAX}"
         )
 
 

@@ -22,11 +22,11 @@ TRANSFER_S = 1.0
 
 
 class WriteGate:
-    """The check of leadership, free disk space and pending bytes that precedes a write.
+    """The check of leadership, free disk space and replication backlog before each write.
 
-    A rejection is definite, because nothing was proposed. Free space is polled about once a second.
-    The log itself rejects entries that do not fit; this check only reserves space for the state,
-    the vote file and the process's log output.
+    A rejected write has no effect, because nothing was proposed. Free space is polled about once a
+    second. The log itself rejects entries that do not fit; this check only reserves space for the
+    state, the vote file and the process's log output.
     """
 
     def __init__(self, raft: RaftView, *, disk_free_min_bytes: int, pending_bytes_max: int) -> None:
@@ -44,16 +44,17 @@ class WriteGate:
 
     @property
     def has_space_to_lead(self) -> bool:
-        """Whether the log has space and at least twice the minimum is free."""
+        """Whether the log can grow and at least twice `disk_free_min_bytes` is free on disk."""
         return self.free_bytes >= 2 * self._disk_free_min_bytes and not self._raft.is_log_full
 
     def check(self) -> None:
         """Raise an error if a write must be rejected.
 
         Raises:
-            NotLeaderError: This replica is not the serving leader.
+            NotLeaderError: This replica is not the leader, or has not yet applied an entry of its
+                own term.
             DiskFullError: Too little disk space is free.
-            FlowControlError: Too many bytes are waiting for a majority.
+            FlowControlError: Too many bytes are waiting to be replicated.
         """
         raft = self._raft
         if not raft.is_serving:
@@ -67,8 +68,8 @@ class WriteGate:
             )
         if raft.pending_bytes >= self._pending_bytes_max:
             raise FlowControlError(
-                f"[OVERLOAD] limits.pending_bytes_max = {self._pending_bytes_max} is reached: "
-                f"{raft.pending_bytes} bytes wait for a majority"
+                f"[OVERLOAD] limits.pending_bytes_max = {self._pending_bytes_max} is "
+                f"reached: {raft.pending_bytes} bytes are waiting to be replicated"
             )
 
     def observe_disk(self, free_bytes: int) -> None:

@@ -1,8 +1,9 @@
 """Backup of a broker group from the files of one replica, which may be running.
 
-The log is copied up to its last valid record. The durable mark does not limit the copy: with `flush
-= "async"`, and after a power failure, acknowledged entries can be above it. As in recovery, the
-mark only distinguishes corruption (below it) from a torn tail (above it).
+The log is copied up to its last valid record. The copy does not stop at the durable mark, the
+position up to which the log is known to be synced: with `flush = "async"`, and after a power
+failure, acknowledged entries can be above it. As in recovery, the mark only distinguishes
+corruption (below it) from a torn tail (above it).
 
 New files are staged and verified before they are moved into the backup, so a failed attempt leaves
 the previous backup intact. Unchanged segments are not copied again. If retention removes a file
@@ -49,7 +50,10 @@ class BackupError(StoreError):
 
 @dataclass(frozen=True, kw_only=True)
 class _LogCopy:
-    """A verified copy of a log. Its segments are staged, or unchanged in the backup."""
+    """A verified copy of a replica's log.
+
+    Each segment is either in the staging directory or, if unchanged, already in the backup.
+    """
 
     segments: dict[str, SourceFile]
     first_index: int
@@ -165,7 +169,7 @@ def _check_target(target: Path, config: BrokerConfig) -> None:
 def _stage(
     source: Path, target: Path, previous: Manifest | None, progress: Progress | None
 ) -> tuple[SnapshotInfo | None, _LogCopy]:
-    """Stage a snapshot and a log from which the state can be rebuilt."""
+    """Copy a snapshot and the log, enough to rebuild the state, to the staging directory."""
     staging = target / STAGING
     for _ in range(ATTEMPTS_MAX):
         try:
@@ -204,7 +208,10 @@ def _newest_snapshot(source: Path) -> Path | None:
 
 
 def _stage_snapshot(source: Path, target: Path) -> SnapshotInfo | None:
-    """Stage a snapshot unless the backup has an intact copy. Return None if it is corrupt."""
+    """Copy a snapshot to the staging directory, unless the backup has an intact copy.
+
+    Return None if the snapshot is corrupt.
+    """
     if source.is_dir() and not (source / MANIFEST).exists():
         return None
     manifest = (source / MANIFEST).read_bytes()
@@ -223,7 +230,10 @@ def _stage_snapshot(source: Path, target: Path) -> SnapshotInfo | None:
 def _stage_log(
     source: Path, target: Path, previous: Manifest | None, progress: Progress | None
 ) -> _LogCopy:
-    """Stage and verify all segments from the first changed one on."""
+    """Copy log segments to the staging directory and verify them.
+
+    The copy starts at the first segment that has changed since the previous backup.
+    """
     staged = target / STAGING / "log"
     # The mark is read first, so that everything below it is in the files listed next.
     mark = DurableMark.peek(OsFileSystem(), source)
@@ -269,7 +279,8 @@ def _verify_and_trim(log: Path, mark: int | None) -> recovery.ScanResult:
     """Check every record and truncate the files after the last valid one.
 
     Raises:
-        CorruptRecordError: The log is corrupt below the mark.
+        CorruptRecordError: The log is corrupt before `mark`, the position up to which it was
+            synced.
     """
     found = recovery.ScanResult()
     try:

@@ -70,7 +70,9 @@ def read_manifest(directory: Path) -> Manifest | None:
     except (msgspec.DecodeError, OSError) as error:
         raise StoreError(f"{path} cannot be read: {error}") from error
     if found.version != VERSION:
-        raise StoreError(f"{path} has version {found.version}; this program knows {VERSION}")
+        raise StoreError(
+            f"{path} has format version {found.version}; this release supports version {VERSION}"
+        )
     return found
 
 

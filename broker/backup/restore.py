@@ -1,7 +1,8 @@
 """Restoration of a backup into the data directory of a new broker group's replica.
 
 The new broker group has the same log and state but new members. Each replica gets an incarnation
-number that the old group never assigned, so neither group accepts the other's replicas.
+number that the old broker group never assigned, so neither broker group accepts the other's
+replicas.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def _restore(manifest: Manifest, backup: Path, config: BrokerConfig, until_ms: i
     log = CommitLog.open(staging / "log", StoreConfig(segment_bytes=config.store.segment_bytes))
     try:
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
-            raise BackupError(f"{backup / 'log'} is damaged behind entry {log.last_index}")
+            raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         snapshots = Snapshots(staging / "snapshots")
         if until_ms is not None:
             _cut(log, snapshots, until_ms)
@@ -163,7 +164,9 @@ def _cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> None:
             low = middle + 1
     snapshots.keep_only(lambda info: info.applied_index < low)
     if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
-        raise BackupError("the backup does not go back to that time; take backups more often")
+        raise BackupError(
+            "the backup does not go back to the requested time; take backups more often"
+        )
     log.truncate_from(low)
 
 

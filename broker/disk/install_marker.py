@@ -32,7 +32,7 @@ DONE_MARKER: Final = "installing.done"
 
 
 class Installation(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of the marker file."""
+    """The record of a snapshot installation, as stored in the marker file `installing`."""
 
     applied_index: int
     record: bytes
@@ -49,10 +49,16 @@ def read_marker(directory: Path) -> Installation | None:
 
 
 def begin_installation(directory: Path, applied_index: int, record: bytes) -> Installation:
-    """Write the "done" marker and then the active marker. Return the former's contents.
+    """Write the marker files that let a restart finish a snapshot installation.
+
+    The marker for "done" is written first, under a temporary name, so that finishing needs no disk
+    space.
+
+    Returns:
+        The contents of the marker for "done".
 
     Raises:
-        DiskFullError: The installation has not begun.
+        DiskFullError: The disk is full. The installation has not begun.
 
     Durability: synced on return.
     """
@@ -73,7 +79,7 @@ def end_installation(directory: Path) -> None:
 
 
 def forget_installation(directory: Path) -> None:
-    """Remove the markers. Durability: synced on return."""
+    """Remove the marker files of a snapshot installation. Durability: synced on return."""
     with store_errors(directory):
         (directory / MARKER).unlink(missing_ok=True)
         (directory / DONE_MARKER).unlink(missing_ok=True)

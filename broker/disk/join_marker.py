@@ -27,7 +27,7 @@ DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE
 
 
 class Joining(msgspec.Struct, frozen=True):
-    """The contents of the join file."""
+    """The identity and membership with which a replica joins an existing broker group."""
 
     replica_id: str
     incarnation: int

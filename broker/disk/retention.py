@@ -48,7 +48,7 @@ class UnconsumedTracker:
         self._lost: Counter[tuple[str, str]] = Counter()
 
     async def load_offsets(self) -> None:
-        """Load the consumer offsets, skipping groups that have left the topic."""
+        """Load the consumer offsets, skipping consumer groups that have left the topic."""
         store, has_left = self._context.store, self._context.clients.has_left
         for number, group in enumerate(store.groups_with_offsets(), 1):
             for (name, queue_id), offset in store.consumer_offsets(group).items():
@@ -67,7 +67,7 @@ class UnconsumedTracker:
                 self._lost[topic, group] += count
 
     def report(self, why: str) -> None:
-        """Add the unconsumed messages to the counters and log them."""
+        """Count and log the messages that were deleted before a consumer group read them."""
         totals = self._context.counters.unread_deleted
         for key, count in self._lost.items():
             if key in totals or len(totals) < COUNTED_MAX:
@@ -82,7 +82,8 @@ class UnconsumedTracker:
             )
         if len(self._lost) > _NAMED_MAX:
             logger.warning(
-                "%d more consumer groups lost messages too", len(self._lost) - _NAMED_MAX
+                "unread messages of %d more consumer groups were also deleted",
+                len(self._lost) - _NAMED_MAX,
             )
 
 
@@ -151,7 +152,7 @@ class _FollowerWait:
     is_over: bool = False
 
     def update(self, now: float, theirs: Mapping[str, int]) -> None:
-        """Update `moved` if the follower has made progress since the last call.
+        """Record `now` as the time of the follower's last progress, if it has advanced.
 
         Resent chunks of the same snapshot are not progress. A newer snapshot is measured from zero,
         because it may be smaller than the part of an older one that was received.
@@ -189,7 +190,7 @@ class FollowerRetention:
         *,
         is_short: bool = False,
     ) -> int | None:
-        """Return the oldest index that followers still need and may keep, or None.
+        """Return the oldest log index that must be retained for lagging followers, or None.
 
         Args:
             now: The monotonic time.
@@ -273,7 +274,7 @@ class Retention:
             try:
                 await self.run_once()
             except DiskFullError as error:
-                logger.warning("no old messages deleted: %s", error)
+                logger.warning("cannot delete old messages: %s", error)
 
     async def run_once(self) -> None:
         """Run one retention pass.
@@ -326,7 +327,13 @@ class Retention:
             await preserve_half_messages(self._context, boundary)
         except DiskFullError as error:
             # Freeing space takes priority, as it does over unconsumed messages.
-            logger.warning("open transactions may lose their messages: %s", error)
+            logger.warning(
+                (
+                    "cannot copy the messages of open transactions before deleting old "
+                    "segments; they may be lost: %s"
+                ),
+                error,
+            )
         old = by_age(bytes_max=0, bytes_short=0, index_max=applied, now_ms=now_ms)
         is_for_space = boundary > (old or 0) and bytes_short > 0
         unread = UnconsumedTracker(self._context)
@@ -339,7 +346,14 @@ class Retention:
         await self._context.raft.submit(commands.encode_trim_log(boundary))
         level = logging.WARNING if is_for_space else logging.INFO
         logger.log(
-            level, "old messages dropped: offset_min=%d queues=%d reason=%s", boundary, count, why
+            level,
+            (
+                "retention deleted old messages from the start of the log: offset_min=%d "
+                "queues=%d reason=%s"
+            ),
+            boundary,
+            count,
+            why,
         )
 
     async def _trim_queues(self, boundary: int, unread: UnconsumedTracker) -> int:
@@ -398,7 +412,10 @@ class Retention:
         return self._stores.store.applied_index if needed is None else needed
 
     def _bytes_short(self) -> int:
-        """Return the number of bytes to free; at least 1 if full followers block writes."""
+        """Return the number of bytes that retention must free on disk.
+
+        The result is at least 1 if followers with full disks are blocking writes.
+        """
         config = self._context.config
         wanted_bytes = config.store.retention_free_bytes
         least = 1 if wanted_bytes and self._context.raft.full_replicas else 0
@@ -429,7 +446,13 @@ class Retention:
             # Deleting the segments that the existing snapshot covers frees space for the next.
             if stores.snapshots.newest is None:
                 raise
-            logger.warning("no new snapshot, deleting only what the last one covers: %s", error)
+            logger.warning(
+                (
+                    "cannot take a snapshot; deleting only the log segments that the "
+                    "previous one covers: %s"
+                ),
+                error,
+            )
             newest = stores.snapshots.newest
         # Keep every entry needed for recovery, for applying, or by a lagging follower.
         index_max = min(newest.applied_index, stores.store.applied_index, self._needed_index())
@@ -439,4 +462,4 @@ class Retention:
         try:
             await self._maintenance.run(removal.run)
         except OSError as error:
-            raise DiskFailureError(f"removing old segments: {error}") from error
+            raise DiskFailureError(f"cannot remove old log segments: {error}") from error

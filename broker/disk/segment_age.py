@@ -1,8 +1,8 @@
-"""The age of log segments by the group clock. See `broker.replicated.group_clock`.
+"""The age of log segments, measured by the broker group's replicated clock.
 
-The leader replicates the group clock periodically and after each sealed segment, together with the
-offset up to which its log is complete. Any replica can thus tell by when each of its own segments
-was complete, regardless of the timestamps in the messages.
+The leader replicates this *group clock* (`broker.replicated.group_clock`) periodically and after
+each sealed segment, together with the offset up to which its log is complete. Any replica can thus
+tell by when each of its own segments was complete, regardless of the timestamps in the messages.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ TIME_INTERVAL_MS: Final = 60_000
 class DatedSegment(NamedTuple):
     """A sealed segment and the store time of its newest message, or None if unknown.
 
-    The time is a group clock time or, before that clock is in use, the message's timestamp.
+    The time is a reading of the broker group's replicated clock or, before that clock is in use,
+    the message's timestamp.
     """
 
     facts: SegmentRange
@@ -47,7 +48,7 @@ class DatedSegment(NamedTuple):
 
 
 def before_marks(segments: Sequence[DatedSegment], begun_ms: int) -> list[DatedSegment]:
-    """Assign group clock times to segments that predate the group clock. No I/O.
+    """Date the segments written before the broker group's replicated clock started. No I/O.
 
     The newest segment is dated at the clock's start, and timestamps give only the relative age of
     the others. A timestamp below an earlier one came from a slow clock and is ignored.
@@ -89,7 +90,7 @@ class SegmentAges:
         self._term = 0
 
     async def replicate_time(self, retention_ms: int) -> None:
-        """Replicate the group clock and the end of the sealed segments, if an update is due."""
+        """Replicate the broker group's clock and the end offset of the sealed segments, if due."""
         store, now_ms = self._stores.store, self._context.group_clock.now_ms()
         complete = max((facts.end for facts in self._stores.log.segments()), default=0)
         due_ms = min(TIME_INTERVAL_MS, max(1000, retention_ms // 50))
@@ -101,7 +102,9 @@ class SegmentAges:
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.info("the group's clock was not stored, trying again later: %s", error)
+                logger.info(
+                    "cannot replicate the broker group's clock, trying again later: %s", error
+                )
 
     def dated(self) -> list[DatedSegment]:
         """Return the sealed segments with the store time of each one's newest message."""

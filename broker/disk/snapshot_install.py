@@ -82,7 +82,9 @@ class FileWriter:
             RemoteProtocolError: The data exceeds the announced size.
         """
         if self.position + len(data) > self.size_bytes:
-            raise RemoteProtocolError("a snapshot is longer than announced")
+            raise RemoteProtocolError(
+                "the received snapshot is larger than the size that the leader announced"
+            )
         with store_errors(self.directory):
             self._file.write(data)
         self.position += len(data)
@@ -121,7 +123,7 @@ class Installer:
 
     @property
     def catch_up_index(self) -> int:
-        """The index up to which the state may be ahead of the log, or 0."""
+        """The log index of an installed snapshot that the log has not reached yet, or 0."""
         return 0 if self._catching_up is None else self._catching_up.applied_index
 
     def open_newest(self) -> FileReader | None:
@@ -136,7 +138,10 @@ class Installer:
             RemoteProtocolError: The size or index is out of range.
         """
         if not 0 < size_bytes <= SNAPSHOT_BYTES_MAX or applied_index <= 0:
-            raise RemoteProtocolError(f"invalid snapshot of {size_bytes} bytes at {applied_index}")
+            raise RemoteProtocolError(
+                f"the leader announced an invalid snapshot: {size_bytes} bytes at log "
+                f"index {applied_index}"
+            )
         return FileWriter(self._snapshots.incoming, applied_index, size_bytes, crc)
 
     def install(
@@ -165,7 +170,10 @@ class Installer:
         self._task = asyncio.get_running_loop().create_task(run(), name="install-snapshot")
 
     async def close(self) -> None:
-        """Cancel any installation. If its marker was written, the next start completes it."""
+        """Cancel any snapshot installation.
+
+        If it has begun to replace the log and state, the next start completes it.
+        """
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -186,7 +194,9 @@ class Installer:
             if not may_install():
                 snapshots.drop_received()
                 (state_directory / NEW_DATA_FILE).unlink(missing_ok=True)
-                raise TransferFailedError("the log has advanced; no snapshot is needed")
+                raise TransferFailedError(
+                    "the snapshot was not installed: the log has advanced and no longer needs it"
+                )
             self._exchange(info, record)
         return self._store.applied_index
 
@@ -206,11 +216,11 @@ class Installer:
             self._snapshots.use(info)
             end_installation(self._directory)
         except Exception as error:  # log and state may not match, so any error is fatal
-            raise DiskFailureError(f"a snapshot is installed half-way: {error}") from error
+            raise DiskFailureError(f"the snapshot installation failed half-way: {error}") from error
         self._catching_up = done
 
     def _on_durable(self, _index: int) -> None:
-        """Remove the marker once the synced log has caught up with the state."""
+        """Remove the installation's marker file once the synced log has reached the snapshot."""
         if self._catching_up is None:
             return
         # Use the synced index: if the marker were removed earlier, a power failure could leave the
@@ -221,7 +231,11 @@ class Installer:
             forget_installation(self._directory)
         except StoreError as error:
             logger.warning(
-                "the end of a snapshot's installation was not stored, trying again later: %s", error
+                (
+                    "cannot remove the marker file of a finished snapshot installation, "
+                    "trying again later: %s"
+                ),
+                error,
             )
         else:
             self._catching_up = None

@@ -140,7 +140,9 @@ class Snapshotter:
                     work = partial(stores.snapshots.prepare, copy_to)
                     return await self._maintenance.run(work, stores.store.release_pages)
             except CopyAbortedError as error:
-                logger.info("starting the snapshot again with more room: %s", error)
+                logger.info(
+                    "the copy of the state was aborted; starting the snapshot again: %s", error
+                )
 
     def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether an equal or newer snapshot exists, usually one from the leader."""

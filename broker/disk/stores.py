@@ -23,7 +23,7 @@ from store.state.state_store import StateStore
 
 
 class StateAheadError(StoreError):
-    """The state has applied entries that are not in the log: one of the two was replaced."""
+    """The state store has applied entries that the log lacks; log or state was replaced."""
 
     definite = True
 

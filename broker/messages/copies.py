@@ -93,12 +93,18 @@ _DEAD_LETTER_PROPERTIES: Final = (
 
 
 def free_property_space(properties: dict[str, str], bytes_wanted: int = 0) -> bool:
-    """Drop broker properties until `bytes_wanted` bytes are free; return whether they are."""
+    """Drop properties that the broker added until `bytes_wanted` more bytes fit the limit.
+
+    Return whether they fit.
+    """
     return _drop(properties, _BROKER_PROPERTIES, PROPERTIES_BYTES_MAX - bytes_wanted) >= 0
 
 
 def make_fit(properties: dict[str, str]) -> None:
-    """Shrink a dead letter's properties to the limit: broker properties, then the longest."""
+    """Drop properties of a dead letter until the rest fits the size limit.
+
+    Properties that the broker added are dropped first, then the longest of the others.
+    """
     names = (*_BROKER_PROPERTIES, *_DEAD_LETTER_PROPERTIES)
     while _drop(properties, names, PROPERTIES_BYTES_MAX) < 0:
         # Reached only if invalid UTF-8 in the original grew when it was decoded.

@@ -57,7 +57,7 @@ class SendBack(NamedTuple):
         topic: The consumer group's retry or dead-letter topic.
         delay_level: The redelivery delay level, or 0 for a dead letter.
         properties: The properties to store.
-        reconsume_times: The number of failures, including this one.
+        reconsume_times: The number of failures, including the current failure.
     """
 
     topic: str
@@ -88,7 +88,7 @@ def send_back(
         message: The failed message, with its properties as stored.
         group: The consumer group.
         delay_level: The delay level. If 0, the broker chooses. If negative, dead-letter now.
-        reconsume_max: The consumer's own redelivery limit, or None to use the group's.
+        reconsume_max: The consumer's own redelivery limit, or None to use the consumer group's.
         reason: The reason for the failure; may be empty.
         now_ms: The current time.
     """

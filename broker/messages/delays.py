@@ -1,4 +1,4 @@
-"""Rules for parking and delivering delayed messages. No I/O.
+"""Rules for storing delayed messages and delivering them when due. No I/O.
 
 One of these properties delays a message. DELAY takes precedence:
 
@@ -7,10 +7,10 @@ One of these properties delays a message. DELAY takes precedence:
     TIMER_DELAY_MS    milliseconds from now
     TIMER_DELIVER_MS  a time in ms since the epoch; a past time means no delay
 
-A parked message has its target in REAL_TOPIC and REAL_QID, and its due time in TIMER_OUT_MS.
-Consumers read these properties, so they are kept on delivery, except that a message delayed by
-level loses TIMER_OUT_MS. If a message with TIMER_OUT_MS is sent again, its TIMER_ properties do not
-delay it a second time.
+A delayed message is *parked*: it waits in an internal topic. It has its target in REAL_TOPIC and
+REAL_QID, and its due time in TIMER_OUT_MS. Consumers read these properties, so they are kept on
+delivery, except that a message delayed by level loses TIMER_OUT_MS. If a message with TIMER_OUT_MS
+is sent again, its TIMER_ properties do not delay it a second time.
 
 Source: RocketMQ `HookUtils`, `ScheduleMessageService`, `TimerMessageStore`. Unlike in RocketMQ,
 times are exact to the millisecond rather than rounded to a tick, and delivery is never early.
@@ -49,12 +49,12 @@ _NUMBER = re.compile(r"-?[0-9]{1,18}")
 
 
 class Parking(NamedTuple):
-    """The parking queue and due time of a delayed message.
+    """The internal queue in which a delayed message waits, and the time at which it is due.
 
     Attributes:
-        topic, queue_id: The parking topic and its queue.
+        topic, queue_id: The internal topic and its queue.
         deliver_ms: The due time.
-        properties: The properties to store with the parked message.
+        properties: The properties to store with the waiting message.
     """
 
     topic: str
@@ -72,7 +72,7 @@ class DelayRules:
         self._delay_max_ms = delay_max_ms
 
     def plan(self, properties: str, *, topic: str, queue_id: int, now_ms: int) -> Parking | None:
-        """Return how to park a message, or None if it is not delayed.
+        """Return where and until when a delayed message waits, or None if it is not delayed.
 
         Args:
             properties: The properties string as sent.
@@ -87,7 +87,9 @@ class DelayRules:
         try:
             named = decode_properties(properties.encode())
         except UnicodeEncodeError as error:
-            raise MessageRejectedError("message properties hold a lone surrogate") from error
+            raise MessageRejectedError(
+                "message properties are not valid Unicode: they contain a lone surrogate"
+            ) from error
         level = _number(named, Property.DELAY)
         if level is not None and level > 0:
             level = min(level, len(self._levels))
@@ -110,7 +112,10 @@ class DelayRules:
     def plan_exactly(
         self, properties: dict[str, str], *, topic: str, queue_id: int, delay_ms: int, now_ms: int
     ) -> Parking:
-        """Return how to park a message for `delay_ms`, capped at the maximum delay."""
+        """Return where and until when a message waits to be delayed by `delay_ms`.
+
+        The delay is capped at the configured maximum.
+        """
         due_ms = _after(now_ms, min(delay_ms, self._delay_max_ms))
         return _park(properties, (topic, queue_id), (TIMER_TOPIC, 0), due_ms)
 
@@ -193,7 +198,7 @@ class Delivery(NamedTuple):
 
 
 def delivered(stored: bytes) -> Delivery:
-    """Decode a parked message for delivery.
+    """Decode a stored delayed message for delivery to its target queue.
 
     Raises:
         InvalidParameterError: The target topic or queue is missing or invalid.
@@ -204,7 +209,9 @@ def delivered(stored: bytes) -> Delivery:
     topic = named.get(Property.REAL_TOPIC, "")
     queue_id = named.get(Property.REAL_QUEUE_ID, "")
     if not topic or not queue_id.isascii() or not queue_id.isdigit():
-        raise InvalidParameterError(f"parked message without a target: {topic!r} {queue_id!r}")
+        raise InvalidParameterError(
+            f"the delayed message has no valid target topic and queue: {topic!r} {queue_id!r}"
+        )
     if message.topic == SCHEDULE_TOPIC:
         named.pop(Property.TIMER_OUT_MS, None)
     return Delivery(topic, int(queue_id), message, named)

@@ -1,4 +1,8 @@
-"""Conversions between half messages, committed messages and transaction checks. No I/O."""
+"""Conversions of half messages, which are transactional messages not yet committed.
+
+A half message becomes a committed message, an abandoned message, or the body of a request that asks
+the producer for the outcome. No I/O.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _NUMBER_MAX = 10**9
 
 
 def is_half(sys_flag: int, properties: str) -> bool:
-    """Return whether a sent message is a half message."""
+    """Return whether a sent message is a half message: transactional and not yet committed."""
     if sys_flag & TRANSACTION_BITS == _PREPARED:
         return True
     name = Property.TRANSACTION_PREPARED
@@ -81,7 +85,9 @@ def target_queue(half: ReceivedMessage) -> tuple[str, int]:
     try:
         return half.properties[Property.REAL_TOPIC], int(half.properties[Property.REAL_QUEUE_ID])
     except (KeyError, ValueError) as exc:
-        raise RemoteProtocolError("a half message without its real topic and queue") from exc
+        raise RemoteProtocolError(
+            "the half message does not name its target topic and queue"
+        ) from exc
 
 
 def decode_half(stored: memoryview) -> ReceivedMessage:

@@ -31,7 +31,8 @@ class AppliedEffects:
         checkpoint: Log index and digest of the latest checkpoint passed, if any.
         timers_due_ms: The earliest due time of the added timers, if any.
         resets: (topic ID, queue ID) of the queues whose pending offset resets changed.
-        clock_ms: The current group clock, or None if it has not started.
+        clock_ms: The broker group's replicated clock (the group clock), or None if it has not
+            started.
         group_ms: The value to which this call set the group clock, if it did.
         settings: Whether replicated settings or users changed.
     """
@@ -50,5 +51,5 @@ class AppliedEffects:
     group_ms: int | None = None
 
     def clock_moved(self, now_ms: int) -> None:
-        """Record the new value of the group clock."""
+        """Record the new value of the broker group's replicated clock."""
         self.clock_ms = self.group_ms = now_ms

@@ -54,7 +54,10 @@ class AttachedCommand(NamedTuple):
 
 
 class DecodedAttachedCommand(NamedTuple):
-    """A decoded attached command, with the location of its request's first message."""
+    """A decoded state change that is applied atomically with a request's messages.
+
+    It includes the location of the request's first message.
+    """
 
     kind: int
     queue_offset: int
@@ -66,16 +69,18 @@ class DecodedAttachedCommand(NamedTuple):
 
 
 def prefix_bytes(attachments: Sequence[tuple[AttachedCommand, Part, int]]) -> int:
-    """Return the size of the prefix that precedes the MESSAGES command."""
+    """Return the bytes that the state changes take in a log entry, before its messages."""
     return HEAD.size + sum(attached.size_bytes for attached, _, _ in attachments)
 
 
 def encode_prefix(attachments: Sequence[tuple[AttachedCommand, Part, int]], time_ms: int) -> bytes:
-    """Encode the prefix that precedes the MESSAGES command, whose offsets must be assigned.
+    """Encode the state changes that precede the MESSAGES command in the same log entry.
+
+    The messages' offsets must already be assigned.
 
     Args:
         attachments: Each attached command with its `Part` and that part's topic ID.
-        time_ms: The group clock.
+        time_ms: The time on the broker group's replicated clock.
     """
     type_, size = CommandType.MESSAGES_WITH_RIDERS, prefix_bytes(attachments) - 8
     pieces = [HEAD.pack(type_, VERSION, len(attachments), size)]
@@ -101,14 +106,14 @@ def encode_prefix(attachments: Sequence[tuple[AttachedCommand, Part, int]], time
 
 
 def decode_attached(body: Buffer) -> tuple[list[DecodedAttachedCommand], memoryview]:
-    """Split an entry into its attached commands and its MESSAGES command.
+    """Split a log entry into its MESSAGES command and the state changes applied with it.
 
     Raises:
         InvariantError: The entry is malformed or has an unknown version.
     """
     view = memoryview(body)
     if len(view) < HEAD.size:
-        raise InvariantError("malformed MESSAGES_WITH_RIDERS command: head")
+        raise InvariantError("malformed MESSAGES_WITH_RIDERS command: the header is truncated")
     type_, version, count, size = HEAD.unpack_from(view)
     stop = HEAD.size + size
     if type_ != CommandType.MESSAGES_WITH_RIDERS or version != VERSION or stop >= len(view):
@@ -132,5 +137,8 @@ def decode_attached(body: Buffer) -> tuple[list[DecodedAttachedCommand], memoryv
             )
         )
     if at != stop:
-        raise InvariantError("malformed MESSAGES_WITH_RIDERS command: size of attached commands")
+        raise InvariantError(
+            "malformed MESSAGES_WITH_RIDERS command: the size of the attached commands "
+            "differs from the size in the header"
+        )
     return attachments, view[stop:]

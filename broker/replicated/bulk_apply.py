@@ -72,7 +72,8 @@ def apply_single_messages(
 ) -> int:
     """Apply single-message entries, stopping at the first entry of any other kind.
 
-    Delayed messages and messages of deleted topics also stop the run. They need the general path.
+    Delayed messages and messages of deleted topics also stop it. Such entries must be applied one
+    by one.
 
     Args:
         batch: Receives the writes.
@@ -157,7 +158,10 @@ def _bodies(entries: Sequence[_HasBody], positions: range) -> Iterable[tuple[Buf
 
 
 def _is_next_offset(batch: WriteBatch, queue: bytes, offset: int) -> bool:
-    """Return whether `offset` is the next offset of a queue in an existing, non-parking topic."""
+    """Return whether `offset` is the next offset of a queue.
+
+    Return False if the topic does not exist or is an internal topic for delayed messages.
+    """
     topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
     return (
         batch.has_topic(topic_id)

@@ -131,7 +131,7 @@ def encode_commit_offsets(
     items = [ConsumerOffset(*item) for item in offsets]
     if not 0 < len(items) <= OFFSETS_PER_COMMAND_MAX:
         raise InvalidParameterError(
-            f"{len(items)} consumer offsets in one command; 1 to {OFFSETS_PER_COMMAND_MAX} allowed"
+            f"the command has {len(items)} consumer offsets; 1 to {OFFSETS_PER_COMMAND_MAX} allowed"
         )
     for group, topic, queue_id, queue_offset in items:
         _check_name("group", group)

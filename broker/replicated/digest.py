@@ -27,7 +27,8 @@ def after_messages(digest: bytes, locations: Iterable[Buffer]) -> bytes:
 
     Args:
         digest: The digest before the command.
-        locations: For each queue, the packed topic ID and queue ID, followed by the units.
+        locations: For each queue, the packed topic ID and queue ID, followed by its ConsumeQueue
+            index entries.
     """
     value = crc32(b"".join(locations), int.from_bytes(digest[-4:], "big"))
     return digest[:-4] + value.to_bytes(4, "big")
@@ -36,9 +37,10 @@ def after_messages(digest: bytes, locations: Iterable[Buffer]) -> bytes:
 def after_entry(
     digest: bytes, index: int, term: int, result: object, effects: AppliedEffects
 ) -> bytes:
-    """Return the digest after an entry that `after_messages` does not cover.
+    """Return the state digest after any entry but a fully stored MESSAGES command.
 
-    The hash includes the entry's index and term, its result, and `effects.runs`.
+    The hash includes the entry's index and term, its result, and the new end offsets of the queues
+    that it wrote (`effects.runs`).
     """
     done = repr((index, term, _summary(result), effects.runs)).encode()
     return hashlib.blake2b(digest + done, digest_size=keys.DIGEST_BYTES).digest()

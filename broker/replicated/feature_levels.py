@@ -35,6 +35,7 @@ def check_level(level: int) -> None:
     """Raise `StoreError` if this version does not support a feature level."""
     if level > NEWEST:
         raise StoreError(
-            f"the group has reached level {level}, this program knows {NEWEST:d}: "
-            "a newer program has written here; install that version or a later one"
+            f"the broker group has reached level {level}, but this release supports "
+            f"feature levels only up to {NEWEST:d}: a newer program has written here; "
+            "install that version or a later one"
         )

@@ -48,12 +48,13 @@ _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
-    """Command that advances the group clock. Result: None.
+    """Command that advances the broker group's replicated clock. Result: None.
 
     Attributes:
         now_ms: The leader's reading of the group clock.
         complete: The log is complete up to this physical offset.
-        gone: The log before this physical offset is deleted, so its marks can be dropped.
+        gone: The log before this physical offset is deleted, so the times recorded for it can be
+            dropped.
     """
 
     now_ms: _U62
@@ -62,7 +63,10 @@ class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
 
 
 def apply_time(rows: RowChanges, command: TimeSeen) -> None:
-    """Advance the clock, mark the complete part of the log, and drop obsolete marks."""
+    """Advance the broker group's clock, and record how far the log was complete at that time.
+
+    Such records are dropped for the deleted part of the log.
+    """
     now_ms = advance_clock(rows, command.now_ms)
     newest = _number(rows, _NEWEST_MARK)
     if newest is None:
@@ -87,26 +91,26 @@ def advance_clock(rows: RowChanges, now_ms: int) -> int:
 
 
 def clock_ms(rows: RowReader | RowChanges) -> int | None:
-    """Return the stored group clock, or None if it has not started."""
+    """Return the stored value of the broker group's clock, or None if it has not started."""
     return _number(rows, _CLOCK)
 
 
 def first_mark(rows: RowReader) -> tuple[int, int]:
-    """Return the physical offset and time of the first mark."""
+    """Return the first recorded pair of log offset and time by which the log had reached it."""
     offset = _number(rows, _FIRST_MARK) or 0
     return offset, complete_since(rows, offset) or 0
 
 
 def newest_mark(rows: RowReader) -> int:
-    """Return the physical offset of the newest mark, or -1 if there is none."""
+    """Return the newest physical offset for which a time was recorded, or -1 if there is none."""
     offset = _number(rows, _NEWEST_MARK)
     return -1 if offset is None else offset
 
 
 def complete_since(rows: RowReader, physical_offset: int) -> int | None:
-    """Return the group clock time by which the log was complete up to a physical offset.
+    """Return the time, on the broker group's clock, by which the log had reached an offset.
 
-    Return None if no mark covers the offset yet.
+    Return None if no time has been recorded yet for that offset or a later one.
     """
     start = _MARK + _NUMBER.pack(physical_offset)
     found = rows.scan(GROUP_TIME, _MARK, start=start, limit=1)
@@ -119,7 +123,7 @@ def _number(rows: RowReader | RowChanges, key: bytes) -> int | None:
 
 
 class GroupClock:
-    """A replica's reading of the group clock. Implements `RaftListener`.
+    """A replica's reading of the broker group's replicated clock. Implements `RaftListener`.
 
     Below `Level.THIRD_RELEASE`, it reads the wall clock.
     """
@@ -141,11 +145,14 @@ class GroupClock:
 
     @property
     def runs(self) -> bool:
-        """Whether the feature level is high enough for the group clock."""
+        """Whether the broker group's feature level is high enough to use the replicated clock."""
         return self._store.level >= Level.THIRD_RELEASE
 
     def now_ms(self) -> int:
-        """Return the group clock. The value is meaningful only on the serving leader."""
+        """Return the time on the broker group's clock.
+
+        The value is meaningful only on the leader, once it has applied an entry of its own term.
+        """
         if not self.runs:
             return self._clock.wall_ms()
         if self._read is None:
@@ -155,7 +162,7 @@ class GroupClock:
         return self._extrapolated()
 
     def stamp_ms(self) -> int:
-        """Return the value to put in commands: the group clock, or 0 if it is not in use."""
+        """Return the time to put in commands, or 0 if the broker group's clock is not in use."""
         return self.now_ms() if self.runs else 0
 
     def applied(self, now_ms: int) -> None:
@@ -164,7 +171,10 @@ class GroupClock:
             self._set_reading(now_ms)
 
     def on_serving(self, term: int) -> None:
-        """Resume from the extrapolated value, but never from less than the stored value."""
+        """Run the clock as the new leader, from this replica's estimate of the current time.
+
+        The clock never starts below its stored value.
+        """
         self._serves = True
         stored = clock_ms(self._store.rows)
         if stored is not None:

@@ -30,7 +30,7 @@ _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=_TEXT_MAX)]
 
 
 class Scope(Enum):
-    """The scope of a live setting."""
+    """Whether a setting changed at run time applies to one replica or the whole broker group."""
 
     REPLICA = "this replica, until it stops"
     GROUP = "the group, replicated"
@@ -58,7 +58,10 @@ CHANGEABLE: Final[Mapping[str, Scope]] = MappingProxyType(
 
 
 class PutSettings(msgspec.Struct, frozen=True, array_like=True):
-    """Command that sets group-scoped settings; `default` removes one. Result: number changed."""
+    """Command that changes settings of the whole broker group. Result: the number changed.
+
+    The value `default` removes an earlier change.
+    """
 
     values: list[tuple[_Text, _Text]]
 
@@ -97,7 +100,9 @@ class LiveSettings:
                 config = change_config(config, {name: value})
             except ConfigError as error:
                 # Another version stored this value. Fall back to the file's value.
-                logger.warning("ignoring an invalid live setting: %s", error)
+                logger.warning(
+                    "ignoring an invalid setting that was changed at run time: %s", error
+                )
         return config
 
     def check(self, changes: Mapping[str, str]) -> Scope:

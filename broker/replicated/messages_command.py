@@ -158,7 +158,7 @@ class Part:
 
     @property
     def command_bytes(self) -> int:
-        """Size of a command that contains only this part."""
+        """Size of a MESSAGES command that contains only this request's messages."""
         sends_head = 0 if self.identity is None else SENDS_HEAD.size
         groups = len(self.key_lengths) * KEY_GROUP.size
         return HEAD.size + RUN.size + groups + sends_head + self.size_bytes
@@ -213,7 +213,10 @@ def _index(
     messages: Sequence[EncodedMessage],
     stems: list[tuple[bytes, int]],
 ) -> int:
-    """Append the messages' index key stems to `stems`, and return the messages' total size."""
+    """Append the messages' index keys, without physical offsets, to `stems`.
+
+    Return the total size of the messages.
+    """
     stored_bytes = 0
     for number, (topic_id, message) in enumerate(zip(topic_ids, messages, strict=False)):
         size = len(message.stored)
@@ -252,7 +255,11 @@ class MessagesBuilder:
     )
 
     def __init__(self, limits: DeduplicationLimits | None = None) -> None:
-        """`limits` is written into the command if any part has an identity."""
+        """Create an empty builder.
+
+        `limits` bounds the deduplication state. It is written into the command if any request is
+        from an idempotent producer.
+        """
         self.size_bytes = HEAD.size
         self._limits = limits or DeduplicationLimits()
         self._has_sends = False
@@ -301,7 +308,7 @@ class MessagesBuilder:
         store_timestamp_ms: int,
         take_offsets: Callable[[int, int, int], int],
     ) -> bytearray:
-        """Encode the command, writing the assigned offsets into it and into the parts.
+        """Encode the command, writing the assigned offsets into it and into each added `Part`.
 
         Args:
             body_offset: Physical offset of the command's first byte.
@@ -393,7 +400,7 @@ class _Encoded:
         self._time_ms = store_timestamp_ms
 
     def add(self, topic_id: int, part: Part, position: int) -> None:
-        """Add a part whose first message is at the physical offset `position`."""
+        """Add one request's messages, the first of which is at the physical offset `position`."""
         messages, time_ms = part.messages, self._time_ms
         if isinstance(messages, UniformMessages):
             positions = part.physical_offsets = messages.positions(position)
@@ -558,7 +565,7 @@ def _decode_sends(view: memoryview, at: int) -> tuple[list[SendRecord], Deduplic
 
 
 def decode_limits(head: Buffer) -> DeduplicationLimits:
-    """Decode the producer state limits from the head of the sends section.
+    """Decode the limits on producers' deduplication state from a MESSAGES command.
 
     Raises:
         ConfigError: A limit is out of range.
@@ -568,7 +575,7 @@ def decode_limits(head: Buffer) -> DeduplicationLimits:
 
 
 def _check_offsets(view: memoryview, runs: list[Run], messages: memoryview) -> None:
-    """Check the units against the messages at both ends of the command, which is cheap."""
+    """Check that the first and last message match their ConsumeQueue index entries."""
     first, _, _ = keys.UNIT.unpack_from(runs[0].units)
     last, size, _ = keys.UNIT.unpack_from(runs[-1].units, len(runs[-1].units) - keys.UNIT_BYTES)
     _check(

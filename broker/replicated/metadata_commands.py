@@ -38,7 +38,7 @@ class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
 class PutGroup(msgspec.Struct, frozen=True, array_like=True):
     """Command that creates or updates a consumer group. Result: the stored `GroupConfig`.
 
-    With `only_create`, an existing group is returned unchanged.
+    With `only_create`, an existing consumer group is returned unchanged.
     """
 
     config: GroupConfig
@@ -55,8 +55,8 @@ class DeleteGroup(msgspec.Struct, frozen=True, array_like=True):
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True):
     """Command that stores consumer offsets. Result: the number stored.
 
-    Each item is (group, topic, queue ID, queue offset). The last item for a queue wins. Items for
-    nonexistent topics are skipped.
+    Each item is (consumer group, topic, queue ID, queue offset). The last item for a queue wins.
+    Items for nonexistent topics are skipped.
     """
 
     offsets: list[tuple[_Name, _Name, _QueueId, _Offset]]
@@ -82,9 +82,9 @@ class TrimLog(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CheckDigest(msgspec.Struct, frozen=True, array_like=True):
-    """Command with the leader's digest after an entry. Result: None.
+    """Command with the leader's hash of the state changes up to a log entry. Result: None.
 
-    A replica that has a different digest for that entry stops.
+    A replica that has a different hash for that entry stops.
     """
 
     index: _Offset

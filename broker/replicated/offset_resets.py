@@ -47,7 +47,10 @@ Key = tuple[str, int, int]  # group, topic id, queue id
 
 
 class ResetOffsets(msgspec.Struct, frozen=True, array_like=True):
-    """Command that resets a group's offsets. Result: number stored; 0 if the topic is missing."""
+    """Command that resets a consumer group's offsets in a topic.
+
+    Result: the number of offsets stored; 0 if the topic does not exist.
+    """
 
     group: _Name
     topic: _Name
@@ -55,7 +58,10 @@ class ResetOffsets(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ResetsFollowed(msgspec.Struct, frozen=True, array_like=True):
-    """Command that ends pending resets to exactly these offsets. Result: the number ended."""
+    """Command that records that consumers have moved to the offsets they were reset to.
+
+    A reset ends only if its target is exactly the given offset. Result: the number of resets ended.
+    """
 
     group: _Name
     topic_id: _QueueId
@@ -63,7 +69,10 @@ class ResetsFollowed(msgspec.Struct, frozen=True, array_like=True):
 
 
 def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[int, int]]) -> int:
-    """Store the offsets, mark the resets as pending, and append the queues to `changed`."""
+    """Store the new offsets, and record that the consumers still have to move to them.
+
+    The affected queues are appended to `changed`.
+    """
     topic = batch.topic(command.topic)
     if topic is None:
         return 0
@@ -83,7 +92,10 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
 def apply_followed(
     batch: WriteBatch, command: ResetsFollowed, changed: list[tuple[int, int]]
 ) -> int:
-    """End pending resets. A newer reset to a different offset stays pending."""
+    """End the offset resets that consumers have followed.
+
+    A newer reset to a different offset stays in force.
+    """
     group = command.group.encode()
     count = 0
     for queue_id, offset in command.offsets:
@@ -98,7 +110,7 @@ def apply_followed(
 def without_stale_commits(
     batch: WriteBatch, offsets: Sequence[ConsumerOffset]
 ) -> Sequence[ConsumerOffset]:
-    """Filter out commits that conflict with a pending reset.
+    """Filter out offset commits that would undo a reset that consumers have yet to follow.
 
     The leader ignores such commits once it has applied the reset. Commits that arrive between the
     proposal and the apply follow the reset in the log, and would overwrite it.
@@ -118,23 +130,26 @@ def _is_stale(batch: WriteBatch, committed: ConsumerOffset) -> bool:
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Delete the pending resets of a deleted topic."""
+    """Delete a deleted topic's offset resets that consumers have yet to follow."""
     for key, _ in rows.scan(OFFSET_RESETS, b"", limit=RESETS_MAX):
         if split_consumer_offset_key(key)[1] == topic_id:
             rows.delete(OFFSET_RESETS, key)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Delete the pending resets of a consumer group that is deleted with its offsets."""
+    """Delete the unfinished offset resets of a consumer group that is deleted with its offsets."""
     for key, _ in rows.scan(OFFSET_RESETS, group_prefix(group.encode()), limit=RESETS_MAX):
         rows.delete(OFFSET_RESETS, key)
 
 
 class PendingResets:
-    """Cache of the applied pending resets, checked on every pull. Call on the event loop."""
+    """Cache of the offset resets that consumers have yet to follow, checked on every pull.
+
+    Call on the event loop.
+    """
 
     def __init__(self, rows: RowReader, follow: Callable[[Key, int], None]) -> None:
-        """`follow` is called on the leader when a member reaches the target offset.
+        """`follow` is called on the leader when a consumer reaches the offset it was reset to.
 
         It must propose the end of the reset, and call `settled` on success or failure.
         """
@@ -149,7 +164,7 @@ class PendingResets:
         self._pending = None
 
     def target(self, key: Key) -> int | None:
-        """Return the offset to which the group still has to move, or None."""
+        """Return the offset to which the consumer group was reset and has yet to move, or None."""
         pending = self._pending
         if pending is None:
             pending = self._pending = self._load()
@@ -159,12 +174,12 @@ class PendingResets:
         return None if offset is None or self._followed.get(key) == offset else offset
 
     def record_reached(self, key: Key, offset: int) -> None:
-        """Record that a member has reached the target offset. Leader only."""
+        """Record that a consumer has reached the offset it was reset to. Leader only."""
         self._followed[key] = offset
         self._follow(key, offset)
 
     def settled(self, key: Key, offset: int) -> None:
-        """Record that the proposal to end a pending reset was applied or has failed."""
+        """Record that the proposal to mark an offset reset as followed was applied or failed."""
         if self._followed.get(key) == offset:
             del self._followed[key]
 

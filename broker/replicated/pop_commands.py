@@ -47,7 +47,10 @@ _Bits = Annotated[bytes, msgspec.Meta(max_length=SPAN_MAX // 8 + 1)]
 
 
 class Pick(msgspec.Struct, frozen=True, array_like=True):
-    """A subset of a run's messages, as a bitmap relative to the run's start."""
+    """A subset of the messages that one pop took from a queue (a run).
+
+    The subset is a bitmap relative to the first offset of the run.
+    """
 
     key: RunKey
     bits: _Bits
@@ -55,6 +58,9 @@ class Pick(msgspec.Struct, frozen=True, array_like=True):
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
     """The effect of a pop on one queue.
+
+    A *run* is the messages that one pop took from a queue. The *cursor* is the first offset that
+    was never popped.
 
     Attributes:
         topic, queue_id: The queue.
@@ -89,7 +95,8 @@ class PopMessages(msgspec.Struct, frozen=True, array_like=True):
         invisible_ms: How long the messages stay invisible.
         attempt_id: The attempt ID of an ordered pop, or empty.
         parts: The effect on each queue.
-        group_ms: The group clock, by which invisibility expires; 0 if it is not in use.
+        group_ms: The broker group's replicated clock, by which invisibility expires; 0 if it is not
+            in use.
     """
 
     group: _Name
@@ -101,14 +108,14 @@ class PopMessages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Popped(NamedTuple):
-    """Result of a pop: the pop time of its runs, and whether each part was accepted."""
+    """Result of a pop: its pop time, and for each queue whether the selection was accepted."""
 
     pop_ms: int
     accepted: tuple[bool, ...]
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True):
-    """An acknowledgement of some of a run's messages."""
+    """An acknowledgement of some of the messages that one pop took from a queue."""
 
     group: _Name
     topic: _Name
@@ -173,7 +180,7 @@ def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
 
 
 class _Checked:
-    """A part of a pop that was validated against the current state."""
+    """The effect of a pop on one queue, validated against the current state."""
 
     def __init__(self, batch: WriteBatch, group: str, part: Part, topic_id: int) -> None:
         self.batch = batch
@@ -243,7 +250,10 @@ class _Checked:
         _store_queue(self.batch, self.group, part.topic, part.queue_id, self.queue, row)
 
     def _run(self, until_ms: int, step: int) -> RunRow:
-        """Return the new run. Redelivered messages add `step` to their delivery count."""
+        """Return the row that records the messages of this pop as in flight until `until_ms`.
+
+        The delivery count of redelivered messages grows by `step`.
+        """
         part = self.part
         runs = self.runs[: len(part.taken)]
         if not self.is_new:
@@ -268,7 +278,7 @@ def _shifted(bits: int, count: int) -> int:
 
 
 def apply_acks(batch: WriteBatch, command: AckMessages) -> tuple[int, ...]:
-    """Remove acknowledged messages from their runs, and return the outcomes."""
+    """Remove acknowledged messages from the table of in-flight messages; return the outcomes."""
     queues: dict[bytes, _AckedQueue] = {}
     results = []
     for ack in command.acks:
@@ -324,7 +334,7 @@ class _AckedQueue:
 
 
 def apply_changes(batch: WriteBatch, command: ChangeVisibility) -> tuple[int, ...]:
-    """Move each message into a run of its own with the new visibility time."""
+    """Give each message its new visibility time, in a separate row with a new pop time."""
     begin_ms = command.group_ms or command.now_ms
     return tuple(
         _change(batch, change, command.now_ms, begin_ms + change.invisible_ms)
@@ -363,19 +373,22 @@ def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> in
 
 
 def attached_ack(ack: Ack) -> AttachedCommand:
-    """Return an attached command that acks messages atomically with storing their copies."""
+    """Return a command that acks messages in the same log entry that stores their copies."""
     return AttachedCommand(ATTACHED_ACK, _encode_ack(ack))
 
 
 def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
-    """Apply an attached acknowledgement."""
+    """Apply an acknowledgement that shares a log entry with copies of the acked messages."""
     apply_acks(batch, AckMessages([_decode_ack(attached.payload)]))
 
 
 def _store_queue(
     batch: WriteBatch, group: str, topic: str, queue_id: int, queue: bytes, row: QueueRow
 ) -> None:
-    """Store a queue's row, and also the consumer offset if the floor has advanced."""
+    """Store a consumer group's pop progress in a queue.
+
+    The consumer offset is stored too if the lower bound of the unacked offsets has advanced.
+    """
     floor = max(lowest_in_flight(batch.rows, queue, row.cursor), row.floor)
     if floor != row.floor:
         batch.put_consumer_offsets([ConsumerOffset(group, topic, queue_id, floor)])

@@ -1,9 +1,9 @@
 """Leases, which keep popped messages invisible while their consumer is alive. No I/O.
 
 A consumer can ask the broker to keep its messages invisible while it processes them. Its *lease*
-consists of a set of runs and one expiry time. A heartbeat extends that time, however many messages
-are leased, and all receipt handles stay valid. When the lease expires, or the consumer is known to
-be gone, its messages become visible again.
+consists of a set of runs (the messages that one pop took from one queue) and one expiry time. A
+heartbeat extends that time, however many messages are leased, and all receipt handles stay valid.
+When the lease expires, or the consumer is known to be gone, its messages become visible again.
 
 Leases are replicated, so they survive leader changes. Only the replica that delivered the messages
 knows that they arrived. A pop therefore uses an ordinary invisibility time, and its runs are added
@@ -35,7 +35,7 @@ _Holder = Annotated[bytes, msgspec.Meta(min_length=HOLDER_BYTES, max_length=HOLD
 
 
 class LeasedRun(msgspec.Struct, frozen=True, array_like=True):
-    """The full key of a run."""
+    """The key of the messages that one pop took from one queue, for use in a lease."""
 
     group: _Name
     topic: _Name
@@ -50,7 +50,7 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
         holder: The consumer; see `holder_of`.
         seen_by: The replica that the consumer is connected to.
         until_ms: The expiry time. An earlier time than the stored one is ignored.
-        runs: The runs to add to the lease.
+        runs: The popped messages to add to the lease, by pop and queue.
     """
 
     holder: _Holder
@@ -60,12 +60,16 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RenewLeases(msgspec.Struct, frozen=True, array_like=True):
-    """Command that creates or renews leases. Result: a tuple of the runs added to each.
+    """Command that creates or renews leases, which keep popped messages invisible.
+
+    A *run* is the messages that one pop took from one queue. Result: a tuple of the runs added to
+    each lease.
 
     Attributes:
         longest_ms: How long an added run may stay invisible, counted from `group_ms`.
         holds: The leases.
-        group_ms: The group clock. If 0, `longest_ms` is counted from each run's pop time.
+        group_ms: The broker group's replicated clock. If 0, `longest_ms` is counted from each run's
+            pop time.
     """
 
     longest_ms: U62
@@ -83,9 +87,9 @@ class EndedLease(msgspec.Struct, frozen=True, array_like=True):
 class EndLeases(msgspec.Struct, frozen=True, array_like=True):
     """Command that ends leases and makes their messages visible.
 
-    A lease that was renewed in the meantime is kept. A lease with more runs than one entry may move
-    is also kept, and a later command continues with it. Result: a sorted tuple of the affected
-    topic IDs.
+    A lease that was renewed in the meantime does not end. One command releases a limited number of
+    runs (the messages that one pop took from one queue); a later command releases the rest. Result:
+    a sorted tuple of the affected topic IDs.
 
     Attributes:
         now_ms: The time at which the messages become visible.
@@ -132,7 +136,7 @@ def all_leases(rows: RowReader) -> list[tuple[bytes, LeaseRow]]:
 
 
 def apply_renew(batch: WriteBatch, command: RenewLeases) -> tuple[int, ...]:
-    """Add runs to leases and extend their expiry times."""
+    """Add popped messages to their consumers' leases, and extend the leases' expiry times."""
     return tuple(_renew(batch, lease, command) for lease in command.holds)
 
 
@@ -156,7 +160,7 @@ def _renew(batch: WriteBatch, lease: Lease, command: RenewLeases) -> int:
 
 
 def apply_end(batch: WriteBatch, command: EndLeases) -> tuple[int, ...]:
-    """End leases, up to the limit of runs per command."""
+    """End leases and make their messages visible, up to a fixed amount of work per command."""
     rows = batch.rows
     topics: set[int] = set()
     for run in command.returned:

@@ -9,7 +9,7 @@ offsets are in flight.
   new run when it is redelivered or its visibility changes.
 * The *cursor* is the first offset of a queue that was never popped.
 * The *floor* is a lower bound of the in-flight offsets. It is stored as the consumer offset, so
-  progress is visible and a group that switches to pulling misses nothing.
+  progress is visible and a consumer group that switches to pulling misses nothing.
 
 If a reset or a pulling member moves the consumer offset, popping restarts from that offset.
 
@@ -50,7 +50,7 @@ class QueueRow(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         cursor: The first offset that was never popped.
         floor: The consumer offset stored last. All messages below it are done.
-        run_count: The number of runs in flight.
+        run_count: The number of runs (sets of messages popped together) in flight.
         newest_pop_ms: The highest pop time of any run so far.
         attempt_id: The attempt ID of the latest ordered pop, or empty.
     """
@@ -92,7 +92,7 @@ class RunRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RunKey(msgspec.Struct, frozen=True, array_like=True):
-    """The key of a run within a queue."""
+    """The key, within a queue, of the messages that were popped together (a run)."""
 
     start: U62
     pop_ms: U62
@@ -138,7 +138,7 @@ def queue_row(rows: RowReader | RowChanges, queue: bytes) -> QueueRow | None:
 
 
 def valid_cursor(row: QueueRow | None, offset: int) -> int:
-    """Return the cursor, or -1 if popping must restart from the consumer offset.
+    """Return the first offset never popped, or -1 if popping restarts at the consumer offset.
 
     `offset` is the stored consumer offset, or -1 if there is none.
     """
@@ -146,7 +146,7 @@ def valid_cursor(row: QueueRow | None, offset: int) -> int:
 
 
 def run_row(rows: RowReader | RowChanges, queue: bytes, key: RunKey) -> RunRow | None:
-    """Return a run, or None if none of its messages is in flight."""
+    """Return the row of messages that were popped together, or None if none is in flight."""
     raw = rows.get(POP, _run_key(queue, key))
     return None if raw is None else _decode_run(raw)
 
@@ -154,7 +154,7 @@ def run_row(rows: RowReader | RowChanges, queue: bytes, key: RunKey) -> RunRow |
 def runs_of_holder(
     rows: RowReader | RowChanges, holder: bytes, *, limit: int
 ) -> list[tuple[bytes, RunKey]]:
-    """Return up to `limit` (queue, run key) pairs of a holder's lease."""
+    """Return up to `limit` (queue, `RunKey`) pairs for the messages that a consumer has leased."""
     found = []
     for key, _ in rows.scan(POP, b"h" + holder, limit=limit):
         at = len(key) - _RUN.size
@@ -168,7 +168,7 @@ def queue_rows(rows: RowReader) -> dict[bytes, QueueRow]:
 
 
 def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, RunKey]]:
-    """Return a queue's runs as (visibility time, run key) pairs, earliest first."""
+    """Return (visibility time, `RunKey`) pairs for a queue's unacked pops, earliest first."""
     found = []
     for key, _ in rows.scan(POP, b"v" + queue, limit=limit):
         until_ms, start, pop_ms = _VISIBLE.unpack_from(key, len(key) - _VISIBLE.size)
@@ -179,8 +179,9 @@ def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, R
 def lowest_in_flight(rows: RowChanges, queue: bytes, cursor: int) -> int:
     """Return a lower bound of the in-flight offsets, at most `cursor`.
 
-    Runs are ordered by start, so the third run's start bounds all later runs. The first two runs
-    are examined bit by bit, which makes the floor exact for consumers that keep up.
+    In-flight messages are stored in runs, one for each pop. Runs are ordered by start offset, so
+    the third run's start bounds all later runs. The first two runs are examined bit by bit, which
+    makes the floor exact for consumers that keep up.
     """
     for number, (key, raw) in enumerate(rows.scan(POP, b"r" + queue, limit=3)):
         low = _RUN.unpack_from(key, len(key) - _RUN.size)[0]
@@ -221,7 +222,7 @@ def put_queue(rows: RowChanges, queue: bytes, row: QueueRow) -> None:
 
 
 def put_run(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow) -> None:
-    """Store a new run and its index rows."""
+    """Store a new row of messages that were popped together, and its index rows."""
     rows.put(POP, _run_key(queue, key), _encode(run))
     rows.put(POP, _visible_key(queue, key, run.until_ms), b"")
     if run.holder:
@@ -229,9 +230,9 @@ def put_run(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow) -> None:
 
 
 def clear(rows: RowChanges, queue: bytes, key: RunKey, bits: int) -> int:
-    """Remove messages from a run, and delete the run if it becomes empty.
+    """Remove the messages in `bits` from the row of their pop, and delete the row if empty.
 
-    Return the bitmap of the remaining messages, or -1 if the run does not exist.
+    Return the bitmap of the remaining messages, or -1 if the row does not exist.
     """
     run = run_row(rows, queue, key)
     if run is None:
@@ -248,10 +249,12 @@ def clear(rows: RowChanges, queue: bytes, key: RunKey, bits: int) -> int:
 def set_time(
     rows: RowChanges, queue: bytes, key: RunKey, until_ms: int, holder: bytes
 ) -> RunRow | None:
-    """Set a run's visibility time and lease holder. Its receipt handles stay valid.
+    """Set the visibility time and lease holder of messages that were popped together.
+
+    Their receipt handles stay valid.
 
     Returns:
-        The run before the change, or None if it does not exist.
+        The row before the change, or None if it does not exist.
     """
     run = run_row(rows, queue, key)
     if run is not None:
@@ -261,14 +264,14 @@ def set_time(
 
 
 def drop_runs(rows: RowChanges, queues: bytes) -> None:
-    """Delete the runs of all queues whose keys start with `queues`."""
+    """Delete the rows of in-flight messages for all queues whose keys start with `queues`."""
     for row, raw in rows.scan(POP, b"r" + queues, limit=_ROWS_MAX):
         at = len(row) - _RUN.size
         _delete_run(rows, row[1:at], RunKey(*_RUN.unpack_from(row, at)), _decode_run(raw))
 
 
 def restart_popping(rows: RowChanges, queue: bytes) -> None:
-    """Make popping restart from the consumer offset, even if that equals the floor."""
+    """Make the next pop start at the consumer offset, even if that offset has not changed."""
     row = queue_row(rows, queue)
     if row is not None:
         put_queue(rows, queue, msgspec.structs.replace(row, floor=_MOVED))

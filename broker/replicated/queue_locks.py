@@ -110,7 +110,7 @@ def lock_key(group: str, topic: str, queue_id: int) -> bytes:
 
 
 def _prune(rows: RowChanges, group: str, now_ms: int) -> None:
-    """Delete a group's long-expired locks, which might otherwise never be overwritten."""
+    """Delete a consumer group's long-expired locks, which might otherwise remain forever."""
     for key, raw in rows.scan(LOCKS, group_prefix(group.encode()), limit=_PRUNED_MAX):
         if now_ms - _decode(raw).renewed_ms >= _PRUNE_AFTER_MS:
             rows.delete(LOCKS, key)
@@ -121,7 +121,10 @@ def _clock(raw: bytes | None) -> int:
 
 
 class LockClock:
-    """The leader's reading of the lock clock. Implements `RaftListener`."""
+    """The leader's reading of the replicated clock by which queue locks expire.
+
+    Implements `RaftListener`.
+    """
 
     def __init__(self, rows: RowReader, clock: Clock) -> None:
         self._rows = rows
@@ -130,7 +133,10 @@ class LockClock:
         self._base_s = clock.monotonic()
 
     def now_ms(self) -> int:
-        """Return the lock clock. The value is meaningful only on the serving leader."""
+        """Return the time on the clock by which queue locks expire.
+
+        The value is meaningful only on the leader, once it has applied an entry of its own term.
+        """
         return self._base_ms + int((self._clock.monotonic() - self._base_s) * 1000)
 
     def any_held(self, group: str) -> bool:
@@ -139,7 +145,10 @@ class LockClock:
         return any(now_ms - _decode(raw).renewed_ms < EXPIRY_MS for _, raw in held)
 
     def on_serving(self, term: int) -> None:
-        """Resume from the stored clock. All committed grants are applied by now."""
+        """Run the clock as the new leader, from its stored value.
+
+        All committed lock commands have been applied by now.
+        """
         self._base_ms = _clock(self._rows.get(LOCKS, _CLOCK_KEY))
         self._base_s = self._clock.monotonic()
 
@@ -151,7 +160,7 @@ class LockClock:
 
 
 def holder(rows: RowReader, group: str, topic: str, queue_id: int, now_ms: int) -> str | None:
-    """Return the client that owns a queue's lock at a lock clock time, or None."""
+    """Return the client that owns a queue's lock at `now_ms` (a `LockClock` time), or None."""
     raw = rows.get(LOCKS, lock_key(group, topic, queue_id))
     if raw is None:
         return None

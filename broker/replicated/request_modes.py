@@ -25,7 +25,10 @@ MODES: Final[dict[str, Mode]] = {"PULL": "PULL", "POP": "POP"}
 
 
 class SetRequestMode(msgspec.Struct, frozen=True, array_like=True):
-    """Command that sets a group's mode for a topic. Result: whether the topic exists."""
+    """Command that sets whether a consumer group pulls or pops from a topic.
+
+    Result: whether the topic exists.
+    """
 
     group: _Name
     topic: _Name

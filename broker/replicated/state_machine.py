@@ -96,9 +96,9 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
 
 
 def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> object:
-    """Apply a feature's command and return its result, as documented with its record.
+    """Apply a command that a feature module defines, and return the command's result.
 
-    `effects` receives changes to pending offset resets and to the group clock.
+    Changes to offset resets and to the broker group's replicated clock are reported in `effects`.
     """
     type_ = type(command)
     group_ms = getattr(command, _GROUP_TIME.get(type_, ""), 0)
@@ -112,7 +112,7 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
 
 
 def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
-    """Apply an attached command whose messages were stored."""
+    """Apply a state change that shares a log entry with messages, after they were stored."""
     if attached.kind == pop_commands.ATTACHED_ACK:
         pop_commands.apply_attached(batch, attached)
     else:
@@ -120,7 +120,7 @@ def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
 
 
 def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
-    """Delete all feature state of a deleted topic."""
+    """Delete the pop state, offset resets and request modes of a deleted topic."""
     offset_resets.drop_topic(batch.rows, topic_id)
     pop_table.drop_topic(batch.rows, topic_id)
     request_modes.drop_topic(batch.rows, topic_id)
@@ -267,7 +267,7 @@ class BrokerStateMachine:
     def _apply_some(
         self, batch: WriteBatch, entries: Sequence[Entry], at: int, effects: AppliedEffects
     ) -> list[object]:
-        """Apply the entry at `at`, or a run of single-message entries; return the results."""
+        """Apply `entries[at]`, or consecutive single-message entries from there; return results."""
         index = entries[0].index + at
         # All replicas must checkpoint at the same index, so a bulk apply never crosses one.
         until_checkpoint = -index % self._digest_entries + 1

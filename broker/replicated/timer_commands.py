@@ -1,9 +1,9 @@
-"""Commands that park, deliver and cancel delayed messages. No I/O except the write batch.
+"""Commands that store, deliver and cancel delayed messages. No I/O except the write batch.
 
-A delayed message is *parked*: an ordinary MESSAGES command stores it in a parking topic, either
-`SCHEDULE_TOPIC_XXXX` (one queue per delay level) or `rmq_sys_wheel_timer`. As in RocketMQ, the tag
-hash of its ConsumeQueue unit holds the delivery time in ms. Every replica adds a timer for that
-time. The leader proposes the other two commands. All integers are big-endian:
+A delayed message is *parked*: an ordinary MESSAGES command stores it in an internal topic until it
+is due, either `SCHEDULE_TOPIC_XXXX` (one queue per delay level) or `rmq_sys_wheel_timer`. As in
+RocketMQ, the tag hash of its ConsumeQueue unit holds the delivery time in ms. Every replica adds a
+timer for that time. The leader proposes the other two commands. All integers are big-endian:
 
     DELIVER_TIMERS   0x20 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys | MESSAGES
     CANCEL_TIMERS    0x21 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys
@@ -75,7 +75,7 @@ def is_timer_command(type_: int) -> bool:
 
 
 def parking_topic_ids(batch: WriteBatch) -> tuple[int, ...]:
-    """Return the IDs of the parking topics that exist."""
+    """Return the IDs of the existing internal topics in which delayed messages wait."""
     found = (batch.topic(SCHEDULE_TOPIC), batch.topic(TIMER_TOPIC))
     return tuple(topic.topic_id for topic in found if topic is not None)
 
@@ -83,7 +83,7 @@ def parking_topic_ids(batch: WriteBatch) -> tuple[int, ...]:
 def apply_parked(
     batch: WriteBatch, run: Run, command: MessagesCommand, effects: AppliedEffects
 ) -> None:
-    """Add a timer for each message of a run in a parking topic."""
+    """Add a timer for each message just stored in an internal queue for delayed messages."""
     first = keys.UNIT.unpack_from(command.runs[0].units)[0]
     for physical_offset, size, deliver_ms in keys.UNIT.iter_unpack(run.units):
         at = physical_offset - first
@@ -146,7 +146,7 @@ def _recall(batch: WriteBatch, key: bytes) -> bool:
 
 def _decode(view: memoryview) -> tuple[int, list[bytes], memoryview]:
     if len(view) < HEAD.size:
-        raise InvariantError(f"torn timer command of {len(view)} bytes")
+        raise InvariantError(f"the timer command is truncated: it has only {len(view)} bytes")
     type_, version, _, count = HEAD.unpack_from(view)
     stop = HEAD.size + count * TIMER_KEY_BYTES
     # CANCEL_TIMERS ends after its timer keys; DELIVER_TIMERS continues with messages.
@@ -158,5 +158,5 @@ def _decode(view: memoryview) -> tuple[int, list[bytes], memoryview]:
         bytes(view[at : at + TIMER_KEY.size]) for at in range(HEAD.size, stop, TIMER_KEY_BYTES)
     ]
     if len(set(timer_keys)) != len(timer_keys):
-        raise InvariantError("a timer command names a timer twice")
+        raise InvariantError("malformed timer command: it lists the same timer twice")
     return type_, timer_keys, view[stop:]

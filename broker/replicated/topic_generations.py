@@ -27,7 +27,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
-    """The latest generation of a topic that was deleted at least once.
+    """The start offsets of a topic that was deleted at least once.
+
+    A *generation* lasts from a creation of the topic to its deletion.
 
     Attributes:
         topic_id: The ID of the latest generation.
@@ -77,7 +79,7 @@ def begin_generation(batch: WriteBatch, topic: TopicConfig) -> None:
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Remove a consumer group that is deleted with its offsets from all generations."""
+    """Remove a consumer group, deleted with its offsets, from the records of deleted topics."""
     for key, value in rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX):
         generation = _decode(value)
         if group in generation.groups:
@@ -90,12 +92,12 @@ def drop_group(rows: RowChanges, group: str) -> None:
 
 
 def first_offset(rows: RowReader, topic: str, queue_id: int) -> int:
-    """Return a queue's first offset in the topic's current generation."""
+    """Return the offset at which a queue began when its topic was last created."""
     starts = generation_of(rows, topic).starts
     return starts[queue_id] if 0 <= queue_id < len(starts) else 0
 
 
 def generation_of(rows: RowReader | RowChanges, topic: str) -> TopicGeneration:
-    """Return a topic's generation record, or an empty record if none is stored."""
+    """Return the record of a topic's earlier deletion, or an empty record if there is none."""
     value = rows.get(TOPIC_GENERATIONS, topic.encode())
     return TopicGeneration(0, []) if value is None else _decode(value)

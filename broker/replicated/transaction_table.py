@@ -12,8 +12,8 @@ Rows in `transactions`:
     "e", queue offset u64 -> msgpack EndRow
     "m", queue offset u64 -> a copy of the half message, once retention may delete it
 
-All times are group clock times (see `group_clock`). Before feature level 2, they were the leader's
-wall clock times.
+All times are on the broker group's replicated clock (see `group_clock`). Before feature level 2,
+they were the leader's wall clock times.
 
 Source: RocketMQ `TransactionalMessageServiceImpl`, `EndTransactionProcessor`. Unlike in RocketMQ,
 transactions are tracked in rows rather than op messages, a check does not store the half message
@@ -45,7 +45,7 @@ _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class AttachedKind(IntEnum):
-    """The kinds of attached command that transactions use."""
+    """The transaction state changes that can share a log entry with a message."""
 
     OPEN_HALF = 1
     END_HALF = 2
@@ -94,7 +94,10 @@ class EndTransactions(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChecksSent(msgspec.Struct, frozen=True, array_like=True):
-    """Command that counts sent checks and schedules the next ones. Result: None."""
+    """Command that records that producers were asked for the outcome of open transactions.
+
+    It counts these checks and schedules the next ones. Result: None.
+    """
 
     due_ms: _U62
     halves: list[tuple[_U62, bool]]
@@ -115,7 +118,7 @@ _decode_end = msgspec.msgpack.Decoder(EndRow).decode
 
 
 def attached_open(group: str, immunity_ms: int) -> AttachedCommand:
-    """Return the attached command that opens a transaction for its half message.
+    """Return a command that opens a transaction in the log entry of its half message.
 
     Args:
         group: The producer group.
@@ -127,12 +130,12 @@ def attached_open(group: str, immunity_ms: int) -> AttachedCommand:
 
 
 def attached_end(half_offset: int, outcome: Outcome) -> AttachedCommand:
-    """Return the attached command that ends a transaction when its message is stored."""
+    """Return a command that ends a transaction in the log entry that stores its final message."""
     return AttachedCommand(AttachedKind.END_HALF, _END.pack(outcome, half_offset))
 
 
 def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
-    """Apply an attached command that opens or ends a transaction."""
+    """Open or end a transaction, atomically with the message stored by the same log entry."""
     if attached.kind == AttachedKind.OPEN_HALF:
         (immunity_ms,) = _OPEN.unpack_from(attached.payload)
         half = HalfRow(
@@ -176,7 +179,7 @@ def apply_keep(rows: RowChanges, command: KeepHalfMessages) -> None:
 
 
 def kept_message(rows: RowReader, half_offset: int) -> bytes | None:
-    """Return the table's copy of an open transaction's half message, or None."""
+    """Return the copy of an open transaction's half message saved from retention, or None."""
     return rows.get(TRANSACTIONS, _OFFSET.pack(b"m", half_offset))
 
 

@@ -1,4 +1,4 @@
-"""Column-wise encoding of uniform batches for the MESSAGES command."""
+"""Fast encoding of batches whose messages differ only in body and unique key."""
 
 from __future__ import annotations
 
