@@ -57,8 +57,8 @@ class SessionConfig:
         route_poll_s: Interval between periodic route refreshes.
         heartbeat_s: Interval between heartbeats to brokers.
         leader_poll_s: Pause between rounds of leader probes while a broker group has no leader. It
-            bounds the failover time beyond the election itself. The first nine pauses are a third
-            as long.
+            bounds how long after an election the client finds the new leader. The first nine pauses
+            are a third as long.
         probe_timeout_s: Timeout of one leader probe, so that a frozen replica cannot delay the
             search.
         client_id: The client's identity on brokers. If empty, it is generated from the host, the
@@ -365,7 +365,7 @@ def one_of(kind: type[E], given: E | str, name: str) -> E:
     """Convert an argument to an enum member. Accept a member, or its name or value in any case.
 
     Raises:
-        ConfigError: (definite) The argument matches no member.
+        ConfigError: The argument matches no member. Nothing took effect.
     """
     if isinstance(given, kind):
         return given

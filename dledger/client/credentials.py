@@ -48,6 +48,6 @@ def client_credentials(
     if access_key is None or secret_key is None:
         missing, given = ("access_key", "secret_key") if access_key is None else (
             "secret_key", "access_key")  # fmt: skip
-        raise ConfigError(missing, None, f"is missing; {given} is given")
+        raise ConfigError(missing, None, f"is missing; it is required when {given} is given")
     credentials = Credentials(access_key=access_key, secret_key=secret_key)
     return lambda: credentials

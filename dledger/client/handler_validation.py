@@ -35,7 +35,7 @@ def check_handler(handler: object, what: str, *, awaits: bool) -> None:
         awaits: Whether the client awaits the callback's result.
 
     Raises:
-        LocalProtocolError: (definite) The callback is unusable. It has not been called.
+        LocalProtocolError: The callback is unusable. It has not been called.
     """
     if not callable(handler):
         raise LocalProtocolError(f"{what} cannot be called: {handler!r}")
@@ -50,7 +50,7 @@ def check_ran(result: object, what: str) -> None:
     """Check that a callback's return value is not an unstarted coroutine or generator.
 
     Raises:
-        LocalProtocolError: (definite) The callback's body did not run.
+        LocalProtocolError: The callback's body did not run.
     """
     if result is None:
         return

@@ -123,7 +123,9 @@ class SendHookRunner:
         *,
         is_half: bool = False,
     ) -> list[Message]:
-        """Enter the hooks, and exit them when the future completes, before its waiters run.
+        """Start the hooks of a send, and arrange to finish them when `future` completes.
+
+        The hooks finish before any task that awaits the future resumes.
 
         Returns:
             The messages to send.
@@ -151,7 +153,7 @@ class SendHookRunner:
         raise MessageRejectedError("a hook refused the message")
 
     def _leave(self, stack: ExitStack, work: Outgoing, done: asyncio.Future[Any]) -> None:
-        """Exit the hooks. They can no longer change the outcome of the send."""
+        """Run the part of each send hook that follows the send. It cannot change the outcome."""
         error = asyncio.CancelledError() if done.cancelled() else done.exception()
         try:
             with stack:

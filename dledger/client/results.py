@@ -129,7 +129,8 @@ class ProducerStatistics(msgspec.Struct, frozen=True):
         retries: Retries after failed attempts.
         in_flight: Messages currently in flight.
         waiting: Messages waiting for in-flight capacity.
-        hindrance: The error for which messages in flight are being retried, or "" if there is none.
+        hindrance: The error that is causing messages in flight to be retried, or "" if there is
+            none.
     """
 
     sent: int

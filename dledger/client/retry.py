@@ -8,7 +8,7 @@ longer be reported as definitely failed.
 Source:
     The retryable codes are those of RocketMQ's producer, but the limits differ. While a broker
     group has no leader, frequent retries shorten the failover, so only the deadline limits them.
-    Retries after a rejection by a serving broker are limited by count.
+    Retries after a rejection by a running leader are limited by count.
 """
 
 from __future__ import annotations

@@ -174,7 +174,9 @@ class Tracer:
             raise
         except DLedgerError as error:
             self.dropped += len(batch)
-            logger.debug("trace not sent group=%s error=%s", self._group, error)
+            logger.debug(
+                "cannot send trace records; they are dropped group=%s error=%s", self._group, error
+            )
 
     async def _send(self, batch: Sequence[Record]) -> None:
         route = await self._session.route(TRACE_TOPIC)

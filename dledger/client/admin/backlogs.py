@@ -1,4 +1,4 @@
-"""Queries for consumer lag, pending delayed messages and open transactions.
+"""Queries for consumer lag, undelivered delayed messages and open transactions.
 
 A broker group that does not respond is reported as missing instead of failing the query, because
 the remaining results are most useful while part of the cluster is down.
@@ -100,7 +100,7 @@ class Waiting:
         self._admin = admin
 
     async def backlogs(self) -> Parts[Backlogs]:
-        """Return the lag of every consumer group that this user may see."""
+        """Return the lag of every consumer group that the authenticated user may see."""
         return await self._query_all(RequestCode.GET_BACKLOGS, None, decode_backlogs)
 
     async def backlog(self, group: str) -> Parts[Backlog]:
@@ -111,12 +111,12 @@ class Waiting:
     async def timers(
         self, topic: str = "", *, unique_key: str = "", count_max: int = 100
     ) -> Parts[TimerList]:
-        """Return pending delayed messages, earliest delivery time first."""
+        """Return the delayed messages that are not due yet, earliest delivery time first."""
         header = ListTimersHeader(topic=topic, unique_key=unique_key, count=count_max)
         return await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
 
     async def halves(self) -> Parts[HalfList]:
-        """Return the half messages of open transactions, oldest first."""
+        """Return the uncommitted ("half") messages of open transactions, oldest first."""
         return await self._query_all(RequestCode.LIST_HALVES, None, decode_half_list)
 
     async def standing(self, group: str) -> GroupStanding:
@@ -147,7 +147,7 @@ class Waiting:
         )
 
     async def find(self, key: str) -> Parts[list[ReceivedMessage]]:
-        """Search all topics for the newest messages with this key or unique key."""
+        """Search all topics for the newest messages whose key or unique key equals `key`."""
         header = FindMessagesHeader(key=key)
         parts = await self._query_all(RequestCode.FIND_MESSAGES, to_ext(header), bytes)
         found = {name: decode_messages(body, name) for name, body in parts.found.items()}

@@ -1,7 +1,4 @@
-"""The asyncio admin client.
-
-Check that a topic's route reflects its settings. No I/O.
-"""
+"""The asyncio admin client."""
 
 from __future__ import annotations
 
@@ -148,7 +145,7 @@ class AsyncAdmin(AsyncLifetime):
         return DeadLetters(self._session)
 
     def topology(self) -> Topology:
-        """Return the interface for order topics and for extending topics to a broker group."""
+        """Return the interface that fixes a topic's queues or extends it to a broker group."""
         return Topology(self._session)
 
     def inspector(self) -> Inspector:
@@ -256,7 +253,7 @@ class AsyncAdmin(AsyncLifetime):
         """Return a topic's settings by broker group.
 
         Raises:
-            TopicNotFoundError: (definite) No broker group has the topic.
+            TopicNotFoundError: No broker group has the topic. Nothing took effect.
         """
         found = await self._topic_configs(name, await self._broker_groups(None))
         if not found:
@@ -284,7 +281,7 @@ class AsyncAdmin(AsyncLifetime):
         """Return a topic's readable queues, sorted.
 
         Raises:
-            RouteNotFoundError: (definite) No nameserver knows the topic.
+            RouteNotFoundError: No nameserver knows the topic. Nothing took effect.
         """
         route = await self._session.route(topic, refresh=True)
         return list(route.subscribe_queues)
@@ -451,9 +448,9 @@ class AsyncAdmin(AsyncLifetime):
 
         Raises:
             BrokerResponseError: The topic or queue does not exist, or the group is broadcasting.
-            InvalidParameterError: (definite) `to` is invalid. Also raised for a single queue on
-                Apache RocketMQ before 5.0 while members are online, which that version does not
-                support.
+            InvalidParameterError: `to` is invalid. Also raised for a single queue on Apache
+                RocketMQ before 5.0 while members are online, which that version does not support.
+                Nothing took effect.
 
         Durability:
             On return, a majority of each affected broker group has committed the reset. Running
@@ -517,13 +514,14 @@ class AsyncAdmin(AsyncLifetime):
     async def message(self, message_id: str, topic: str | None = None) -> ReceivedMessage:
         """Return a message by its offset message id or its unique key.
 
-        The two kinds of id have the same format, so `message_id` is first tried as an offset
+        An offset message id encodes where the broker stored the message; a unique key is assigned
+        by the producer. Both have the same format, so `message_id` is first tried as an offset
         message id. Lookup by unique key requires `topic`.
 
         Raises:
-            NotFoundError: (definite) There is no such message.
-            NotPermittedError: (definite) This user may not read the message.
-            InvalidParameterError: (definite) `message_id` is malformed.
+            NotFoundError: There is no such message. Nothing took effect.
+            NotPermittedError: This user may not read the message. Nothing took effect.
+            InvalidParameterError: `message_id` is malformed. Nothing took effect.
         """
         found = await self._find_by_offset_id(message_id)
         if found is not None:
@@ -533,7 +531,8 @@ class AsyncAdmin(AsyncLifetime):
             if copies:
                 return copies[0]
         raise NotFoundError(
-            f"no message {message_id}" + ("" if topic else "; a unique key needs its topic")
+            f"message {message_id} was not found"
+            + ("" if topic else ("; a lookup by unique key also needs the topic"))
         )
 
     async def messages_by_key(
@@ -589,7 +588,8 @@ class AsyncAdmin(AsyncLifetime):
         physical offset. A result counts only if its offset message id matches.
 
         Raises:
-            NotPermittedError: (definite) The message may exist, but this user may not read it.
+            NotPermittedError: The message may exist, but this user may not read it. Nothing took
+                effect.
         """
         ip, port, offset = parse_offset_message_id(message_id)
         embedded = f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
@@ -717,7 +717,7 @@ class AsyncAdmin(AsyncLifetime):
         known = await self._session.broker_names()
         if names is None:
             if not known:
-                raise RouteNotFoundError("no nameserver knows a broker")
+                raise RouteNotFoundError("no broker is registered with any nameserver")
             return known
         unknown = sorted(set(names) - set(known))
         if unknown:

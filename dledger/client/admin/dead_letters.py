@@ -161,8 +161,8 @@ class DeadLetters:
             )
             if result.status is not PullStatus.FOUND and result.next_offset <= at:
                 raise NotFoundError(
-                    f"{queue.queue.topic} ends at offset {at}: expected messages up to "
-                    f"{queue.offset_max}"
+                    f"dead-letter topic {queue.queue.topic} ends at offset {at}: "
+                    f"expected messages up to {queue.offset_max}"
                 )
             for message in result.messages:
                 if message.queue_offset < queue.offset_max:

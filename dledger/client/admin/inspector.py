@@ -132,7 +132,7 @@ class Inspector:
         """Return the settings of a consumer group.
 
         Raises:
-            GroupNotFoundError: (definite) No broker group has the consumer group.
+            GroupNotFoundError: No broker group has the consumer group. Nothing took effect.
         """
         for broker_name in await self._session.broker_names():
             config = await group_config(self._session, broker_name, name)
@@ -149,8 +149,9 @@ class Inspector:
         A value of None removes the attribute.
 
         Raises:
-            TopicNotFoundError: (definite) No broker group has the topic.
-            InvalidParameterError: (definite) A name or value contains a reserved character.
+            TopicNotFoundError: No broker group has the topic. Nothing took effect.
+            InvalidParameterError: A name or value contains a reserved character. Nothing took
+                effect.
         """
         parts = []
         for key, value in changes.items():
@@ -174,7 +175,7 @@ class Inspector:
         A value of None removes the attribute.
 
         Raises:
-            GroupNotFoundError: (definite) No broker group has the consumer group.
+            GroupNotFoundError: No broker group has the consumer group. Nothing took effect.
         """
 
         async def change(broker_name: str) -> bool:

@@ -75,14 +75,17 @@ class Interventions:
         Do nothing if the group is already past the message.
 
         Raises:
-            InvalidParameterError: (definite) Earlier messages would be skipped as well.
+            InvalidParameterError: Earlier messages would be skipped as well. Nothing took effect.
         """
         queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
         at = await self._admin.committed(group, queue)
         if at is not None and at > message.queue_offset:
             return
         if at != message.queue_offset:
-            text = f"{group} is at {at} of {message.topic} queue {message.queue_id}: the message "
+            text = (
+                f"consumer group {group} is at offset {at} of {message.topic} queue "
+                f"{message.queue_id}: the message "
+            )
             raise InvalidParameterError(text + f"at {message.queue_offset} is not the next one")
         await self._move_past(Operation.SKIP, group, queue, message)
 
@@ -90,12 +93,15 @@ class Interventions:
         """Dead-letter a message and move the consumer group past it.
 
         Raises:
-            InvalidParameterError: (definite) The message is not the next in its queue.
+            InvalidParameterError: The message is not the next in its queue. Nothing took effect.
         """
         queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
         at = await self._admin.committed(group, queue)
         if at != message.queue_offset:
-            text = f"{group} is at {at}, not at {message.queue_offset}: only the next message of a "
+            text = (
+                f"consumer group {group} is at offset {at}, not at "
+                f"{message.queue_offset}: only the next message of a "
+            )
             raise InvalidParameterError(text + "queue can be given up")
         reason = "given up by hand"
         await self._send_back(Operation.GIVE_UP, group, message, delay_level=_DEAD, reason=reason)

@@ -115,5 +115,6 @@ class OffsetResets:
                 return
             raise
         raise InvalidParameterError(
-            f"{broker_name} can move a single queue only while no member of {group} is online"
+            f"broker group {broker_name} can reset the offset of a single queue only "
+            f"while no member of {group} is online"
         )

@@ -65,7 +65,7 @@ class PartialSession(ClientSession):
         """Return the sorted names of the available broker groups.
 
         Raises:
-            ConnectFailedError: (definite) No broker group is available.
+            ConnectFailedError: No broker group is available. Nothing took effect.
         """
         names = [name for name in await super().broker_names() if name not in self.missing]
         if self.missing and not names:
@@ -89,7 +89,7 @@ class PartialSession(ClientSession):
         """Return the reason why a broker group is unavailable, or "" if it is available.
 
         Raises:
-            NotAdmittedError: (definite) Authentication failed on every replica.
+            NotAdmittedError: Authentication failed on every replica. Nothing took effect.
         """
         for _ in range(2):  # try twice: a local pause looks like unresponsive replicas
             results = await asyncio.gather(*map(self._probe, addresses), return_exceptions=True)
@@ -103,7 +103,7 @@ class PartialSession(ClientSession):
         return "none of its replicas responds"
 
     async def _is_led(self, broker_name: str, deadline: float) -> bool:
-        """Return whether a replica confirms before the deadline that it is the leader."""
+        """Return whether a replica of the broker group confirms its leadership in time."""
         loop = asyncio.get_running_loop()
         while loop.time() < deadline:
             try:
@@ -161,7 +161,8 @@ class PartialAdmin(AsyncAdmin):
         """Remove a decommissioned broker group from the nameservers.
 
         Raises:
-            InvalidParameterError: (definite) A replica of the broker group is still registered.
+            InvalidParameterError: A replica of the broker group is still registered. Nothing took
+                effect.
         """
         if broker_name in (await self._session.cluster_info()).brokers:
             raise InvalidParameterError(

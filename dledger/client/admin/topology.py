@@ -1,4 +1,4 @@
-"""Placement of topics: extension to a new broker group, and order topics."""
+"""Placement of topics: extension to a new broker group, and fixed queue lists ("order topics")."""
 
 from __future__ import annotations
 
@@ -84,7 +84,8 @@ class Topology:
                 again.
 
         Raises:
-            InvalidParameterError: (definite) A broker group name or a queue count is invalid.
+            InvalidParameterError: A broker group name or a queue count is invalid. Nothing took
+                effect.
 
         Durability:
             On return, every nameserver with a data directory has the setting on disk.
@@ -107,7 +108,7 @@ class Topology:
         )
 
     async def order(self, topic: str) -> dict[str, int]:
-        """Return an order topic's queue counts by broker group; empty for other topics."""
+        """Return the queue counts that `set_order` fixed, by broker group; empty if none."""
         header = GetKvConfigHeader(namespace=ORDER_TOPIC_NAMESPACE, key=topic)
         try:
             response = await self._session.request_nameserver(RequestCode.GET_KV_CONFIG, header)

@@ -64,7 +64,7 @@ def checked_rule(rule: UserRule) -> Rule:
 
 
 def merged_rules(held: Sequence[UserRule], added: Sequence[UserRule]) -> Sequence[UserRule]:
-    """Merge `added` with the existing rules for the same resources, and return the result.
+    """Merge the rules in `added` with those in `held` for the same resources; return the result.
 
     Raises:
         InvalidParameterError: A rule is invalid.
@@ -154,7 +154,8 @@ class Users:
         """Grant rules to a user, keeping existing rules for the same resources.
 
         Raises:
-            NotFoundError: (definite) The user does not exist or is not visible to the caller.
+            NotFoundError: The user does not exist or is not visible to the caller. Nothing took
+                effect.
         """
 
         async def add(group: str) -> None:

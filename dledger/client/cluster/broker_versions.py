@@ -32,7 +32,11 @@ class BrokerVersions:
         return known
 
     async def _is_ours(self, broker_name: str) -> bool:
-        """Detect dledger by its definite error for a probe that needs no permission."""
+        """Return whether a broker group runs dledger rather than Apache RocketMQ.
+
+        Both reject a query for the members of an unused consumer group, but only dledger marks the
+        error as `definite`. The query needs no permission.
+        """
         header = GetConsumerListHeader(consumer_group=PROBE_GROUP)
         try:
             await self._session.call_leader(

@@ -3,7 +3,7 @@
 Producers send heartbeats to leaders only. Consumers send them to every replica of their topics'
 broker groups, so that a new leader knows the membership immediately. While a subscribed topic does
 not exist, consumers send heartbeats to all broker groups; the broker group that creates the topic
-then starts them at its first message.
+then sets their initial offset to the topic's first message.
 
 A replica forgets a client when it restarts or the connection breaks. The client therefore checks
 for lost connections every second, not only at each heartbeat interval.
@@ -71,7 +71,7 @@ class Heartbeats:
     def join(
         self, data: ConsumerData, topics: Sequence[str], on_change: Callable[[], None]
     ) -> Member:
-        """Add a membership. See `ClientSession.join`."""
+        """Add a consumer group membership to the heartbeats. See `ClientSession.join`."""
         member = Member(data, topics, on_change)
         self._members[data.group] = member
         self.soon()
@@ -104,7 +104,7 @@ class Heartbeats:
         self._wake.set()
 
     def members_changed(self, group: str) -> None:
-        """Notify the member that a broker reported a membership change in its group."""
+        """Call this client's `on_change` callback: the consumer group's members have changed."""
         member = self._members.get(group)
         if member is not None:
             member.on_change()

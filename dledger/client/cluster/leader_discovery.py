@@ -62,9 +62,9 @@ class LeaderFinder:
         """Return the leader's address, searching if necessary. Safe to cancel.
 
         Raises:
-            NotAdmittedError: (definite) Authentication failed on every replica.
-            ConnectFailedError: (definite) No leader was found before the deadline.
-            ClientClosedError: (definite) The client was closed during the search.
+            NotAdmittedError: Authentication failed on every replica. Nothing took effect.
+            ConnectFailedError: No leader was found before the deadline. Nothing took effect.
+            ClientClosedError: The client was closed during the search. Nothing took effect.
         """
         leader_state = self._routes.leader_state(broker_name)
         try:
@@ -82,7 +82,8 @@ class LeaderFinder:
                         raise next(iter(auth_errors.values()))
         except TimeoutError as exc:
             raise ConnectFailedError(
-                f"no replica of {broker_name} leads; asked {leader_state.addresses}"
+                f"no replica of {broker_name} leads: the search for a leader timed "
+                f"out; asked {leader_state.addresses}"
             ) from exc
         return leader_state.leader
 
@@ -169,7 +170,9 @@ class LeaderFinder:
             leader_state.failed(address, now_ms)
             return
         except DLedgerError as error:
-            logger.debug("probe failed address=%s error=%s", address, error)
+            logger.debug(
+                "cannot ask a replica whether it is the leader address=%s error=%s", address, error
+            )
             return
         if found.is_set():
             return

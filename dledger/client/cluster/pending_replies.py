@@ -1,4 +1,4 @@
-"""Matching of the replies that brokers push to a client with its request messages."""
+"""Matching of the replies that brokers push to a client with the requests that it sent."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ class PendingReplies:
         return name, msgspec.structs.replace(message, properties=properties)
 
     async def wait_reply(self, name: str) -> ReceivedMessage:
-        """Wait for the reply with the given correlation id."""
+        """Wait for the reply whose correlation id is `name`."""
         return await self._waiting[name]
 
     def close(self, name: str) -> None:
-        """Stop waiting for the reply with the given correlation id."""
+        """Stop waiting for the reply whose correlation id is `name`."""
         future = self._waiting.pop(name, None)
         if future is not None:
             future.cancel()
@@ -65,7 +65,8 @@ class PendingReplies:
         future = self._waiting.get(named.get(Property.CORRELATION_ID, ""))
         if future is None or future.done():
             logger.info(
-                "reply to an unknown request correlation_id=%s", named.get(Property.CORRELATION_ID)
+                "dropping a reply that no request is waiting for correlation_id=%s",
+                named.get(Property.CORRELATION_ID),
             )
             return
         body, sys_flag = command.body, header.sys_flag

@@ -86,7 +86,13 @@ class ReplicaMonitor:
                 if not watched.count or await self._is_healthy(address):
                     continue
                 if await self._find_successor(broker_name, address):
-                    logger.info("long polls move away from %s: another replica leads", address)
+                    logger.info(
+                        (
+                            "closing the connection to %s and retrying its long polls: "
+                            "another replica is the leader"
+                        ),
+                        address,
+                    )
                     self._give_up(address)
         finally:
             # No other task runs between the last check of `count` and this line.

@@ -131,10 +131,12 @@ def topic_route(
     """Build a route from a nameserver's response.
 
     Args:
-        topic: The route's topic. The response may instead describe the template for new topics.
+        topic: The route's topic. The response may instead describe the default topic, whose
+            settings automatically created topics inherit.
         data: The response body.
         queues_max: Maximum number of queues per broker group.
-        guessed: See `TopicRoute`.
+        guessed: The topic does not exist yet, and the route lists the queues that its first send
+            will create.
     """
     groups = {data.broker_name: dict(data.addresses) for data in data.broker_datas}
     publish: set[MessageQueue] = set()

@@ -201,7 +201,8 @@ class ClientSession:
             refresh: Query a nameserver even if a route is cached.
 
         Raises:
-            RouteNotFoundError: (definite) The topic does not exist and would not be created.
+            RouteNotFoundError: The topic does not exist and would not be created. Nothing took
+                effect.
             ConnectFailedError, RequestTimeoutError: No nameserver responds and no route is cached.
         """
         self.check_open()
@@ -265,7 +266,8 @@ class ClientSession:
     async def register_with_all_groups(self) -> None:
         """Register this client with all broker groups, while it waits for a topic's creation.
 
-        The broker group that creates the topic then starts the consumer at the first message.
+        The broker group that creates the topic then sets the consumer's initial offset to the
+        topic's first message.
         """
         now_ms = self.now_ms()
         if (
@@ -308,8 +310,8 @@ class ClientSession:
             confirm: Discard the known leader and probe until a replica confirms that it leads.
 
         Raises:
-            ConnectFailedError: (definite) No leader was found before the deadline.
-            ClientClosedError: (definite) The client was closed.
+            ConnectFailedError: No leader was found before the deadline. Nothing took effect.
+            ClientClosedError: The client was closed. Nothing took effect.
         """
         self.check_open()
         leader_state = self.routes.leader_state(broker_name)
@@ -363,7 +365,7 @@ class ClientSession:
         return await self.await_response(broker_name, address, request, silent_s=0.0)
 
     def ready(self, broker_name: str) -> ClientConnection | None:
-        """Return the connection to the leader if it can send immediately, otherwise None."""
+        """Return the connection to a broker group's leader if it can send at once, or None."""
         if self._closed or not self._started:
             return None
         leader = self.routes.leader_state(broker_name).leader
@@ -377,7 +379,9 @@ class ClientSession:
         *,
         silent_s: float,
     ) -> Command:
-        """Wait for a leader's response as `request_leader` does. Cancel the request on failure.
+        """Wait for the response to a request in flight, giving up if the leader is replaced.
+
+        The request is cancelled on failure. See `request_leader` for the errors.
 
         Args:
             broker_name, address: The request's destination.
@@ -412,7 +416,7 @@ class ClientSession:
             self._watch.leave(broker_name, address)
 
     async def _find_successor(self, broker_name: str, silent: str) -> bool:
-        """Return whether a replica other than `silent` is serving as leader, and record it."""
+        """Return whether a replica other than `silent` is now the leader, and cache its address."""
         leader_state = self.routes.leader_state(broker_name)
         others = [address for address in leader_state.addresses if address != silent]
         results = await asyncio.gather(*(start_task(self._serves(address)) for address in others))
@@ -424,7 +428,10 @@ class ClientSession:
         return False
 
     async def _serves(self, address: str) -> bool:
-        """Return whether a dledger replica is the serving leader. Always False for Apache's."""
+        """Return whether the replica at `address` is the leader and is accepting requests.
+
+        The result is always False for an Apache RocketMQ broker.
+        """
         try:
             response = await self._probe(address)
         except DLedgerError:
@@ -589,13 +596,13 @@ class ClientSession:
         try:
             await self.route(topic, guess_queues=guess_queues, refresh=True)
         except DLedgerError as error:
-            logger.debug("route refresh failed topic=%s error=%s", topic, error)
+            logger.debug("cannot refresh a topic's route topic=%s error=%s", topic, error)
 
     async def _refresh_groups(self) -> None:
         try:
             await self._fetch_broker_groups()
         except DLedgerError as error:
-            logger.debug("cluster refresh failed error=%s", error)
+            logger.debug("cannot refresh the list of broker groups error=%s", error)
 
     async def _poll_routes(self) -> None:
         waited = 0.0
@@ -614,7 +621,8 @@ class ClientSession:
     async def _probe(self, address: str) -> Command:
         """Test whether a replica is the leader, with a request that needs no permission.
 
-        A serving leader responds with SYSTEM_ERROR, because the probe group has no consumers.
+        The request lists the members of a consumer group that has none. A leader that is accepting
+        requests therefore responds with SYSTEM_ERROR.
         """
         ext = {"consumerGroup": PROBE_GROUP, EXT_NO_FORWARD: "1"}
         return await self.remoting.request(

@@ -2,8 +2,8 @@
 
 A request costs far more than one acknowledgement in it, so acknowledgements that arrive while
 requests are in flight share the next BATCH_ACK_MESSAGE. A caller that acknowledges one message at a
-time gets no extra latency. A caller can also let the broker linger and combine several requests.
-Such requests are slow by design, so more of them may be in flight.
+time gets no extra latency. A caller can also let the broker wait briefly and commit several
+requests together. Such requests are slow by design, so more of them may be in flight.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ class AckBatcher:
 
         Args:
             messages: Pairs of receipt handle and topic.
-            patience_s: How long the broker may linger to commit them with other acknowledgements.
+            patience_s: How long the broker may wait in order to commit them with other
+                acknowledgements.
 
         Returns:
             For each message, the error that `ack` would raise, or `None`.
@@ -204,7 +205,11 @@ async def call_with_handle(
 
 
 def _entries(group: str, batch: list[_Ack]) -> list[BatchAckEntry]:
-    """Return one entry, with a bitmap of offsets, for each pop and queue."""
+    """Build the entries of a BATCH_ACK_MESSAGE request.
+
+    Messages that one pop request returned from one queue share an entry, with a bitmap of their
+    offsets.
+    """
     bits: dict[tuple[str, int, int, int, int], int] = {}
     for handle, topic, *_ in batch:
         key = (topic, handle.queue_id, handle.start, handle.pop_ms, handle.revive_queue)

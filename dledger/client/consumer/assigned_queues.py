@@ -40,7 +40,10 @@ _UNUSED_TAG = "dledger-reset-check"
 
 
 class AssignedQueues:
-    """The assigned queues, each with a pull task and a window. Not thread-safe.
+    """The queues assigned to a push consumer. Not thread-safe.
+
+    Each queue has a pull task and a `ProcessQueue` ("window"), which tracks the messages that are
+    pulled but not yet committed.
 
     Args:
         subscriptions: The subscriptions by topic.
@@ -91,7 +94,7 @@ class AssignedQueues:
             window.raise_prefetch_limit(messages_max)
 
     async def stop_reading(self) -> None:
-        """Cancel the pull tasks but keep the windows."""
+        """Cancel the pull tasks, but keep tracking the messages that were already pulled."""
         tasks = list(self._readers.values())
         self._readers.clear()
         for task in tasks:
@@ -103,8 +106,7 @@ class AssignedQueues:
 
         Args:
             is_idle: Whether all handlers have returned. If so, queues with an unacknowledged
-                message
-                are unlocked too.
+                message are unlocked too.
         """
         try:
             await self.commit(timeout_s=_CLOSE_COMMIT_S)
@@ -139,7 +141,7 @@ class AssignedQueues:
         try:
             await self._commit(windows)
         except DLedgerError as error:
-            logger.warning("commit failed group=%s error=%s", self._group, error)
+            logger.warning("periodic offset commit failed group=%s error=%s", self._group, error)
 
     async def _commit(self, windows: list[ProcessQueue], timeout_s: float | None = None) -> None:
         self._deliveries.apply_finished()
@@ -169,7 +171,10 @@ class AssignedQueues:
                 window.committed_offset = offset
 
     def _known_commit(self, window: ProcessQueue) -> int | None:
-        """Return the last committed offset if it is certain and the queue is still ours."""
+        """Return a queue's last committed offset, or `None` if it may be out of date.
+
+        The result is also `None` if the queue's lock has expired or the offsets are stored locally.
+        """
         is_ours = self._locks is None or self._locks.is_held(window.queue)
         is_certain = window.committed_offset != UNKNOWN and not window.moved
         return (
@@ -211,7 +216,7 @@ class AssignedQueues:
         await self._unlock(window.queue for window in windows)
 
     async def _commit_last(self, window: ProcessQueue) -> None:
-        """Commit the offset of a revoked queue, unless its new owner is further ahead."""
+        """Commit the offset of a revoked queue, unless its new owner has committed a higher one."""
         try:
             known = await self.offsets.committed(self._group, window.queue)
             if known is None or known < window.commit_offset:
@@ -223,7 +228,10 @@ class AssignedQueues:
             )
 
     async def _wait_unacked(self, windows: list[ProcessQueue]) -> None:
-        """If ordered, wait for the unacked messages, so that the new owner starts after them."""
+        """In an ordered consumer, wait for the messages being processed in revoked queues.
+
+        The new owner of each queue then starts after these messages.
+        """
         ordered_buffer = self._ordered_buffer
         if ordered_buffer is None:
             return
@@ -318,7 +326,7 @@ class AssignedQueues:
                 await asyncio.sleep(_FLOW_PAUSE_S)  # no progress: avoid a busy loop
 
     async def _wait_for_capacity(self, window: ProcessQueue) -> None:
-        """Wait while a window is full, and check periodically for an offset reset."""
+        """Wait while a queue is at its prefetch limit; check regularly for an offset reset."""
         loop = asyncio.get_running_loop()
         check_at = loop.time() + _RESET_CHECK_INTERVAL_S
         while window.is_full and not window.dropped:
@@ -343,7 +351,7 @@ class AssignedQueues:
         """Restart a queue at its new offset if the group's offset was reset.
 
         Brokers report a reset in the response to a pull. This pull filters by an unused tag, so
-        that it transfers no messages, and does not advance the window.
+        that it transfers no messages, and does not advance the pull offset.
         """
         if not self.offsets.are_shared:
             return
@@ -360,7 +368,9 @@ class AssignedQueues:
                 has_unfinished=True,
             )
         except DLedgerError as error:
-            logger.debug("reset check failed queue=%s error=%s", queue, error)
+            logger.debug(
+                "cannot check whether the queue's offset was reset queue=%s error=%s", queue, error
+            )
             return
         if result.status is PullStatus.OFFSET_ILLEGAL and not window.dropped:
             await self.restart_at(window, result.next_offset)
@@ -368,7 +378,7 @@ class AssignedQueues:
     def _retried(
         self, window: ProcessQueue, messages: list[ReceivedMessage]
     ) -> list[ReceivedMessage]:
-        """Restore the original topic of retried messages and return the subscribed ones."""
+        """Restore the original topic of retried messages; return those of subscribed topics."""
         ours: list[ReceivedMessage] = []
         for message in messages:
             message.topic = message.properties.get(Property.RETRY_TOPIC, message.topic)
@@ -381,7 +391,10 @@ class AssignedQueues:
         return ours
 
     async def restart_at(self, window: ProcessQueue, offset: int) -> None:
-        """Drop a window whose offset was reset or is out of range, and commit `offset`."""
+        """Discard a queue's prefetched messages and commit `offset` as its new start.
+
+        This is used when the consumer group's offset was reset or is out of range.
+        """
         logger.warning(
             "offset was reset or is out of range queue=%s offset=%s continued_at=%s",
             window.queue,
@@ -398,7 +411,13 @@ class AssignedQueues:
                 await self.offsets.commit(self._group, window.queue, offset, only=only)
         except DLedgerError as error:
             # The next pull starts at the old offset and is corrected again.
-            logger.warning("commit of the new offset failed error=%s", error)
+            logger.warning(
+                (
+                    "cannot commit the corrected offset of a queue; the next pull corrects "
+                    "it again error=%s"
+                ),
+                error,
+            )
         self.forget(window)
 
     def _reader_ended(self, window: ProcessQueue, task: asyncio.Task[None]) -> None:
@@ -407,7 +426,7 @@ class AssignedQueues:
             self.forget(window)
 
     def forget(self, window: ProcessQueue) -> None:
-        """Drop a window, so that the next rebalance assigns its queue again."""
+        """Discard the state of an assigned queue, so that the next rebalance assigns it again."""
         window.dropped = True
         if self._ordered_buffer is not None:
             self._ordered_buffer.forget(window)

@@ -53,7 +53,7 @@ class Unacked:
             self.requeue_all()
 
     def add_active(self, delivery: Delivery) -> None:
-        """Track the current message of an iterator."""
+        """Track the message that an iterator has just returned, until the iterator advances."""
         self._active[delivery] = None
 
     def ack_active(self, delivery: Delivery) -> None:
@@ -62,7 +62,12 @@ class Unacked:
         self._deliveries.finish(delivery)
 
     def end_iteration(self, delivery: Delivery, reason: LoopExit) -> None:
-        """Take over the current message of an iterator that has ended."""
+        """Handle the last message of an iterator, according to how its loop ended.
+
+        After an exception, the message is redelivered. After `break`, it is acknowledged when the
+        thread or task requests another message. If the reason is unknown, only `commit`
+        acknowledges it.
+        """
         if delivery not in self._active:
             return
         del self._active[delivery]
@@ -79,28 +84,34 @@ class Unacked:
             self._in_doubt.append(delivery)
 
     def on_next_request(self) -> None:
-        """Acknowledge the completed messages and redeliver those in doubt."""
+        """Resolve earlier messages when their thread or task requests another.
+
+        Acknowledge the messages from `poll` or from a loop that ended with `break`. Redeliver those
+        whose loop ended for an unknown reason.
+        """
         while self._completed:
             self._deliveries.finish(self._completed.pop(0))
         while self._in_doubt:
             self._deliveries.abandon(self._in_doubt.pop(0))
 
     def on_commit(self) -> None:
-        """Acknowledge all messages."""
+        """Acknowledge all messages of this thread or task, which has called `commit`."""
         for delivery in self._take_all():
             self._deliveries.finish(delivery)
 
     def on_consumer_exit(self) -> None:
-        """Acknowledge the completed messages; the owner leaves `with` without an exception."""
+        """Acknowledge the messages left by `poll` or `break`, on a normal exit from `with`."""
         # A live iterator is no evidence: an exception may have ended a loop over a saved one.
         self._in_doubt.extend(self._active)
         self._active.clear()
         self.on_next_request()
 
     def on_task_return(self, shared: Unacked) -> None:
-        """Move the completed messages to `shared` and redeliver those in doubt.
+        """Resolve the messages of a task that has returned.
 
-        Active messages stay here, since another task may still advance their iterators.
+        Messages left by `poll` or `break` move to `shared`, where any task can acknowledge them.
+        Those whose loop ended for an unknown reason are redelivered. The current messages of live
+        iterators stay here, since another task may advance those iterators.
         """
         shared._completed.extend(self._completed)
         self._completed.clear()
@@ -131,7 +142,8 @@ class TaskAcks:
     """The unacknowledged messages of an asyncio consumer, by task. Not thread-safe.
 
     A task that returns may have passed its last message to its caller, as `asyncio.wait_for` does.
-    Its completed messages therefore move to a shared set, which any task can acknowledge.
+    The messages that it got from `poll`, or left with `break`, therefore move to a shared set,
+    which any task can acknowledge.
     """
 
     def __init__(self, deliveries: DeliveryQueue, hooked: HookRunner) -> None:
@@ -175,12 +187,12 @@ class TaskAcks:
         self._shared.on_next_request()
 
     def on_consumer_exit(self) -> None:
-        """Acknowledge the completed messages of the task that leaves `async with`."""
+        """Acknowledge the messages left by `poll` or `break` when a task exits `async with`."""
         self._existing().on_consumer_exit()
         self._shared.on_next_request()
 
     def close(self) -> None:
-        """Remove the task callbacks, through which a long-lived task would keep this alive."""
+        """Remove the done callbacks, so that long-lived tasks do not keep this object alive."""
         for task in self._by_task:
             task.remove_done_callback(self._on_task_done)
         self._by_task.clear()
@@ -193,7 +205,10 @@ class TaskAcks:
         return delivery.message
 
     def _existing(self) -> Unacked:
-        """Return the running task's messages without registering it; `close` may have run."""
+        """Return the running task's unacknowledged messages without registering the task.
+
+        This is safe to call after `close`.
+        """
         task = asyncio.current_task()
         return self._shared if task is None else self._by_task.get(task, self._shared)
 
@@ -226,7 +241,7 @@ class MessageIterator:
         self._current: Delivery | None = None
 
     def __del__(self) -> None:
-        """Decide the outcome of the current message from the way the loop ended."""
+        """Acknowledge or redeliver the last message, depending on how the loop ended."""
         if self._current is not None:
             self._end(loop_exit(self._site, sys._getframe().f_back))
 
@@ -254,7 +269,10 @@ class AsyncMessageIterator(MessageIterator):
         self._idle_timeout_s = idle_timeout_s
 
     def __aiter__(self) -> AsyncMessageIterator:
-        """Return a new iterator, which only the loop references and releases when it ends."""
+        """Return a new iterator that only the loop references.
+
+        Its `__del__` therefore runs when the loop ends, and can detect how it ended.
+        """
         self._end(LoopExit.BREAK)  # the loop continues where `anext` stopped
         return AsyncMessageIterator(self._acks, self._idle_timeout_s, loop_site(sys._getframe(1)))
 

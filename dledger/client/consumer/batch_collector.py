@@ -21,7 +21,7 @@ class Batch:
     message: list[ReceivedMessage]
 
     def split(self) -> None:
-        """Mark the messages to be delivered one by one from now on."""
+        """Mark this batch's messages so that each is redelivered in a batch of its own."""
         for delivery in self.deliveries:
             window = delivery.window
             window.singles_end = max(window.singles_end, delivery.message.queue_offset + 1)
@@ -56,7 +56,7 @@ class BatchCollector:
     # --- collecting ---------------------------------------------------------------------------
 
     def take_nowait(self) -> Batch | None:
-        """Collect the available messages and return a batch if one is due."""
+        """Collect the available messages; return the batch if it is full or `wait_s` has passed."""
         deliveries, taken = self._deliveries, self._taken
         while len(taken) < self._count_max:
             delivery = deliveries.take_nowait()
@@ -76,7 +76,7 @@ class BatchCollector:
         return None
 
     async def take(self) -> Batch | None:
-        """Wait until a batch is due and return it; return `None` when the consumer stops.
+        """Return the next batch once it is full or `wait_s` has passed; `None` on stop.
 
         If the call is cancelled, the collected messages are requeued.
         """
@@ -89,11 +89,11 @@ class BatchCollector:
 
     @property
     def left_s(self) -> float | None:
-        """Seconds until the pending batch is due, or `None` if it is empty."""
+        """Seconds until the partly filled batch must be delivered, or `None` if it is empty."""
         return max(0.0, self._due_s - self._now_s()) if self._taken else None
 
     def requeue_pending(self) -> None:
-        """Requeue the messages of the pending batch."""
+        """Requeue the messages collected for a batch that has not been delivered yet."""
         taken, self._taken = self._taken, []
         for delivery in reversed(taken):
             self._deliveries.requeue(delivery)
@@ -118,7 +118,7 @@ class BatchCollector:
             self._deliveries.finish(delivery)
 
     def fail(self, batch: Batch, error: BaseException) -> None:
-        """Fail a single message; split a larger batch and redeliver its messages at once."""
+        """Handle a failed batch: fail its only message, or redeliver several one by one."""
         if len(batch.deliveries) == 1:
             self._deliveries.fail(batch.deliveries[0], error)
         else:
@@ -171,7 +171,7 @@ class OrderedBatchCollector:
         return batch
 
     def requeue_pending(self) -> None:
-        """Do nothing: this collector never has a pending batch."""
+        """Do nothing: this collector never holds messages back to fill a batch."""
 
     def finish(self, batch: Batch) -> None:
         """Acknowledge the messages before the first whose `nack` was called; requeue the rest."""
@@ -184,7 +184,7 @@ class OrderedBatchCollector:
             self._deliveries.finish_before(delivery, deliveries[number])
 
     def fail(self, batch: Batch, error: BaseException) -> None:
-        """Fail a single message; split a larger batch and redeliver its messages at once."""
+        """Handle a failed batch: fail its only message, or redeliver several one by one."""
         if len(batch.deliveries) == 1:
             self._deliveries.fail(batch.deliveries[0], error)
         else:

@@ -39,12 +39,12 @@ OutcomeCallback = Callable[[str | None], None]
 
 @dataclass(frozen=True, kw_only=True)
 class MemberState:
-    """The state of a group member that admin tools can query.
+    """The state of a consumer group member that admin tools can query.
 
     Attributes:
         started_ms: The start time in milliseconds since the epoch.
         subscriptions: The subscriptions as sent in heartbeats.
-        windows: Returns the windows of the assigned queues.
+        windows: Returns the `ProcessQueue` of each assigned queue.
         consume_directly: Delivers a message ahead of all others and reports the outcome to a
             callback. `None` for an ordered consumer.
     """
@@ -58,7 +58,7 @@ class MemberState:
 
 
 class BrokerRequestHandlers:
-    """The request handlers of one group member."""
+    """The handlers for the requests that brokers send to one push consumer."""
 
     def __init__(self, session: ClientSession, view: MemberState) -> None:
         self._session = session
@@ -131,7 +131,7 @@ class BrokerRequestHandlers:
         self._view.consume_directly(window, message, ended)
 
     def _checked(self, connection: ClientConnection, command: Command, kind: type[_H]) -> _H | None:
-        """Return the header, or reject a request that is malformed or for another group."""
+        """Return a request's header; reject it if malformed or for another consumer group."""
         remark = ""
         try:
             header = command.header(kind)

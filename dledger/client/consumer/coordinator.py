@@ -1,4 +1,4 @@
-"""Group membership of a push consumer: joining, rebalancing, pulling and committing.
+"""Consumer group membership of a push consumer: joining, rebalancing, pulling and committing.
 
 The coordinator runs on one event loop. It puts the pulled messages into a `DeliveryQueue`, from
 which any thread can take them.
@@ -134,7 +134,7 @@ class ConsumerCoordinator:
     # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Join the group and start pulling. The brokers need not be running yet.
+        """Join the consumer group and start pulling. The brokers need not be running yet.
 
         Raises:
             BrokerResponseError: A broker rejects an SQL filter, or other members of the group use a
@@ -198,7 +198,7 @@ class ConsumerCoordinator:
         return self._queues.windows
 
     def abandon(self) -> None:
-        """Release the offset file after a failed start."""
+        """Unlock a broadcasting consumer's local offset file after `start` has failed."""
         self._queues.offsets.close()
 
     async def close(self, *, is_idle: bool = True) -> None:
@@ -206,8 +206,7 @@ class ConsumerCoordinator:
 
         Args:
             is_idle: Whether all handlers have returned. If so, queues with an unacknowledged
-                message
-                are unlocked too.
+                message are unlocked too.
         """
         self.deliveries.close()
         tasks = self._tasks.cancel()
@@ -249,8 +248,7 @@ class ConsumerCoordinator:
 
         Raises:
             BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: The
-                commit
-                of a queue failed. The other queues were still attempted.
+                commit of a queue failed. The other queues were still attempted.
         """
         await self._queues.commit(timeout_s=timeout_s)
 

@@ -35,8 +35,9 @@ class Delivery:
     """One delivery of a message to one thread or task.
 
     Attributes:
-        window: The window that tracks the message's offset.
-        ended: Set for CONSUME_MESSAGE_DIRECTLY. It receives the outcome instead of the window.
+        window: The `ProcessQueue` that tracks the message's offset.
+        ended: A callback that receives the outcome instead of `window`. Set only for a delivery
+            that an admin tool requested (CONSUME_MESSAGE_DIRECTLY).
         handed: The trace record of an unacknowledged delivery, if tracing is on.
     """
 
@@ -49,7 +50,7 @@ class Delivery:
 
     @property
     def is_retry(self) -> bool:
-        """Whether the message has failed before, alone or in a batch; it then joins no batch."""
+        """Whether the message has failed before. Such a message is not batched with others."""
         message = self.message
         return message.reconsume_times > 0 or message.queue_offset < self.window.singles_end
 
@@ -72,7 +73,7 @@ class Delivery:
         return message
 
     def again(self) -> Delivery:
-        """Return a new delivery of the message, which this delivery's owner cannot complete."""
+        """Return a new `Delivery` of the same message, which the previous receiver cannot ack."""
         message = self.message
         if self.packed is not None:
             body, sys_flag = self.packed
@@ -88,9 +89,9 @@ class DeliveryQueue:
 
     Args:
         ordered_buffer: The buffer of an ordered consumer.
-        lost: Called on the event loop with a window whose queue lock has expired.
-        check_resets: Called on the event loop after `resume`. Drops the windows whose offsets were
-            reset, then calls its argument.
+        lost: Called on the event loop with the `ProcessQueue` of a queue whose lock has expired.
+        check_resets: Called on the event loop after `resume`. Drops the prefetched messages of
+            queues whose offsets were reset, then calls its argument.
         local: The backoff for failed messages that stay in this consumer.
         broker: Sends failed messages back to the broker. If `None`, they stay in this consumer.
     """
@@ -183,11 +184,11 @@ class DeliveryQueue:
 
     @property
     def unacknowledged(self) -> int:
-        """The number of messages that await a manual `ack` or `nack`; always 0 here."""
+        """The number of messages that await a manual `ack` or `nack`; 0 without `manual_ack`."""
         return 0
 
     def forget_open(self) -> None:
-        """Ignore further manual acknowledgements, which could no longer be committed."""
+        """Ignore later calls of `ack` and `nack`, since their offsets cannot be committed."""
 
     async def wait_acknowledged(self) -> None:
         """Wait until `unacknowledged` is 0 or `abort_drain` is called."""
@@ -307,7 +308,10 @@ class DeliveryQueue:
             self._settle(delivery)
 
     def finish_before(self, delivery: Delivery, following: Delivery) -> None:
-        """Acknowledge a message of an ordered batch; `following` stays unacknowledged."""
+        """Acknowledge a message of an ordered batch without releasing its queue.
+
+        `following`, the next message of the batch, becomes the queue's unacknowledged message.
+        """
         delivery.is_open = False
         self._trace_outcome(delivery, success=True)
         if self._ordered_buffer is not None:
@@ -322,7 +326,7 @@ class DeliveryQueue:
             self._call_soon(self._reject, delivery, delivery.message.rejection or reason)
 
     def fail_silently(self, delivery: Delivery) -> None:
-        """Fail a delivery whose loop was ended by an unknown exception.
+        """Fail a delivery whose `for` loop ended with an exception that the client cannot see.
 
         The first such failure causes a local redelivery. A further one is treated like the failure
         of a handler.
@@ -330,7 +334,10 @@ class DeliveryQueue:
         self._retry(delivery, "its loop ended without `break`, probably by an exception")
 
     def abandon(self, delivery: Delivery) -> None:
-        """End a delivery without evidence of success or failure; retry as `fail_silently` does."""
+        """Redeliver a message whose iterator ended without showing whether it was processed.
+
+        The first redelivery is local. Further ones are treated like the failure of a handler.
+        """
         self._retry(delivery, "its iterator ended without `break`; commit() would acknowledge it")
 
     def requeue(self, delivery: Delivery) -> None:
@@ -349,7 +356,7 @@ class DeliveryQueue:
         self._call_soon(self._something_ready.set)
 
     def apply_finished(self) -> None:
-        """Mark the acknowledged messages as finished in their windows. Call on the event loop."""
+        """Record the acknowledged messages in their `ProcessQueue`s. Call on the event loop."""
         finished = self._finished
         now_ms = self._wall_ms()
         while finished:

@@ -40,7 +40,7 @@ def check_handled(source: WorkSource[_D], delivery: _D, result: object) -> None:
     """Requeue the delivery and raise if `result` shows that the handler's body did not run.
 
     Raises:
-        LocalProtocolError: (definite) The result is, for example, an unawaited coroutine.
+        LocalProtocolError: The result is, for example, an unawaited coroutine.
     """
     try:
         check_ran(result, "the handler")
@@ -180,7 +180,7 @@ class HandlerRunner:
 
 
 def _is_failure(error: BaseException, task: asyncio.Task[object] | None) -> bool:
-    """Return whether an exception fails only the message, rather than ending the task."""
+    """Return whether a handler's exception fails only its message and lets the task go on."""
     if isinstance(error, asyncio.CancelledError):
         return task is not None and not task.cancelling()
     return isinstance(error, Exception)

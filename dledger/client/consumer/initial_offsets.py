@@ -58,11 +58,11 @@ class InitialOffsets:
         self._begun: set[MessageQueue] = set()  # queues known to have a committed offset
 
     def started(self) -> None:
-        """Record the start time of the member. Only the first call has an effect."""
+        """Record when this consumer started. Only the first call has an effect."""
         self._started = self._started or self._now()
 
     async def subscribed(self, offsets: Offsets, topic: str) -> None:
-        """Record that the member subscribes to another topic now."""
+        """Record the time at which this consumer subscribes to an additional topic."""
         self._subscribed[topic] = self._now()
         await self.record_end_offsets(offsets, [topic])
 
@@ -93,12 +93,23 @@ class InitialOffsets:
                 )
                 await offsets.flush()
         except TimeoutError:
-            logger.info("timed out recording the end offsets of some queues group=%s", self._group)
+            logger.info(
+                (
+                    "timed out committing the initial offsets of some queues; they are "
+                    "looked up later group=%s"
+                ),
+                self._group,
+            )
             return
         for queue, error in zip(queues, results, strict=True):
             if error is not None:
                 logger.info(
-                    "cannot record the end offset of a queue queue=%s error=%s", queue, error
+                    (
+                        "cannot commit the initial offset of a queue; it is looked up "
+                        "later queue=%s error=%s"
+                    ),
+                    queue,
+                    error,
                 )
 
     async def _record_end_offset(self, offsets: Offsets, queue: MessageQueue) -> None:

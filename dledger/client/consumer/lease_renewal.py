@@ -57,7 +57,7 @@ class Receiver(Protocol):
 
 
 class Disposition(Enum):
-    """The way in which a lease ends."""
+    """The action that ends a message's lease, such as acknowledging or requeueing it."""
 
     ACK = "acknowledged"
     REQUEUE = "requeued"
@@ -69,7 +69,7 @@ MessageKey: TypeAlias = tuple[str, str, int, str]
 
 
 class Lease:
-    """The lease on one message."""
+    """The lease on one received message, which hides it from other consumers."""
 
     __slots__ = ("disposition", "due_s", "ended", "key", "lock", "message", "receiver")
 
@@ -84,7 +84,7 @@ class Lease:
 
     @property
     def is_ending(self) -> bool:
-        """Whether a disposition has been chosen."""
+        """Whether the lease is being ended, for example by an acknowledgement."""
         return self.disposition is not None
 
 
@@ -144,8 +144,8 @@ class LeaseManager:
         """Acknowledge several messages in the background, with one call per receiver.
 
         An asyncio task per message would dominate the cost of short Celery tasks. For a large batch
-        the broker may linger to combine it with others, since a fast worker does not wait for the
-        result.
+        the broker may wait briefly to commit it with other acknowledgements, since a fast worker
+        does not wait for the result.
         """
         together: dict[Receiver, list[Lease]] = {}
         for lease in found:
@@ -227,7 +227,7 @@ class LeaseManager:
                 self._drop(lease)
 
     async def _send_disposition(self, lease: Lease, disposition: Disposition) -> None:
-        """Send a message's disposition to the broker, retrying after transient errors."""
+        """Tell the broker how a message's lease ends, retrying after transient errors."""
         loop = asyncio.get_running_loop()
         retry_deadline = loop.time() + _RETRY_TIMEOUT_S
         while True:

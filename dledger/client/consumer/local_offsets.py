@@ -58,7 +58,7 @@ class _File(msgspec.Struct):
     until_ms: int = 0
 
     def overlaps(self, other: _File) -> bool:
-        """Return whether the last owners of the two files ran at the same time."""
+        """Return whether the last writers of this offset file and `other` ran concurrently."""
         known = min(self.since_ms, other.since_ms) > 0
         return known and self.since_ms <= other.until_ms and other.since_ms <= self.until_ms
 
@@ -69,7 +69,7 @@ class LocalOffsets(Offsets):
     are_shared = False
 
     def __init__(self, session: ClientSession, directory: Path, name: str) -> None:
-        """Lock and read the first free file for `name`.
+        """Lock and read the first offset file for `name` that no other consumer has locked.
 
         Args:
             session: Provides the broker connections and the clock.
@@ -122,7 +122,7 @@ class LocalOffsets(Offsets):
             self._dirty = True
 
     async def flush(self) -> None:
-        """Write the file if an offset has changed or `until_ms` is due for an update.
+        """Write the offset file if an offset has changed or its timestamp needs refreshing.
 
         Raises:
             ConfigError: The file cannot be written.
@@ -188,10 +188,10 @@ def _lock(path: Path) -> IO[bytes] | None:
 
 
 def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
-    """Return the offsets at which the new owner of a file resumes.
+    """Return the offsets at which a consumer resumes after locking the file at `path`.
 
-    These are the minimum over the file and all unowned files whose owners ran at the same time.
-    Those other files are rewritten with the same offsets.
+    Each is the minimum over that file and all unlocked files that were in use at the same time as
+    it. Those other files are rewritten with the same offsets.
     """
     mine = _read(path)
     offsets = _offsets(mine)

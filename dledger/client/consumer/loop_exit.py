@@ -19,7 +19,9 @@ from types import CodeType, FrameType
 from typing import Final
 
 LoopSite = tuple[tuple[CodeType, int], ...]
-"""The instruction that advances an iterator, then those that advance the generators around it."""
+"""The location of a loop: the instruction that advances the iterator, then those that advance
+the generators around it.
+"""
 
 # Add a version only after the tests of this module pass on it.
 IS_SUPPORTED: Final = sys.implementation.name == "cpython" and sys.version_info < (3, 16)
@@ -53,7 +55,7 @@ _EXITS: Final[dict[_Role | None, LoopExit]] = {
 
 
 def loop_site(caller: FrameType) -> LoopSite:
-    """Return the loop that `caller` is advancing, or an empty tuple outside a `for` statement."""
+    """Return the location of the `for` loop that the frame `caller` is running, or `()`."""
     if IS_SUPPORTED and any(_role(frame) is _Role.ADVANCE for frame in _readers(caller)):
         return tuple((frame.f_code, frame.f_lasti) for frame in _readers(caller))
     return ()

@@ -32,7 +32,7 @@ class ManualAckQueue(DeliveryQueue):
         return len(self._awaiting_ack)
 
     def forget_open(self) -> None:
-        """Ignore further acknowledgements, which could no longer be committed."""
+        """Ignore later calls of `ack` and `nack`, since their offsets cannot be committed."""
         self._open.clear()
         self._awaiting_ack.clear()
 
@@ -57,7 +57,7 @@ class ManualAckQueue(DeliveryQueue):
         return delivery
 
     def acknowledge(self, message: ReceivedMessage) -> bool:
-        """Acknowledge all open deliveries of a message; return whether there were any."""
+        """Acknowledge each unacknowledged delivery of a message; return whether there was any."""
         found = [self._forget(_key(message, is_direct)) for is_direct in (False, True)]
         for delivery in found:
             if delivery is not None:
@@ -72,7 +72,7 @@ class ManualAckQueue(DeliveryQueue):
         reason: str,
         dead_letter: bool,
     ) -> bool:
-        """Reject an open delivery of a message; return whether there was one."""
+        """Reject an unacknowledged delivery of a message; return whether there was one."""
         scratch = ReceivedMessage(message.topic, b"")
         scratch.nack(delay, reason=reason, dead_letter=dead_letter)  # validates the delay
         delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
@@ -85,7 +85,7 @@ class ManualAckQueue(DeliveryQueue):
     # --- implicit outcomes --------------------------------------------------------------------
 
     def finish(self, delivery: Delivery) -> None:
-        """Leave the message open for `ack`, or reject it if its `nack` was called."""
+        """Keep the message unacknowledged until `ack`, or reject it if its `nack` was called."""
         key = _key(delivery.message, delivery.ended is not None)
         if delivery.message.rejection is not None:
             self._forget_this(delivery)
@@ -101,12 +101,12 @@ class ManualAckQueue(DeliveryQueue):
         super().fail(delivery, error)
 
     def fail_silently(self, delivery: Delivery) -> None:
-        """Fail a delivery whose loop was ended by an unknown exception."""
+        """Fail a delivery whose `for` loop ended with an exception that the client cannot see."""
         self._forget_this(delivery)
         super().fail_silently(delivery)
 
     def abandon(self, delivery: Delivery) -> None:
-        """Leave the message open: the application will call `ack` or `nack`."""
+        """Keep the message unacknowledged: the application will call `ack` or `nack`."""
         self.finish(delivery)
 
     def requeue(self, delivery: Delivery) -> None:

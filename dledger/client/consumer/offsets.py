@@ -69,10 +69,9 @@ class Offsets:
             group: The consumer group.
             queue: The queue to commit.
             offset: The offset of the next message to consume.
-            timeout_s: The limit for each request, including retries. Defaults to the session's.
+            timeout_s: The timeout of each request, including retries. Defaults to the session's.
             only: `ONLY_FIRST` commits only if the group has no offset, `ONLY_HIGHER` only if the
-                offset
-                increases. Older brokers and Apache RocketMQ ignore the condition.
+                offset increases. Older brokers and Apache RocketMQ ignore the condition.
 
         Durability:
             On return, a majority of replicas has the offset. After an error, the outcome is
@@ -91,7 +90,7 @@ class Offsets:
             await request(ext)
 
     async def flush(self) -> None:
-        """Persist the committed offsets. Brokers already have, so this does nothing."""
+        """Do nothing: the brokers persist each offset when it is committed."""
 
     def close(self) -> None:
         """Release the store's resources. The broker-side store has none."""
@@ -109,7 +108,7 @@ class Offsets:
         return (await self.end(queue))[0]
 
     async def end(self, queue: MessageQueue) -> tuple[int, int | None]:
-        """Return the end offset and, if the leader reports it, its wall clock in milliseconds."""
+        """Return a queue's end offset and the leader's wall-clock time in ms, if it reports one."""
         header = GetMaxOffsetHeader(topic=queue.topic, queue_id=queue.queue_id)
         response = await self._session.call_leader(
             queue.broker_name, RequestCode.GET_MAX_OFFSET, header
@@ -129,7 +128,7 @@ class Offsets:
         return response.header(OffsetResponse).offset
 
     async def first(self, queue: MessageQueue, start: ConsumeFrom, timestamp_ms: int) -> int:
-        """Return the offset that `start` currently denotes in a queue."""
+        """Return the offset in a queue that the policy `start`, such as `LATEST`, selects now."""
         match start:
             case ConsumeFrom.EARLIEST:
                 return await self.minimum(queue)

@@ -32,11 +32,11 @@ _UNLOCK_S = 3.0
 
 
 class WindowedDelivery(Protocol):
-    """The part of a `Delivery` that ordering needs."""
+    """A protocol for a message delivery that knows the queue from which it was pulled."""
 
     @property
     def window(self) -> ProcessQueue:
-        """The window of the message's queue."""
+        """The `ProcessQueue` that tracks the pulled messages of this message's queue."""
         ...
 
 
@@ -44,7 +44,7 @@ D = TypeVar("D", bound=WindowedDelivery)
 
 
 class QueueLocks:
-    """The queue locks of one member. Only `is_held` is thread-safe.
+    """The broker-side queue locks of one ordered consumer. Only `is_held` is thread-safe.
 
     An unlock request without a response can arrive at any later time and release a queue that the
     member has locked again. The member therefore locks such a queue under a new owner name, which
@@ -87,8 +87,7 @@ class QueueLocks:
 
         Returns:
             The queues whose locks were granted. Queues of unreachable brokers are left out, but
-            their
-            existing locks stay valid until they expire.
+            their existing locks stay valid until they expire.
         """
         granted = await asyncio.gather(
             *(start_task(self._lock(name, wanted)) for name, wanted in _by_broker(queues).items())
@@ -165,10 +164,10 @@ class QueueLocks:
 
 
 class OrderedBuffer(dict[ProcessQueue, deque[D]]):
-    """The messages that wait for their predecessors, by window. Thread-safe.
+    """The messages that wait until earlier messages of their queue are processed. Thread-safe.
 
-    Invariant: at most one delivery (or batch) per window is outside this buffer, whether it is
-    ready, unacknowledged or waiting for redelivery.
+    Invariant: at most one delivery (or batch) per `ProcessQueue` is outside this buffer, whether it
+    is ready, unacknowledged or waiting for redelivery.
     """
 
     def __init__(self, is_held: Callable[[MessageQueue], bool]) -> None:
@@ -179,14 +178,18 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
         self._unacked: dict[MessageQueue, D] = {}
 
     def offer(self, window: ProcessQueue, deliveries: list[D]) -> D | None:
-        """Buffer deliveries and return the one that is ready now, if any."""
+        """Buffer a queue's deliveries; return the first if no earlier message blocks it."""
         with self._lock:
             waiting = self.setdefault(window, deque())
             waiting.extend(deliveries)
             return self._next(window)
 
     def take(self, delivery: D) -> bool:
-        """Mark a delivery as unacked, or drop its window and return `False` if the lock expired."""
+        """Mark a delivery as being processed, and return whether it may proceed.
+
+        If the lock on its queue has expired, drop the queue's prefetched messages and return
+        `False`.
+        """
         with self._lock:
             window = delivery.window
             if window.dropped or not self._is_held(window.queue):
@@ -196,7 +199,7 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
             return True
 
     def finish(self, delivery: D) -> D | None:
-        """Record that a delivery is processed and return its successor, if any."""
+        """Record that a delivery is processed; return the next one of its queue, if any."""
         with self._lock:
             self._clear_unacked(delivery)
             window = delivery.window
@@ -204,12 +207,12 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
             return self._next(window)
 
     def fail(self, delivery: D) -> None:
-        """Record that a delivery failed. Its successors keep waiting for it."""
+        """Record that a delivery failed. Later messages of its queue keep waiting for it."""
         with self._lock:
             self._clear_unacked(delivery)
 
     def take_following(self, delivery: D, count_max: int) -> list[D]:
-        """Remove and return up to `count_max` successors of `delivery`."""
+        """Remove and return up to `count_max` messages that follow `delivery` in its queue."""
         with self._lock:
             waiting = self.get(delivery.window)
             if not waiting or delivery.window.dropped:
@@ -224,19 +227,19 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
                 waiting.extendleft(reversed(deliveries))
 
     def pass_on(self, delivery: D, following: D) -> None:
-        """Record that `delivery` is processed and `following` is now the unacked one."""
+        """Record that `delivery` is done and `following`, of the same batch, is being processed."""
         with self._lock:
             if self._unacked.get(delivery.window.queue) is delivery:
                 self._unacked[delivery.window.queue] = following
 
     def forget(self, window: ProcessQueue) -> None:
-        """Discard the buffered messages of a window. Its unacked message is still tracked."""
+        """Discard a queue's buffered messages. A message being processed is still tracked."""
         with self._lock:
             self.pop(window, None)
             self._outside.discard(window)
 
     def has_unacked(self, queue: MessageQueue) -> bool:
-        """Return whether a message of `queue` is being processed, from any window."""
+        """Return whether a message of `queue` is being processed, even after a rebalance."""
         return queue in self._unacked
 
     def _clear_unacked(self, delivery: D) -> None:
@@ -253,7 +256,7 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
 
 
 class LockRenewer:
-    """A task that renews the queue locks and reports windows whose lock was lost."""
+    """A task that renews an ordered consumer's queue locks and reports those that are lost."""
 
     def __init__(
         self,
@@ -277,7 +280,13 @@ class LockRenewer:
             granted = await self._locks.lock([window.queue for window in held])
             for window in self._windows():
                 if window.dropped or not self._locks.is_held(window.queue):
-                    logger.warning("lock lost queue=%s", window.queue)
+                    logger.warning(
+                        (
+                            "queue lock lost; consumption stops until the queue is locked "
+                            "again queue=%s"
+                        ),
+                        window.queue,
+                    )
                     self._lost(window)
             missing = any(window.queue not in granted for window in held)
             pause_s = self._renew_s / 20 if missing else self._renew_s

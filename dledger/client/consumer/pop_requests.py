@@ -51,7 +51,7 @@ _NOTHING = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class PopSource:
-    """A topic in one broker group."""
+    """A topic in one broker group, from which a simple consumer receives messages."""
 
     topic: str
     broker_name: str
@@ -76,7 +76,7 @@ class Popper:
         wait_s: float,
         timeout_s: float,
     ) -> list[ReceivedMessage]:
-        """Pop messages. Each carries its receipt handle in the property POP_CK.
+        """Receive and lease ("pop") messages. Each has its receipt handle in property POP_CK.
 
         Args:
             source: The topic and broker group.
@@ -85,7 +85,7 @@ class Popper:
             invisible_ms: The lease duration.
             from_newest: Start at the end of a queue in which the group has no offset.
             wait_s: The long-poll timeout; 0 returns immediately.
-            timeout_s: The limit for finding the leader.
+            timeout_s: The timeout for finding the leader.
 
         Raises:
             BrokerResponseError: The broker rejected the request.
@@ -201,7 +201,8 @@ class Popper:
             start = starts.get((mark, message.queue_id))
             if start is None:
                 raise RemoteProtocolError(
-                    f"queue {message.queue_id} is not in startOffsetInfo {header.start_offsets!r}"
+                    f"invalid pop response: queue {message.queue_id} is not in "
+                    f"startOffsetInfo {header.start_offsets!r}"
                 )
             message.properties[Property.POP_CHECKPOINT] = ReceiptHandle(
                 start,

@@ -1,4 +1,4 @@
-"""The window of one queue's messages that are pulled but not yet committed. No I/O."""
+"""Tracking of one queue's messages that are pulled but not yet committed. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dledger.model import MessageQueue
 
 
 class Stored(Protocol):
-    """The fields of a message that the window needs."""
+    """The fields of a stored message that `ProcessQueue` needs."""
 
     queue_offset: int
     size_bytes: int
@@ -84,9 +84,8 @@ class ProcessQueue:
 
         Args:
             messages: The messages in queue order. Those below the current `next_offset` are
-                ignored,
-                since the broker may return a whole batch that was partly pulled before.
-            next_offset: The start of the next pull. The window never moves backwards.
+                ignored, since the broker may return a whole batch that was partly pulled before.
+            next_offset: The start of the next pull. A value below the current one is ignored.
 
         Returns:
             The new messages, which the caller must deliver.

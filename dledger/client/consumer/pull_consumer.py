@@ -139,7 +139,7 @@ class AsyncPullConsumer(AsyncLifetime):
         """Return the readable queues of a topic, sorted.
 
         Raises:
-            RouteNotFoundError: (definite) No nameserver knows the topic.
+            RouteNotFoundError: No nameserver knows the topic. Nothing took effect.
         """
         return list((await self._session.route(topic)).subscribe_queues)
 
@@ -183,9 +183,8 @@ class AsyncPullConsumer(AsyncLifetime):
             The new position.
 
         Raises:
-            InvalidParameterError: (definite) The datetime has no time zone, or the time is before
-                the
-                epoch.
+            InvalidParameterError: The datetime has no time zone, or the time is before the epoch.
+                Nothing took effect.
         """
         offset = await self._offsets.at_time(queue, epoch_ms(time))
         self.seek(queue, offset)
@@ -296,9 +295,8 @@ class AsyncPullConsumer(AsyncLifetime):
             during the call.
 
         Raises:
-            OffsetOutOfRangeError: (definite) The position is outside the queue. The error carries
-                the
-                queue's bounds; call `seek` to continue.
+            OffsetOutOfRangeError: The position is outside the queue. The error carries the queue's
+                bounds; call `seek` to continue. Nothing took effect.
             BrokerResponseError: The broker rejected the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No replica responded in
                 time.
@@ -320,7 +318,10 @@ class AsyncPullConsumer(AsyncLifetime):
     def _apply_hooks(
         self, queue: MessageQueue, messages: list[ReceivedMessage]
     ) -> list[ReceivedMessage]:
-        """Return the messages before the first that fails in a hook, and seek to that message."""
+        """Run the hooks and return the messages before the first one for which a hook raises.
+
+        The queue's position moves back to that message.
+        """
         results = run_receive_hooks(self._hooks, messages, self.group, self._session.client_id)
         try:
             for count, (message, error) in enumerate(results):
@@ -432,7 +433,7 @@ class AsyncPullConsumer(AsyncLifetime):
         return known
 
     async def _join(self, topic: str) -> None:
-        """Announce the group in a heartbeat, so that the brokers create it before a commit."""
+        """Name the consumer group in a heartbeat, so that brokers create it before a commit."""
         member = self._member
         if member is not None and topic in member.topics:
             return

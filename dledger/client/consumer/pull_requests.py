@@ -66,17 +66,15 @@ class Puller:
             count_max, bytes_max: Limits of the response. The first message may exceed `bytes_max`.
             suspend_s: The long-poll timeout; 0 returns immediately.
             has_unfinished: Whether earlier messages are still unprocessed. If so, the broker
-                reports a
-                reset even to `offset` itself, because the reset invalidates those messages.
+                reports an offset reset even if its target equals `offset`, because the reset
+                invalidates those messages.
             committed: Returns this member's last committed offset, if it is certain. The pull
-                repeats
-                it, in case a delayed commit of the previous owner has overwritten it.
+                repeats it, in case a delayed commit of the previous owner has overwritten it.
 
         Raises:
             BrokerResponseError: The topic or queue does not exist, or permission is denied.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: There was no response. A
-                retry
-                goes to another replica.
+                retry goes to another replica.
         """
         header = PullMessageHeader(
             consumer_group=self._group,
@@ -124,7 +122,7 @@ class Puller:
         offset: int,
         subscription: Subscription,
     ) -> PullResult:
-        """Decode a response and remember the replica that it suggests."""
+        """Decode a pull response, and remember which replica it suggests for the next pull."""
         status = _STATUS.get(response.code)
         if status is None:
             raise response_error(response, address)

@@ -38,7 +38,7 @@ AsyncBatchHandler = Callable[[list[ReceivedMessage]], Awaitable[object] | None]
 
 
 class AsyncPushConsumer(AsyncLifetime):
-    """A consumer that is assigned a share of its group's queues and prefetches their messages.
+    """A consumer that prefetches messages from its share of the consumer group's queues.
 
     Use it as `async with AsyncPushConsumer(...) as consumer`, or call `start` and `close`. The
     queues are rebalanced when members join or leave. There are three ways to receive messages:
@@ -79,27 +79,23 @@ class AsyncPushConsumer(AsyncLifetime):
             group: The consumer group. Its members share the messages and the committed offsets.
             subscriptions: A filter for each topic: `*`, tags joined by `||`, or a condition on
                 properties such as `Sql("a > 5")`. All members that subscribe to a topic must use
-                the
-                same filter. A topic's queues are divided among the members that subscribe to it.
+                the same filter. A topic's queues are divided among the members that subscribe to
+                it.
             nameserver: A `host:port` address, several joined by `;`, or a sequence of addresses.
                 Defaults to the environment variable `DLEDGER_NAMESERVER`.
             tls: `True`, or a `TlsConfig` that names a CA. Defaults to the environment variables
                 `DLEDGER_TLS`, `DLEDGER_TLS_CA` and so on, and to plain text if they are unset.
             access_key, secret_key: The user name and secret, if the cluster requires them. Default
-                to
-                `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or to the file that
+                to `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or to the file that
                 `DLEDGER_CREDENTIALS` names.
             consume_from: The initial offset in a queue for which the group has no committed offset.
             message_model: With `CLUSTERING`, each message goes to one member. With `BROADCASTING`,
                 every member receives every message and keeps its offsets in a local file.
             ordered: Process one message of each queue at a time, across all members. A failed
-                message
-                blocks its queue until it succeeds or is dead-lettered. All members must use the
-                same
-                value. Not available with `BROADCASTING`.
+                message blocks its queue until it succeeds or is dead-lettered. All members must use
+                the same value. Not available with `BROADCASTING`.
             manual_ack: Require a call to `ack` or `nack` for each message, from any thread and in
-                any
-                order. After `close`, an unacknowledged message is redelivered, as are all later
+                any order. After `close`, an unacknowledged message is redelivered, as are all later
                 messages of its queue. At most `config.queue_messages_max` messages per queue can be
                 unacknowledged.
             hooks: Run around each handler call, and for each message that an iterator or `poll`
@@ -154,7 +150,7 @@ class AsyncPushConsumer(AsyncLifetime):
     # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Join the group and start prefetching. The brokers need not be running yet.
+        """Join the consumer group and start prefetching. The brokers need not be running yet.
 
         If this fails, the consumer is closed. A permission that is revoked later raises no error:
         the consumer logs it and resumes when the permission is restored.
@@ -191,7 +187,7 @@ class AsyncPushConsumer(AsyncLifetime):
         self._deliveries.stop()
 
     async def close(self) -> None:
-        """Stop delivery, wait for running handlers, commit the offsets and leave the group.
+        """Stop delivery, wait for running handlers, commit offsets and leave the consumer group.
 
         Handlers have `config.drain_timeout_s` to finish. Messages that are still unacknowledged
         then are redelivered, including the current message of an iterator.
@@ -245,7 +241,11 @@ class AsyncPushConsumer(AsyncLifetime):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Close; without an exception, first acknowledge a message left by `break` or `poll`."""
+        """Close the consumer.
+
+        If the block raised no exception, first acknowledge the last message from `poll` or from a
+        loop that ended with `break`.
+        """
         if kind is None:
             self._acks.on_consumer_exit()
         await super().__aexit__(kind, error, trace)
@@ -303,7 +303,7 @@ class AsyncPushConsumer(AsyncLifetime):
             message is redelivered.
 
         Raises:
-            LocalProtocolError: (definite) The consumer was created without `manual_ack`.
+            LocalProtocolError: The consumer was created without `manual_ack`. Nothing took effect.
         """
         return self._acknowledged().acknowledge(message)
 
@@ -322,8 +322,7 @@ class AsyncPushConsumer(AsyncLifetime):
         Args:
             message: The message that could not be processed.
             delay: The time until redelivery, in seconds or as a `timedelta`. By default it grows
-                with
-                each failure.
+                with each failure.
             reason: A description of the failure.
             dead_letter: Move the message to the dead-letter queue instead of redelivering it.
 
@@ -331,7 +330,7 @@ class AsyncPushConsumer(AsyncLifetime):
             Whether this call rejected the message; see `ack`.
 
         Raises:
-            LocalProtocolError: (definite) The consumer was created without `manual_ack`.
+            LocalProtocolError: The consumer was created without `manual_ack`. Nothing took effect.
         """
         deliveries = self._acknowledged()
         return deliveries.reject(message, delay, reason=reason, dead_letter=dead_letter)
@@ -385,15 +384,13 @@ class AsyncPushConsumer(AsyncLifetime):
 
         Args:
             handler: A function or coroutine function that takes a message. A plain function blocks
-                the
-                event loop, so it must be fast.
+                the event loop, so it must be fast.
             concurrency: The number of concurrent handler calls. Above 1, queue order is kept only
-                if
-                the consumer is `ordered`.
+                if the consumer is `ordered`.
 
         Raises:
-            LocalProtocolError: (definite) Calling the handler does not run its body, as with a
-                generator function. The message is not acknowledged.
+            LocalProtocolError: Calling the handler does not run its body, as with a generator
+                function. The message is not acknowledged.
             ConfigError: `concurrency` is less than 1.
             ClientClosedError: The consumer is closed or was not started.
         """

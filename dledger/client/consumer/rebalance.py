@@ -192,7 +192,7 @@ class Rebalancer:
     async def _move(
         self, revoked: list[MessageQueue], added: list[MessageQueue], *, has_others: bool
     ) -> bool:
-        """Revoke and add queues of one topic in one broker group.
+        """Give up the `revoked` queues and start the `added` ones, all in one broker group.
 
         If the consumer group has other members, pause first so that the previous owner of an added
         queue can commit.
@@ -206,7 +206,11 @@ class Rebalancer:
         )
         for queue, error in zip(takeable, results, strict=True):
             if error is not None:
-                logger.info("cannot start an assigned queue yet queue=%s error=%s", queue, error)
+                logger.info(
+                    ("cannot start pulling from an assigned queue; will retry queue=%s error=%s"),
+                    queue,
+                    error,
+                )
                 self.last_error = error
         return len(takeable) == len(added) and not any(results)
 
@@ -215,7 +219,7 @@ class Rebalancer:
         log_failure(task)
 
     def _only_leaderless_missing(self, topic: str) -> bool:
-        """Return whether some queues are being pulled and all missing ones have no leader."""
+        """Return whether a topic is partly assigned, lacking only queues that have no leader."""
         wanted = self._wanted.get(topic, ())
         lacking = [queue for queue in wanted if queue not in self._assigned.windows]
         return len(lacking) < len(wanted) and not any(
@@ -243,7 +247,7 @@ class Rebalancer:
             except BrokerResponseError as error:
                 self._session.denials.record(error)
                 logger.debug(
-                    "cannot list the group's members group=%s error=%s", self._group, error
+                    "cannot list the consumer group's members group=%s error=%s", self._group, error
                 )
                 return []
             except DLedgerError:

@@ -50,11 +50,11 @@ class LocalRedelivery:
 
 
 class BrokerRedelivery:
-    """The sender of failed messages back to their broker.
+    """The sender that returns failed messages to their broker for later redelivery.
 
     Args:
         reconsume_max: The maximum number of redeliveries; `None` uses the group's setting.
-        timeout_s: The limit for sending one message back.
+        timeout_s: The timeout for sending one message back.
         ordered: Send back only messages that are to be dead-lettered.
     """
 
@@ -83,7 +83,7 @@ class BrokerRedelivery:
         taken: Callable[[], None],
         kept: Callable[[], None],
     ) -> None:
-        """Send a message back in the background. Call on the event loop.
+        """Return a failed message to its broker in the background. Call on the event loop.
 
         Afterwards, call `taken` if the broker has accepted the message, and `kept` otherwise.
         """
@@ -118,7 +118,9 @@ class BrokerRedelivery:
                 )
             except DLedgerError as error:
                 logger.info(
-                    "cannot read the group's retry limit group=%s error=%s", self._group, error
+                    "cannot read the consumer group's retry limit group=%s error=%s",
+                    self._group,
+                    error,
                 )
                 return False
             limit = GroupConfig(name=self._group).retry_max if config is None else config.retry_max
@@ -127,7 +129,7 @@ class BrokerRedelivery:
     async def send_back(
         self, message: ReceivedMessage, broker_name: str, rejection: Rejection
     ) -> bool:
-        """Send a message back; return whether the broker confirmed it.
+        """Return a failed message to its broker; return whether the broker confirmed it.
 
         After `True`, a majority of replicas has the retry or dead letter. After `False`, the broker
         may still have accepted it, so the message can be delivered twice.
@@ -154,7 +156,10 @@ class BrokerRedelivery:
             if isinstance(error, BrokerResponseError) and _IS_GONE in error.remark:
                 return await self._send_copy(message, broker_name, rejection)
             logger.warning(
-                "cannot send a failed message back id=%s broker=%s error=%s",
+                (
+                    "cannot return a failed message to the broker for redelivery id=%s "
+                    "broker=%s error=%s"
+                ),
                 message.message_id,
                 broker_name,
                 error,
@@ -193,7 +198,9 @@ class BrokerRedelivery:
             )
         except DLedgerError as error:
             logger.warning(
-                "cannot send a copy to the retry topic id=%s error=%s", message.message_id, error
+                "cannot send a copy of a failed message to the retry topic id=%s error=%s",
+                message.message_id,
+                error,
             )
             return False
         return True

@@ -54,7 +54,7 @@ _RETRY_TOPIC_CHECK_S = 2.0
 
 
 class AsyncSimpleConsumer(AsyncLifetime):
-    """A consumer that shares all queues with its group and acknowledges each message itself.
+    """A consumer that leases individual messages from any queue and acknowledges each one.
 
     There is no rebalancing and there are no offsets to commit. Use it as `async with
     AsyncSimpleConsumer(...) as consumer`, or call `start` and `close`.
@@ -92,8 +92,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             subscriptions: A filter for each topic: `*`, tags joined by `||`, or an `Sql` object.
             nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
             consume_from: The initial offset in a queue that the group has never consumed:
-                `EARLIEST`
-                or `LATEST`.
+                `EARLIEST` or `LATEST`.
             hooks: Run on the messages that `receive` returns; see `dledger.client.hooks`. A message
                 for which a hook raises is logged, left out, and redelivered after `invisible_s`.
             config: Timeouts and limits.
@@ -137,7 +136,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
     # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Join the group. The brokers need not be running yet.
+        """Join the consumer group. The brokers need not be running yet.
 
         If this fails, the consumer is closed.
 
@@ -218,12 +217,11 @@ class AsyncSimpleConsumer(AsyncLifetime):
             deliveries. The list is empty on timeout, or if the consumer is closed during the call.
 
         Raises:
-            InvalidParameterError: (definite) An argument is out of range.
-            RouteNotFoundError: (definite) None of the subscribed topics exists.
+            InvalidParameterError: An argument is out of range. Nothing took effect.
+            RouteNotFoundError: None of the subscribed topics exists. Nothing took effect.
             BrokerResponseError: A broker rejected the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No broker group responded
-                in
-                time. Any messages that were leased are redelivered when their leases expire.
+                in time. Any messages that were leased are redelivered when their leases expire.
         """
         if not 1 <= max_messages <= self.config.receive_max:
             raise InvalidParameterError(
@@ -245,11 +243,10 @@ class AsyncSimpleConsumer(AsyncLifetime):
 
         Returns:
             `True` if messages were available, although another member may receive them first.
-            `False`
-            on timeout, or if a broker did not respond.
+            `False` on timeout, or if a broker did not respond.
 
         Raises:
-            RouteNotFoundError: (definite) None of the subscribed topics exists.
+            RouteNotFoundError: None of the subscribed topics exists. Nothing took effect.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responds.
         """
         _check(1.0, wait_s)
@@ -293,13 +290,14 @@ class AsyncSimpleConsumer(AsyncLifetime):
         """Acknowledge a message, so that it is not redelivered. Repeating the call is harmless.
 
         Raises:
-            ReceiptHandleError: (definite) The receipt handle is stale: the message has been
-                redelivered, or its lease was changed through another copy of the message.
-            InvalidParameterError: (definite) The message was not received by a simple consumer.
+            ReceiptHandleError: The receipt handle is stale: the message has been redelivered, or
+                its lease was changed through another copy of the message. Nothing took effect if
+                the error is `definite`.
+            InvalidParameterError: The message was not received by a simple consumer. Nothing took
+                effect.
             BrokerResponseError: The broker rejected the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: The acknowledgement failed
-                or
-                has an unknown outcome. It is safe to retry.
+                or has an unknown outcome. It is safe to retry.
 
         Durability:
             On return, a majority of replicas has the acknowledgement.
@@ -315,24 +313,22 @@ class AsyncSimpleConsumer(AsyncLifetime):
             messages: Messages returned by `receive`.
             patience_s: How long the broker may delay the acknowledgements, at most 0.2 seconds.
                 Acknowledgements that arrive in that time share one log entry, which reduces the
-                load
-                on the replicas.
+                load on the replicas.
 
         Returns:
             For each message, `None` if it was acknowledged, or the error that `ack` would raise.
 
         Raises:
-            InvalidParameterError: (definite) A message was not received by a simple consumer.
-                Nothing
-                is acknowledged.
+            InvalidParameterError: A message was not received by a simple consumer. Nothing is
+                acknowledged.
         """
         return await self._popper.ack_all(messages, patience_s)
 
     async def change_invisible_duration(self, message: ReceivedMessage, seconds: float) -> None:
         """Make a message's lease expire `seconds` from now; 0 releases it immediately.
 
-        The limit is 3 days. The message object gets a new receipt handle, so earlier copies of the
-        object become stale.
+        `seconds` may be at most 3 days. The message object gets a new receipt handle, so earlier
+        copies of the object become stale.
 
         The errors are those of `ack`. After an error with an unknown outcome, the handle may be
         stale.
@@ -352,8 +348,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
 
         Raises:
             ConnectionLostError: Storing the dead letter failed or has an unknown outcome. The
-                message
-                is redelivered.
+                message is redelivered.
             DLedgerError: The dead letter was stored, but the acknowledgement failed; see `ack`. The
                 message may also be redelivered.
         """
@@ -366,7 +361,10 @@ class AsyncSimpleConsumer(AsyncLifetime):
         )
         rejection = Rejection(dead_letter=True, reason=reason)
         if not await redelivery.send_back(message, broker_name, rejection):
-            raise ConnectionLostError(f"{broker_name} did not confirm the dead letter")
+            raise ConnectionLostError(
+                f"broker group {broker_name} did not confirm the dead letter; the message "
+                "will be redelivered"
+            )
         await self._popper.ack(message)
 
     # --- internals ------------------------------------------------------------------------------
@@ -374,9 +372,9 @@ class AsyncSimpleConsumer(AsyncLifetime):
     async def _pop_once(
         self, count: int, invisible_s: float, hint: PopSource | None, retry_deadline: float
     ) -> tuple[list[ReceivedMessage], DLedgerError | None]:
-        """Pop from each source in turn until one returns messages.
+        """Pop from each subscribed topic and broker group in turn until one returns messages.
 
-        Without messages, return an error if a source denied permission or if no source responded.
+        If there are no messages, return an error if a broker denied permission or none responded.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -408,7 +406,9 @@ class AsyncSimpleConsumer(AsyncLifetime):
                     timeout_s=limit_s,
                 )
             except DLedgerError as error:
-                logger.debug("pop failed source=%s error=%s", source, error)
+                logger.debug(
+                    "cannot receive messages from a broker group source=%s error=%s", source, error
+                )
                 self._session.denials.record(error)
                 last = error
                 if isinstance(error, PermissionDeniedError):
@@ -448,7 +448,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             )
 
     async def _wait(self, left_s: float) -> PopSource | None:
-        """Long-poll all sources and return one that has messages, or `None`."""
+        """Long-poll every topic and broker group; return a pair that has messages, or `None`."""
         wait_s = min(left_s, self.config.poll_s)
         for source in await self._sources():
             subscription = self._subscription(source)
@@ -478,7 +478,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         return hint
 
     async def _sources(self) -> list[PopSource]:
-        """Return the sources to pop from, rotated round robin."""
+        """Return the pairs of topic and broker group to pop from, rotated round robin."""
         sources: list[PopSource] = []
         missing: RouteNotFoundError | None = None
         for topic in self._subscriptions:
@@ -506,7 +506,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         return [queue for queue in queues if queue.broker_name == source.broker_name]
 
     async def _retry_sources(self) -> list[PopSource]:
-        """Return the sources of the retry topic, which may not exist."""
+        """Return a `PopSource` for each broker group that has the retry topic, if it exists."""
         topic = self._retry.topic
         now = asyncio.get_running_loop().time()
         if self._session.routes.route(topic) is None:

@@ -51,7 +51,9 @@ async def prefetch_route(session: ClientSession, topic: str) -> None:
     except RouteNotFoundError:
         await session.register_with_all_groups()
     except DLedgerError as error:
-        logger.info("no route yet topic=%s error=%s", topic, error)
+        logger.info(
+            "cannot fetch the route of a subscribed topic yet topic=%s error=%s", topic, error
+        )
 
 
 async def check_subscription(
@@ -78,7 +80,7 @@ async def check_subscription(
 async def check_consistent_filters(
     session: ClientSession, group: str, subscriptions: Iterable[Subscription]
 ) -> None:
-    """Check that existing members use the same filters and that this client may consume.
+    """Check that the consumer group's members use the same filters and access is allowed.
 
     Call this after joining, so that one of two members that join at the same time gets the error.
     The check passes if the broker is unreachable or is Apache RocketMQ.

@@ -65,7 +65,7 @@ def needs_own_request(properties: dict[str, str]) -> bool:
 
 
 class Pending(msgspec.Struct):
-    """A message, or an explicit batch from `send_batch`, between `send` and its result.
+    """A message, or an explicit batch from `send_batch`, whose send has no result yet.
 
     Attributes:
         future: Resolves to one result, or to a list of results for an explicit batch.
@@ -77,7 +77,8 @@ class Pending(msgspec.Struct):
         alone: Whether the item needs a request of its own. Explicit batches can share a request,
             because a request is stored atomically and in order.
         pinned: Whether the item is bound to one queue, directly or by its shard key.
-        deadline: Time limit on the event loop's clock, set when the item is admitted.
+        deadline: Time limit on the event loop's clock, set when the item starts to count as in
+            flight.
         attempts, unknown, rejections: Counts of attempts, unknown outcomes and rejections.
     """
 
@@ -180,13 +181,17 @@ def check_properties(properties: bytes) -> bytes:
     """
     if len(properties) > PROPERTIES_BYTES_MAX:
         raise MessageRejectedError(
-            f"properties of {len(properties)} bytes exceed {PROPERTIES_BYTES_MAX}"
+            f"the message's properties of {len(properties)} bytes exceed the limit of "
+            f"{PROPERTIES_BYTES_MAX}"
         )
     return properties
 
 
 class QueueBuffer:
-    """Send buffer of one queue: its pinned messages in order, and at most one request in flight."""
+    """Send buffer of one queue, which has at most one request in flight.
+
+    It holds, in order, the messages that must go to this queue ("pinned" messages).
+    """
 
     __slots__ = ("busy", "queue", "stored_at", "waiting")
 
@@ -243,8 +248,8 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
 def extend_deadlines(batch: list[Pending], stored_at: float, now: float, timeout_s: float) -> None:
     """Extend the deadlines of unsent messages that waited while earlier messages were stored.
 
-    A message that cannot be batched may wait behind thousands of requests. Its timeout starts when
-    the last of these requests succeeded.
+    A message that cannot be batched may wait behind thousands of requests. Its timeout therefore
+    counts from the last of these requests that succeeded.
 
     Args:
         batch: The messages about to be sent.
@@ -280,7 +285,7 @@ def is_stream(batch: list[Pending], latency_s: float) -> bool:
     * The batch is large, so building the next batch can overlap with storing this batch.
 
     Args:
-        batch: A batch from the shared buffer.
+        batch: A batch of messages that may go to any queue.
         latency_s: The latency of the broker group's last response.
     """
     return (
@@ -314,12 +319,18 @@ def queue_of_key(queues: Sequence[MessageQueue], shard_key: str) -> MessageQueue
     """
     if not isinstance(shard_key, str):
         kind = type(shard_key).__name__
-        raise InvalidParameterError(f"a shard key is text, not {kind}, such as str(order_id)")
+        raise InvalidParameterError(
+            f"a shard key is text, not {kind}: pass a string such as str(order_id)"
+        )
     return queues[abs(java_hash(shard_key)) % len(queues)]
 
 
 class Priority(NamedTuple):
-    """Send target: the queue whose id is `level`, or else the broker group's last queue."""
+    """The destination of a message with a priority.
+
+    This is the queue whose id is `level`, or the broker group's last queue if there is no such
+    queue.
+    """
 
     level: int
 
@@ -391,8 +402,8 @@ _SPREAD_MIN = 32
 class TopicAccumulator:
     """The unsent messages of one topic.
 
-    Messages that any queue may take wait in `shared`. Pinned messages wait in their `QueueBuffer`,
-    or in `_unplaced` until the route contains their queue.
+    Messages that any queue may take wait in `shared`. Messages bound to one queue wait in their
+    `QueueBuffer`, or in `_unplaced` until the route contains their queue.
     """
 
     def __init__(self, name: str, start_index: int = 0) -> None:
@@ -442,7 +453,10 @@ class TopicAccumulator:
         return buffer
 
     def assign(self, pending: Pending, queue: Target, shard_key: str | None) -> None:
-        """Add a message to the shared buffer, to its queue's buffer or to the unplaced list."""
+        """Buffer a message for its queue or shard key, or for any queue if it has neither.
+
+        If the route does not contain its queue yet, the message waits for a route refresh.
+        """
         if queue is None and shard_key is None:
             self.shared.append(pending)
             self._batched += pending.count - 1
@@ -459,7 +473,10 @@ class TopicAccumulator:
         self._unplaced.append((pending, queue, shard_key))
 
     def assign_unplaced(self) -> list[tuple[Pending, DLedgerError]]:
-        """Place messages after a route refresh. Return those that still fail, with the errors."""
+        """Assign queues to the messages that waited for a route refresh.
+
+        Return the messages that still have no queue, each with its error.
+        """
         refused: list[tuple[Pending, DLedgerError]] = []
         while self._unplaced:
             pending, queue, shard_key = self._unplaced.popleft()
@@ -500,11 +517,11 @@ class TopicAccumulator:
 
     @property
     def waiting(self) -> int:
-        """Number of messages in the shared buffer, counting those in explicit batches."""
+        """Number of unsent messages that any queue may take, counting those in batches."""
         return len(self.shared) + self._batched
 
     def take_batch(self, *, count_max: int, bytes_max: int) -> list[Pending]:
-        """Remove and return the next batch from the shared buffer.
+        """Remove and return the next batch of the messages that any queue may take.
 
         Args:
             count_max: Maximum number of messages. Explicit batches cannot be split, so the limit is
@@ -521,7 +538,7 @@ class TopicAccumulator:
         return batch
 
     def return_batch(self, batch: list[Pending]) -> None:
-        """Return messages to the front of the shared buffer for a retry."""
+        """Put back, at the front, a batch that any queue may take, so that it is retried."""
         put_back(self.shared, batch)
         self._batched += total_messages(batch) - len(batch)
 
@@ -534,13 +551,13 @@ class TopicAccumulator:
         return taken
 
     def take_ready(self) -> list[QueueBuffer]:
-        """Remove and return the idle buffers with pinned messages, for the caller to send."""
+        """Remove and return the queue buffers that have messages and no request in flight."""
         ready = list(self._ready.values())
         self._ready.clear()
         return ready
 
     def put_back(self, buffer: QueueBuffer, batch: list[Pending]) -> None:
-        """Return messages to the front of a busy buffer, in order."""
+        """Return messages, in order, to the front of the queue buffer that was sending them."""
         buffer.waiting.extendleft(reversed(batch))
 
     def stored(self, buffer: QueueBuffer, now: float) -> None:
@@ -552,17 +569,17 @@ class TopicAccumulator:
         return buffer.stored_at if batch[0].pinned else self._stored_at
 
     def settled(self, buffer: QueueBuffer) -> None:
-        """Mark a busy buffer as idle."""
+        """Record that a queue buffer's request has completed, so that it can send again."""
         buffer.busy = False
         if buffer.waiting:
             self._ready[buffer.queue] = buffer
 
     def idle_buffers(self, count_max: int, *conditions: Callable[[str], bool]) -> list[QueueBuffer]:
-        """Return idle buffers of the preferred broker groups, in round-robin order.
+        """Return queue buffers without a request in flight, in round-robin order.
 
-        The scan stops early, because a topic may have ten thousand queues. Broker groups with a
-        buffer in `streams` are skipped, unless waiting is pointless: either more than one batch is
-        ready, or the next message cannot be batched.
+        The scan stops early, because a topic may have ten thousand queues. A broker group is
+        skipped while messages accumulate behind its last batch (see `is_stream`). It is not skipped
+        if more than one batch is ready or the next message cannot be batched.
 
         Args:
             count_max: Maximum number of buffers.
@@ -590,13 +607,13 @@ class TopicAccumulator:
         return list(islice(idle, count_max))
 
     def advance_past(self, buffer: QueueBuffer) -> None:
-        """Advance the round robin past a buffer that took a batch from the shared buffer."""
+        """Advance the round robin past a queue that has just been given a batch."""
         index = self._publish.index_of(buffer.queue)
         if index is not None:
             self._round_robin.taken(index)
 
     def has_other_broker_group(self, buffer: QueueBuffer) -> bool:
-        """Return whether the topic has writable queues in a broker group other than this one."""
+        """Return whether the topic has writable queues outside the broker group of `buffer`."""
         return any(name != buffer.queue.broker_name for name in self._publish.broker_names)
 
     def _pin(self, pending: Pending, queue: MessageQueue) -> None:

@@ -130,13 +130,13 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
 
 
 def priority_target(message: Message) -> Priority | None:
-    """Return the send target for a message's priority, or None if it has no priority."""
+    """Return the `Priority` that selects a message's queue, or None if it has no priority."""
     text = message.properties.get(Property.PRIORITY, "")
     return Priority(int(text)) if text.isascii() and text.isdigit() else None
 
 
 def reject_delay(message: Message) -> None:
-    """Reject a delay on a half message, for which brokers would ignore it.
+    """Reject a delay on a transactional message, since brokers would ignore the delay.
 
     Raises:
         MessageRejectedError: The message has a delay property.
@@ -183,13 +183,14 @@ class MessageEncoder:
         assign_keys(items, self._unique_keys.take)
 
     def _encode_any(self, message: Message, future: asyncio.Future[Any]) -> Pending:
-        """Encode a message without the fast path. See `encode`."""
+        """Encode any message, including those that the fast path of `encode` cannot handle."""
         body = message.body
         if type(body) is not bytes:
             body = self._as_bytes(body)
         if len(body) > self._config.message_bytes_max:
             raise MessageRejectedError(
-                f"body of {len(body)} bytes exceeds {self._config.message_bytes_max}"
+                f"message body of {len(body)} bytes exceeds the limit of "
+                f"{self._config.message_bytes_max}"
             )
         if not -_FLAG_MAX <= message.flag < _FLAG_MAX:
             raise MessageRejectedError(f"message flag {message.flag} does not fit 32 bits")

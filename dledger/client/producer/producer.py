@@ -220,7 +220,7 @@ class AsyncProducer(AsyncLifetime):
         """Start the producer. No broker or nameserver needs to be reachable yet.
 
         Raises:
-            ClientClosedError: (definite) The producer has been closed.
+            ClientClosedError: The producer has been closed. Nothing took effect.
         """
         if self._closing:
             raise ClientClosedError("a closed producer cannot be started again; make a new one")
@@ -268,7 +268,10 @@ class AsyncProducer(AsyncLifetime):
         """Warn at interpreter exit if the event loop was closed with messages in flight."""
         left = self._in_flight + len(self._overflow)
         if left and self._loop is not None and self._loop.is_closed():
-            text = "loop closed with messages in flight, which may be stored or not: %d group=%s"
+            text = (
+                "the event loop closed with messages in flight, which may or may not be "
+                "stored: %d group=%s"
+            )
             logger.warning(text, left, self.group)
 
     def forked(self) -> None:
@@ -313,11 +316,11 @@ class AsyncProducer(AsyncLifetime):
             errors below. Cancelling it does not cancel the send.
 
         Raises:
-            ClientClosedError: (definite) The producer is closed or was not started.
-            MessageRejectedError, InvalidParameterError: (definite) The message or an argument is
-                invalid, or the queue does not exist.
-            FlowControlError: (definite) `waiting_max` messages are already waiting.
-            RouteNotFoundError: (definite) No nameserver knows a broker for the topic.
+            ClientClosedError: The producer is closed or was not started. Nothing took effect.
+            MessageRejectedError, InvalidParameterError: The message or an argument is invalid, or
+                the queue does not exist. Nothing took effect.
+            FlowControlError: `waiting_max` messages are already waiting. Nothing took effect.
+            RouteNotFoundError: No nameserver knows a broker for the topic. Nothing took effect.
             BrokerResponseError: The broker rejected the message permanently; see `definite`.
             SendFailedError: All attempts failed. Unless the error is `definite`, the message may
                 have been stored.
@@ -356,7 +359,9 @@ class AsyncProducer(AsyncLifetime):
         queue: Target = None,
         shard_key: str | None = None,
     ) -> asyncio.Future[SendResult]:
-        """Send a half message. Used by `AsyncTransactionProducer`; errors are as for `send`.
+        """Send a transactional ("half") message, which is invisible until it is committed.
+
+        Used by `AsyncTransactionProducer`. The errors are those of `send`.
 
         Args:
             message: The message, without reserved properties.
@@ -385,17 +390,18 @@ class AsyncProducer(AsyncLifetime):
         queue: Target = None,
         shard_key: str | None = None,
     ) -> list[SendResult]:
-        """Send messages of one topic atomically to one queue, at consecutive offsets.
+        """Send messages of one topic to one queue, where they are stored all or none.
 
-        `send` already batches for throughput. Use this method if the messages must be stored
-        together or not at all. `queue` and `shard_key` are as for `send`.
+        The messages get consecutive offsets. This method is not needed for throughput, because
+        `send` batches automatically. `queue` or `shard_key` selects the queue; without them the
+        producer chooses one.
 
         Returns:
             One result per message, in order.
 
         Raises:
-            MessageRejectedError: (definite) The batch is empty or too large, mixes topics, or
-                contains a delayed or transactional message.
+            MessageRejectedError: The batch is empty or too large, mixes topics, or contains a
+                delayed or transactional message. Nothing took effect.
             DLedgerError: As for `send`.
         """
         loop = self._check_open()
@@ -423,8 +429,8 @@ class AsyncProducer(AsyncLifetime):
         The message may be lost without an error. The arguments are as for `send`.
 
         Raises:
-            ClientClosedError, MessageRejectedError, RouteNotFoundError, ConnectFailedError:
-                (definite) The message was not sent.
+            ClientClosedError, MessageRejectedError, RouteNotFoundError, ConnectFailedError: The
+                message was not sent.
         """
         loop = self._check_open()
         future: asyncio.Future[SendResult] = loop.create_future()
@@ -484,8 +490,8 @@ class AsyncProducer(AsyncLifetime):
             properties: The reply's properties.
 
         Raises:
-            InvalidParameterError: (definite) The message is not a request.
-            BrokerResponseError: (definite) The requester is no longer connected.
+            InvalidParameterError: The message is not a request. Nothing took effect.
+            BrokerResponseError: The requester is no longer connected. Nothing took effect.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: The broker did not respond
                 in time.
         """
@@ -501,10 +507,10 @@ class AsyncProducer(AsyncLifetime):
             handle: The `recall_handle` of the message's `SendResult`.
 
         Raises:
-            InvalidParameterError: (definite) The handle is malformed.
+            InvalidParameterError: The handle is malformed. Nothing took effect.
             TooLateToRecallError: The message was already delivered or recalled. The error is not
                 `definite` if an earlier attempt timed out and may have recalled the message.
-            BrokerResponseError: (definite) Recalling is not allowed.
+            BrokerResponseError: Recalling is not allowed. Nothing took effect.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: The broker did not respond
                 in time. The message may have been recalled.
 
@@ -565,7 +571,7 @@ class AsyncProducer(AsyncLifetime):
         """Return the topic's writable queues, sorted.
 
         Raises:
-            RouteNotFoundError: (definite) No nameserver knows the topic.
+            RouteNotFoundError: No nameserver knows the topic. Nothing took effect.
         """
         route = await self._session.route(topic)
         return list(route.publish_queues)
@@ -592,7 +598,10 @@ class AsyncProducer(AsyncLifetime):
     def _hooked(
         self, messages: Sequence[Message], future: asyncio.Future[Any], *, is_half: bool = False
     ) -> Sequence[Message]:
-        """Enter the hooks and return the messages to send. The hooks exit with the future."""
+        """Start the send hooks and return the messages to send, which hooks may have replaced.
+
+        The hooks finish when `future` completes.
+        """
         if self._sends is None:
             return messages
         return self._sends.begin(messages, self._session.client_id, future, is_half=is_half)
@@ -613,7 +622,8 @@ class AsyncProducer(AsyncLifetime):
             return
         if len(self._overflow) >= self.config.waiting_max:
             raise FlowControlError(
-                f"waiting_max = {self.config.waiting_max} messages already wait to be sent"
+                f"the send buffer is full: waiting_max = {self.config.waiting_max} "
+                "messages already wait to be sent"
             )
         self._overflow.append((topic, pending, queue, shard_key))
 
@@ -738,7 +748,10 @@ class AsyncProducer(AsyncLifetime):
             ended(None)
 
     def _resume_stream(self, topic: TopicAccumulator, buffer: QueueBuffer) -> None:
-        """Dispatch the messages that accumulated during a first attempt. Retries hold none back."""
+        """Send the messages that accumulated while the batch of `buffer` was in flight.
+
+        They wait only for the batch's first attempt, not for its retries.
+        """
         topic.streams.discard(buffer)
         if topic.shared:
             self._dispatch(topic)

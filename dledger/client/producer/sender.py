@@ -71,7 +71,10 @@ Request = tuple[RequestCode, dict[str, object], bytes]
 
 
 class Attempt:
-    """One send request, in flight or completed. It calls `on_end` once, unless `wait` is used."""
+    """One send request, in flight or completed.
+
+    Its outcome goes to the `on_end` callback, or to the future from `wait` if that was called.
+    """
 
     __slots__ = (
         "_error",
@@ -146,7 +149,10 @@ PACING_ITERATIONS = 4
 
 
 class ResponsePacer:
-    """Scheduler that runs callbacks in order, `PACING_ITERATIONS` loop iterations apart."""
+    """Scheduler that runs response callbacks in order, a few event loop iterations apart.
+
+    The spacing lets brokers work on one caller's next request while other callers still run.
+    """
 
     def __init__(self) -> None:
         self._left = 0  # loop iterations until the next call
@@ -187,7 +193,8 @@ class Isolation:
     def record(self, broker_name: str, took_s: float, now_s: float) -> None:
         """Record the latency of a response from a broker group's leader.
 
-        A fast response, for example to a message with a shard key, ends the isolation.
+        A fast response, for example to a message with a shard key, makes the producer stop avoiding
+        the broker group.
         """
         wait_s = isolation_s(took_s)
         if wait_s:
@@ -196,13 +203,13 @@ class Isolation:
             self._until.pop(broker_name, None)
 
     def is_free(self, broker_name: str, now_s: float) -> bool:
-        """Return whether a broker group is not isolated."""
+        """Return whether a broker group may be used, rather than avoided for being slow."""
         until = self._until.get(broker_name)
         return until is None or now_s >= until
 
 
 def isolation_s(took_s: float) -> float:
-    """Return the isolation period for a response latency, or 0 for no isolation."""
+    """Return how many seconds to avoid a broker group whose response took `took_s`, or 0."""
     if took_s < _WAITS_S[-1][0]:
         return 0.0
     return next(wait_s for least_s, wait_s in _WAITS_S if took_s >= least_s)
@@ -359,7 +366,7 @@ class BatchSender:
         ended(outcome)
 
     def _check_slow_attempts(self) -> None:
-        """Pass attempts older than `SILENCE_S` to their callbacks, so that tasks take over."""
+        """Move each send unanswered for `SILENCE_S` to a task, which can detect a new leader."""
         loop = asyncio.get_running_loop()
         while self._attempts:
             attempt = next(iter(self._attempts))
@@ -384,8 +391,9 @@ class BatchSender:
             queue: The destination.
             batch: Messages or explicit batches, in order. An item marked `alone` must be the only
                 item.
-            may_leave: Whether another broker group is available. If so, return unpinned messages to
-                the caller instead of waiting for this broker group's next leader.
+            may_leave: Whether another broker group is available. If so, return the messages that
+                any queue may take to the caller instead of waiting for this broker group's next
+                leader.
             attempt: The attempt started by `begin`, if any.
         """
         if attempt is None:
@@ -399,7 +407,9 @@ class BatchSender:
             request = attempt.request
         may_leave = may_leave and not batch[0].pinned
         bound = False  # may be stored already, so retry only unchanged and in this queue
-        error: DLedgerError = RequestTimeoutError("no attempt could be made in time")
+        error: DLedgerError = RequestTimeoutError(
+            "the send timed out before any attempt could be made"
+        )
         failures = hints = 0
         loop = asyncio.get_running_loop()
         # An attempt without enough time would turn a definite failure into an unknown outcome.
@@ -513,7 +523,7 @@ class BatchSender:
         return True
 
     def is_healthy(self, broker_name: str) -> bool:
-        """Return whether a broker group has a known leader and is not isolated as slow."""
+        """Return whether a broker group has a known leader and is not avoided for being slow."""
         if not self._session.has_leader(broker_name):
             return False
         now_s = asyncio.get_running_loop().time()
@@ -541,7 +551,7 @@ class BatchSender:
     async def _prepare_retry(
         self, queue: MessageQueue, step: Step, address: str, first: Pending, deadline: float
     ) -> bool:
-        """Back off or refresh as `step` requires. Return whether to prefer another broker group.
+        """Wait or refresh the route before a retry; return whether to try another broker group.
 
         Args:
             queue: The destination of the failed attempt.

@@ -150,11 +150,11 @@ class AsyncTransactionProducer(AsyncLifetime):
         return self._producer
 
     async def start(self) -> None:
-        """Start the producer, which then also responds to the brokers' checks."""
+        """Start the producer, which then also answers brokers' checks of open transactions."""
         await self._producer.start()
 
     async def close(self) -> None:
-        """Wait briefly for running checks, then for sends in flight, and disconnect."""
+        """Wait briefly for running checker calls, then for sends in flight, and disconnect."""
         self._session.request_handlers.pop(RequestCode.CHECK_TRANSACTION_STATE, None)
         if self._checks:
             await asyncio.wait(self._checks, timeout=_CLOSE_CHECKS_S)
@@ -204,7 +204,10 @@ class AsyncTransactionProducer(AsyncLifetime):
         shard_key: str | None = None,
         immunity_s: int | None = None,
     ) -> SendResult:
-        """Store only the half message. Call `finish` afterwards. See `send` for the arguments."""
+        """Store a transactional message without making it visible; `finish` must follow.
+
+        See `send` for the arguments.
+        """
         if immunity_s is not None and immunity_s < 0:
             raise InvalidParameterError("immunity_s must not be negative")
         reject_delay(message)  # Apache RocketMQ would drop the delay
@@ -237,7 +240,14 @@ class AsyncTransactionProducer(AsyncLifetime):
                 half.queue.broker_name, RequestCode.END_TRANSACTION, header
             )
         except DLedgerError as error:
-            logger.warning("transaction not ended yet id=%s error=%s", half.message_id, error)
+            logger.warning(
+                (
+                    "cannot commit or roll back the transaction; the broker will check back "
+                    "id=%s error=%s"
+                ),
+                half.message_id,
+                error,
+            )
             return TransactionResult(half, state, is_ended=False)
         return TransactionResult(half, state, is_ended=True)
 
@@ -245,7 +255,13 @@ class AsyncTransactionProducer(AsyncLifetime):
 
     def _on_check_request(self, connection: ClientConnection, command: Command) -> None:
         if len(self._checks) >= CHECKS_PENDING_MAX:
-            logger.warning("transaction check deferred: %d are in flight", len(self._checks))
+            logger.warning(
+                (
+                    "ignoring a transaction check because %d are in flight; the broker will "
+                    "check again"
+                ),
+                len(self._checks),
+            )
             return  # the broker repeats the check
         task = start_task(self._check(connection, command))
         self._checks.add(task)
@@ -259,14 +275,21 @@ class AsyncTransactionProducer(AsyncLifetime):
                 half_offset = int(ext["tranStateTableOffset"])
                 physical_offset = int(ext["commitLogOffset"])
             except (DLedgerError, KeyError, ValueError) as error:
-                logger.warning("malformed check address=%s error=%r", connection.address, error)
+                logger.warning(
+                    "ignoring a malformed transaction check address=%s error=%r",
+                    connection.address,
+                    error,
+                )
                 return
             if message.properties.get(Property.PRODUCER_GROUP, self.group) != self.group:
                 return
             try:
                 state = await _awaited(self._checker(message))
             except Exception:
-                logger.exception("checker failed id=%s", message.unique_key)
+                logger.exception(
+                    "transaction checker failed; the broker will check again id=%s",
+                    message.unique_key,
+                )
                 return
             if state is TransactionState.UNKNOWN:
                 return
@@ -288,7 +311,8 @@ class AsyncTransactionProducer(AsyncLifetime):
                     raise response_error(response, connection.address)
             except DLedgerError as error:
                 logger.info(
-                    "check result not accepted, the broker will check again error=%s", error
+                    ("transaction check result not accepted, the broker will check again error=%s"),
+                    error,
                 )
 
     async def queues(self, topic: str) -> list[MessageQueue]:

@@ -66,7 +66,7 @@ class Admin(BlockingClient[AsyncAdmin]):
         self._loop.run(self._inner.topology().set_order(topic, queues))
 
     def order(self, topic: str) -> dict[str, int]:
-        """Return an order topic's queue counts by broker group; empty for other topics."""
+        """Return the queue counts that `set_order` fixed, by broker group; empty if none."""
         return self._loop.run(self._inner.topology().order(topic))
 
     consumer_connections = blocking(AsyncAdmin.consumer_connections)

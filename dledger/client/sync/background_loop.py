@@ -124,7 +124,7 @@ class BackgroundLoop:
         """Raise if the caller is on the loop's thread, where blocking would deadlock.
 
         Raises:
-            LocalProtocolError: (definite) The caller, such as a logging handler, is on that thread.
+            LocalProtocolError: The caller, such as a logging handler, is on that thread.
         """
         if self.is_here:
             raise LocalProtocolError("a synchronous client was called on its own loop's thread")
@@ -174,8 +174,9 @@ class BackgroundLoop:
         """Run a coroutine on the loop and return its result. Call from any other thread.
 
         Raises:
-            ClientClosedError: (definite) The loop is not running.
-            LocalProtocolError: (definite) The caller is on the loop's thread and would deadlock.
+            ClientClosedError: The loop is not running. Nothing took effect.
+            LocalProtocolError: The caller is on the loop's thread and would deadlock. Nothing took
+                effect.
         """
         loop = self._loop
         if loop is None:
@@ -200,8 +201,8 @@ class BackgroundLoop:
         Args:
             start: Starts the operation.
             flush: Called after `start`, unless another thread's operation is about to start. Sends
-                from
-                several threads are thus batched, while a single thread's send leaves immediately.
+                from several threads are thus batched, while a single thread's send leaves
+                immediately.
         """
         loop = self._loop
         if loop is None:
@@ -253,7 +254,7 @@ class BackgroundLoop:
         """Schedule a callback on the loop. Thread-safe.
 
         Raises:
-            ClientClosedError: (definite) The loop is not running.
+            ClientClosedError: The loop is not running. Nothing took effect.
         """
         loop = self._loop
         if loop is None:
@@ -334,9 +335,10 @@ class BlockingClient(Lifetime, Generic[C]):
 
     @property
     def _changing(self) -> threading.RLock:
-        """The lock for restarting and closing; reentrant, since a signal handler may close.
+        """The lock that guards restarting and closing the client.
 
-        Each process creates its own on first use, because gevent may patch locks only after a fork.
+        It is reentrant, because a signal handler may close the client. Each process creates its own
+        lock on first use, because gevent may patch locks only after a fork.
         """
         return self._locks.setdefault(os.getpid(), threading.RLock())
 

@@ -1,8 +1,8 @@
 """An asyncio event loop that runs in a gevent or eventlet green thread.
 
 The patched locks of those libraries, including the locks of `logging`, can lose a waiter when two
-OS threads use them. A client therefore starts no OS thread there. Its loop waits in the hub like
-any other green thread.
+OS threads use them. A client therefore starts no OS thread there. Its loop waits in the library's
+scheduler (the hub) like any other green thread.
 """
 
 from __future__ import annotations
@@ -87,7 +87,10 @@ def _replace_handler(number: int, handler: _DeferredHandler) -> None:
 
 
 class _DeferredHandler:
-    """A signal handler that runs outside client loops, which its exceptions would corrupt."""
+    """A signal handler wrapper that defers the call until no client event loop is running.
+
+    An exception from the handler would otherwise corrupt that loop.
+    """
 
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
         self._handler = handler
@@ -114,7 +117,7 @@ class _AsyncioState:
         self._hooks = sys.get_asyncgen_hooks()
 
     def swap(self) -> None:
-        """Exchange the saved state with the current one."""
+        """Exchange the saved asyncio state with that of the current OS thread."""
         loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         task = None if loop is None else asyncio.current_task(loop)
         if loop is not None and task is not None:
@@ -131,7 +134,10 @@ _saved_states: weakref.WeakKeyDictionary[object, _AsyncioState] = weakref.WeakKe
 
 @functools.cache
 def _watch_switches() -> None:
-    """Swap the state at each switch to or from a loop's green thread; even logging switches."""
+    """Swap asyncio's thread state at every switch to or from a client loop's green thread.
+
+    A switch can happen almost anywhere, even in a logging call.
+    """
 
     def switched(event: str, threads: tuple[object, object]) -> None:
         for thread in threads:

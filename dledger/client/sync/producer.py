@@ -70,7 +70,7 @@ class CallbackThread:
 
 
 class SendFuture(concurrent.futures.Future[SendResult]):
-    """The pending result of `Producer.submit`.
+    """The future that `Producer.submit` returns for the result of a send.
 
     Callbacks run in order on the producer's callback thread, not on its event loop. They may
     therefore send messages and wait for the results.
@@ -221,9 +221,9 @@ class Producer(BlockingClient[AsyncProducer]):
         send messages.
 
         Raises:
-            ClientClosedError: (definite) The producer is closed or was not started.
-            InvalidParameterError, MessageRejectedError: (definite) The message or an argument is
-                invalid.
+            ClientClosedError: The producer is closed or was not started. Nothing took effect.
+            InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
+                Nothing took effect.
         """
         future = SendFuture()
         future.callbacks = self._callbacks

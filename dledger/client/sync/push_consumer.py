@@ -106,7 +106,7 @@ _D = TypeVar("_D", Delivery, Batch)
 
 
 class PushConsumer(BlockingClient[AsyncPushConsumer]):
-    """A blocking consumer that is assigned a share of its group's queues.
+    """A blocking consumer that is assigned a share of its consumer group's queues.
 
     Use it as `with PushConsumer(...) as consumer`, or call `start` and `close`. There are three
     ways to receive messages:
@@ -150,7 +150,7 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
             self._loop.call_soon(self._inner.stop)
 
     def close(self) -> None:
-        """Stop delivery, wait for running handlers, commit the offsets and leave the group.
+        """Stop delivery, wait for running handlers, commit offsets and leave the consumer group.
 
         Handlers have `config.drain_timeout_s` to finish. Unacknowledged messages are redelivered,
         including the current message of an iterator. Further calls do nothing.
@@ -191,7 +191,11 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Close; without an exception, first acknowledge a message left by `break` or `poll`."""
+        """Close the consumer.
+
+        If the block raised no exception, first acknowledge the last message from `poll` or from a
+        loop that ended with `break`.
+        """
         if kind is None:
             self._acknowledge(Unacked.on_consumer_exit)
         self.close()
@@ -260,8 +264,8 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
             threads: An older name for `concurrency`.
 
         Raises:
-            LocalProtocolError: (definite) Calling the handler does not run its body, as with an
-                `async` function. The message is not acknowledged.
+            LocalProtocolError: Calling the handler does not run its body, as with an `async`
+                function. The message is not acknowledged.
             ConfigError: `concurrency` is less than 1.
             ClientClosedError: The consumer is closed or was not started.
         """
@@ -377,7 +381,10 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
             self._close_now()
 
     def _acknowledge(self, event: Callable[[Unacked], None]) -> None:
-        """Apply an event to this thread's messages, in a frame that `_is_interrupted` detects."""
+        """Call `event` on this thread's unacknowledged messages.
+
+        This is a separate method so that `_is_interrupted` can find it on the stack.
+        """
         event(self._acks.unacked)
 
     def _take(self, timeout_s: float | None) -> Delivery | None:
@@ -401,7 +408,7 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
         return delivery
 
     def _take_batch(self, batches: BatchCollector | OrderedBatchCollector) -> Batch | None:
-        """Wait until a batch is due and return it; return `None` when the consumer stops."""
+        """Return the next batch once it is full or its wait is over; return `None` on stop."""
         try:
             while (batch := batches.take_nowait()) is None and not self._deliveries.is_stopping:
                 self._loop.run(self._deliveries.wait_ready(batches.left_s))
@@ -458,7 +465,10 @@ class _Messages(MessageIterator):
         self._idle_timeout_s = idle_timeout_s
 
     def __iter__(self) -> _Messages:
-        """Return a new iterator, which only the loop references and releases when it ends."""
+        """Return a new iterator that only the loop references.
+
+        Its `__del__` therefore runs when the loop ends, and can detect how it ended.
+        """
         self._end(LoopExit.BREAK)  # the loop continues where `next` stopped
         return _Messages(self._consumer, self._idle_timeout_s)
 

@@ -96,7 +96,7 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
         shard_key: str | None = None,
         immunity_s: int | None = None,
     ) -> TransactionResult:
-        """Send a half message, run `local`, and commit or roll back according to its result.
+        """Store a message invisibly, run `local`, and commit or roll back as it decides.
 
         See `AsyncTransactionProducer.send` for the arguments and errors.
         """
@@ -110,7 +110,7 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
 
 
 class _InnerProducer(Producer):
-    """The ordinary producer inside a transaction producer, which owns its lifecycle."""
+    """The ordinary producer inside a `TransactionProducer`, which starts and closes it."""
 
     def __init__(
         self, inner: AsyncProducer, loop: BackgroundLoop, below: AsyncTransactionProducer
