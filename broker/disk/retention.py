@@ -28,7 +28,7 @@ from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
 from broker.replicated import commands
-from broker.transactions.retention import preserve_half_messages
+from broker.transactions.half_message_preservation import preserve_half_messages
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
 from store.filesystem import FileSystem
 

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from broker.access.authorizer import Authorizer
 from broker.access.permissions import SUB, USE, of_topic
-from broker.grpc.clients import GrpcClient
+from broker.grpc.client_adapters import GrpcClient
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import RequestCode
 from dledger.grpc.calls import Call

@@ -17,7 +17,7 @@ from typing import cast
 from broker.clients.heartbeats import ClientProcessor
 from broker.filters import tags
 from broker.grpc.authorization import ANY_USER, GROUP_IF_NAMED
-from broker.grpc.clients import ClientTable, GrpcClient
+from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.resources import topic_name
 from broker.grpc.service import ServiceCall, rpc

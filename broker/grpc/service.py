@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 
 from broker.context import FATAL_ERRORS
 from broker.grpc.authorization import CallAuthorizer, CallRequirement, user_of
-from broker.grpc.clients import ClientTable, GrpcClient
+from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
 from broker.grpc.statuses import CallRejectedError, status_of
 from broker.tasks import Tasks

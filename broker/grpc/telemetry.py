@@ -24,7 +24,7 @@ from broker.access.permissions import needs_to_send
 from broker.config import parse_levels
 from broker.context import BrokerContext
 from broker.grpc.authorization import CallAuthorizer, join_permission, subscribes
-from broker.grpc.clients import GrpcClient
+from broker.grpc.client_adapters import GrpcClient
 from broker.grpc.heartbeats import OK, HeartbeatHandlers
 from broker.grpc.message_conversion import encode_message
 from broker.grpc.resources import group_name, topic_name

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from broker.cluster.peer_status import PeerStatusClient
 from broker.grpc.ack import AckHandlers
 from broker.grpc.authorization import CallAuthorizer, user_of
-from broker.grpc.clients import ClientTable, GrpcClient
+from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.health import DESCRIPTION, HealthService
 from broker.grpc.heartbeats import HeartbeatHandlers
 from broker.grpc.lease_renewal import LeaseReporter

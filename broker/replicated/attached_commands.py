@@ -2,7 +2,7 @@
 
 An attached command is a small record in the same log entry as the messages. It is given their
 location and is applied in the same transaction. For example, a committed message cannot be stored
-without its transaction also ending. The entry's type is MESSAGES_WITH_RIDERS:
+without its transaction also ending. The entry's type is MESSAGES_WITH_COMMANDS:
 
     offset  size  field
     0       1     type 0x32
@@ -82,7 +82,7 @@ def encode_prefix(attachments: Sequence[tuple[AttachedCommand, Part, int]], time
         attachments: Each attached command with its `Part` and that part's topic ID.
         time_ms: The time on the broker group's replicated clock.
     """
-    type_, size = CommandType.MESSAGES_WITH_RIDERS, prefix_bytes(attachments) - 8
+    type_, size = CommandType.MESSAGES_WITH_COMMANDS, prefix_bytes(attachments) - 8
     pieces = [HEAD.pack(type_, VERSION, len(attachments), size)]
     for attached, part, topic_id in attachments:
         invariant(
@@ -113,17 +113,17 @@ def decode_attached(body: Buffer) -> tuple[list[DecodedAttachedCommand], memoryv
     """
     view = memoryview(body)
     if len(view) < HEAD.size:
-        raise InvariantError("malformed MESSAGES_WITH_RIDERS command: the header is truncated")
+        raise InvariantError("malformed MESSAGES_WITH_COMMANDS command: the header is truncated")
     type_, version, count, size = HEAD.unpack_from(view)
     stop = HEAD.size + size
-    if type_ != CommandType.MESSAGES_WITH_RIDERS or version != VERSION or stop >= len(view):
-        raise InvariantError(f"malformed MESSAGES_WITH_RIDERS command: {bytes(view[:8]).hex()}")
+    if type_ != CommandType.MESSAGES_WITH_COMMANDS or version != VERSION or stop >= len(view):
+        raise InvariantError(f"malformed MESSAGES_WITH_COMMANDS command: {bytes(view[:8]).hex()}")
     attachments: list[DecodedAttachedCommand] = []
     at = HEAD.size
     for _ in range(count):
         if at + ATTACHED_HEAD.size > stop:
             raise InvariantError(
-                "malformed MESSAGES_WITH_RIDERS command: truncated attached command"
+                "malformed MESSAGES_WITH_COMMANDS command: truncated attached command"
             )
         kind, length, queue_offset, physical, size_bytes, topic_id, time_ms = (
             ATTACHED_HEAD.unpack_from(view, at)
@@ -138,7 +138,7 @@ def decode_attached(body: Buffer) -> tuple[list[DecodedAttachedCommand], memoryv
         )
     if at != stop:
         raise InvariantError(
-            "malformed MESSAGES_WITH_RIDERS command: the size of the attached commands "
+            "malformed MESSAGES_WITH_COMMANDS command: the size of the attached commands "
             "differs from the size in the header"
         )
     return attachments, view[stop:]

@@ -48,9 +48,9 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     metadata_commands.RaiseLevel: CommandType.RAISE_LEVEL,
     queue_locks.LockQueues: CommandType.LOCK_QUEUES,
     queue_locks.UnlockQueues: CommandType.UNLOCK_QUEUES,
-    transaction_table.EndTransactions: CommandType.END_HALVES,
+    transaction_table.EndTransactions: CommandType.END_HALF_MESSAGES,
     transaction_table.ChecksSent: CommandType.CHECKS_SENT,
-    transaction_table.KeepHalfMessages: CommandType.KEEP_HALVES,
+    transaction_table.KeepHalfMessages: CommandType.PRESERVE_HALF_MESSAGES,
     group_clock.TimeSeen: CommandType.TIME_SEEN,
     offset_resets.ResetOffsets: CommandType.RESET_OFFSETS,
     offset_resets.ResetsFollowed: CommandType.RESETS_FOLLOWED,
@@ -60,8 +60,8 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     pop_commands.AckMessages: CommandType.ACK_MESSAGES,
     pop_commands.ChangeVisibility: CommandType.CHANGE_VISIBILITY,
     request_modes.SetRequestMode: CommandType.SET_REQUEST_MODE,
-    pop_leases.RenewLeases: CommandType.HOLD_RUNS,
-    pop_leases.EndLeases: CommandType.END_HOLDS,
+    pop_leases.RenewLeases: CommandType.LEASE_RUNS,
+    pop_leases.EndLeases: CommandType.END_LEASES,
 }
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     type_: msgspec.msgpack.Decoder(record) for record, type_ in _RECORDS.items()

@@ -301,7 +301,7 @@ def messages_of(body: Buffer) -> Buffer | None:
     type_ = body[0]
     if type_ == CommandType.MESSAGES:
         return body
-    if type_ == CommandType.MESSAGES_WITH_RIDERS:
+    if type_ == CommandType.MESSAGES_WITH_COMMANDS:
         return decode_attached(body)[1]
     return timer_commands.messages_of(body) if timer_commands.is_timer_command(type_) else None
 
@@ -330,7 +330,7 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
         return None
     if timer_commands.is_timer_command(type_):
         return timer_commands.apply(batch, index, body, effects, _apply_messages)
-    if type_ == CommandType.MESSAGES_WITH_RIDERS:
+    if type_ == CommandType.MESSAGES_WITH_COMMANDS:
         attachments, messages = decode_attached(body)
         applied = _apply_messages(batch, index, messages, effects)
         if batch.level >= Level.THIRD_RELEASE:

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from cli.acl_roles import ROLES, rules_of
 from cli.commands.user import Name, change, find_user, print_rules, read_users, user_fields
 from cli.errors import UsageError
 from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, read_plan
 from cli.output import print_json, print_line, print_notice, print_table
-from cli.roles import ROLES, rules_of
 from cli.runner import run_admin
 from cli.shell import command_line
 from dledger.access.audit import FILE_NAME

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from cli.roles import ROLES, rules_of
+from cli.acl_roles import ROLES, rules_of
 from cli.shell import command_line
 from cli.web.actions.base import Action, Field, Preview, Values
 from cli.web.actions.users import get_user, to_users

@@ -285,7 +285,7 @@ async def test_a_partly_applied_bulk_change_is_not_a_definite_failure():
     with pytest.raises(NotLeaderError) as nothing:
         await change_each("b", make)
     assert nothing.value.definite
-    with pytest.raises(PartlyDoneError, match="done before: a") as partly:
+    with pytest.raises(PartlyDoneError, match="already changed: a") as partly:
         await change_each("abc", make)
     assert not partly.value.definite
     assert made == ["a"]

@@ -68,7 +68,7 @@ def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):
         assert b"no leader" in dledger("backup", folder, "--data", old, code=1)
         told = dledger(*survive)
         assert b"up to entry" in told
-        assert b"is missing" in told
+        assert b"are missing from the backup" in told
     port_base = free_port_base(16)
     dledger("restore", folder, "--data", new, "--replicas", 3, "--port-base", port_base)
     with LocalCluster(new) as again:

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
+from cli.acl_roles import ROLES
 from cli.errors import ExitCode
 from cli.main import run
-from cli.roles import ROLES
 from dledger import Admin, Message, Producer
 from dledger.access.credentials import Credentials, write_credentials
 from tests.support.users import cluster_with_users

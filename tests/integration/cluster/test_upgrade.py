@@ -207,7 +207,7 @@ def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
             lead(A)  # new leader, two old followers
             shown = doctor(cluster)
             assert f"{VERSION}: {B}, {C}; " in shown["versions"]
-            assert f"broker-a: at level 0 of {NEWEST} until all" in shown["level"]
+            assert f"broker-a: at feature level 0 of {NEWEST} until all" in shown["level"]
             lead(B)
             exchange(B)
             lead(C)  # old leader, two new followers
@@ -220,7 +220,7 @@ def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
                 lambda: any("level raised" in cluster.log_path(n).read_text() for n in (A, B, C))
             )
             lead(B)
-            assert doctor(cluster)["level"] == f"broker-a: at level {NEWEST}"
+            assert doctor(cluster)["level"] == f"broker-a: at feature level {NEWEST}"
         assert not load.refused
         load.check()
         wait_until(lambda: not load.acknowledged.keys() - reader.seen)

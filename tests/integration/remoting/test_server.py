@@ -249,7 +249,7 @@ def test_peer_that_never_reads_pushed_requests_is_disconnected(fast_loop, caplog
 
     run(main, fast_loop=fast_loop)
     [warning] = warnings_of(caplog)
-    assert "does not read" in warning.getMessage()
+    assert "stopped reading" in warning.getMessage()
 
 
 def test_burst_of_responses_is_buffered_for_a_slow_reader(fast_loop):

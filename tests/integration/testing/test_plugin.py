@@ -48,7 +48,7 @@ def test_cluster_scope_and_size_are_configurable(pytester):
 def test_an_invalid_setting_is_named_in_the_error(pytester):
     for setting, text in (
         ("dledger_replicas = 4", "dledger_replicas must be 1, 3 or 5, not '4'"),
-        ("dledger_groups = 0", "dledger_groups must be a number from 1, not '0'"),
+        ("dledger_groups = 0", "dledger_groups must be an integer of at least 1, not '0'"),
         ("dledger_settings = so", "dledger_settings must be lines of broker.toml: "),
         ("dledger_cluster_scope = planet", "dledger_cluster_scope must be one of session, "),
     ):

@@ -413,7 +413,7 @@ def test_appends_are_rejected_while_too_many_bytes_are_pending() -> None:
         bench.append("b", size=3000)
         await run_pending()
         bench.raft.decide()
-        with pytest.raises(MessageRejectedError, match="more than the 4000"):
+        with pytest.raises(MessageRejectedError, match="the limit is 4000"):
             bench.append("c", size=4001)
 
     bench = scripted(script, pending_bytes_max=5000, request_bytes_max=4000)

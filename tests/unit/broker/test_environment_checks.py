@@ -104,9 +104,9 @@ def test_clock_skew_is_logged_once_per_occurrence(caplog: pytest.LogCaptureFixtu
 
     assert check(a=400.0, b=-505.0, c=None) == []
     [line] = check(a=2000.0, b=0.0, c=None)
-    assert "the clock of replica a is 2.0 s ahead of this one" in line
+    assert "the clock of replica a is 2.0 s ahead of this replica's clock" in line
     assert "chrony" in line
     [line] = check(a=2000.0, b=-3000.0, c=None)
-    assert "replica b is 3.0 s behind this one" in line
+    assert "replica b is 3.0 s behind this replica's clock" in line
     assert check(a=0.0, b=-3000.0, c=None) == []
     assert len(check(a=2000.0, b=-3000.0, c=None)) == 1

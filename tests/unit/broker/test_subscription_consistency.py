@@ -98,7 +98,9 @@ def test_the_later_of_two_conflicting_filters_is_rejected():
     group.join(2, ("a", "y"))
     check = group.registry.check_same_filter
     check("g", "client-1", Subscribed("a", "x"))
-    with pytest.raises(SubscriptionDiffersError, match="client-1 of group g subscribes to a: x"):
+    with pytest.raises(
+        SubscriptionDiffersError, match="client-1 of consumer group g subscribes to a: x"
+    ):
         check("g", "client-2", Subscribed("a", "y"))
     check("g", "client-2", Subscribed("b", "y"))
     check("unknown", "client-2", Subscribed("a", "y"))

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.backup import create, disaster_recovery, manifest
+from broker.backup import create, manifest, survivor
 from cli.commands import backup
 from cli.errors import CommandError
 from dledger.client.sync import admin
@@ -68,7 +68,7 @@ def test_a_survivor_backup_waits_for_the_leader_to_step_down(running, monkeypatc
             running["a"]["raftServing"] = "false"
 
     monkeypatch.setattr(backup, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
-    monkeypatch.setattr(disaster_recovery, "back_up_survivor", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(survivor, "back_up_survivor", lambda *_, **__: 1 / 0)
     found = settings("a")
     steps_down_s = 2.0
     with pytest.raises(ZeroDivisionError):

@@ -85,7 +85,7 @@ def test_learners_do_not_count_toward_the_quorum():
 
 def test_a_missing_leader_is_a_problem():
     found = bad([replica(n) for n in range(3)])
-    assert "nobody serves" in found["leader", Level.PROBLEM]
+    assert "no replica serves" in found["leader", Level.PROBLEM]
 
 
 def test_the_leader_with_the_higher_term_takes_precedence():
@@ -142,15 +142,17 @@ def test_the_feature_level_is_reported_during_and_after_an_upgrade():
 
     new = {"programLevel": 1, "groupLevel": 0}
     mixed = [replica(0, leader=True), replica(1, **new), replica(2, **new)]
-    assert "at level 0 of 1 until all its replicas run the new version" in level(mixed)
+    assert "at feature level 0 of 1 until all its replicas run the new version" in level(mixed)
     done = [replica(n, leader=not n, programLevel=1, groupLevel=1) for n in range(3)]
-    assert level(done) == "broker-a: at level 1"
+    assert level(done) == "broker-a: at feature level 1"
 
 
 def test_subscriptions_that_differ_show_one_member_of_each_kind():
     members = {"c1": {"t": "a"}, "c2": {"t": "b"}, "c3": {"t": "a"}}
     found = bad(healthy(), differences={"g": members})
-    assert found["subscriptions", Level.PROBLEM].endswith("different things: c1: t a; c2: t b")
+    assert found["subscriptions", Level.PROBLEM].endswith(
+        "different subscriptions: c1: t a; c2: t b"
+    )
 
 
 def test_a_cluster_without_brokers_is_a_problem():
@@ -170,7 +172,7 @@ def test_a_nameserver_that_denies_access_is_not_reported_as_down():
     findings = diagnose(known, healthy(), {}, auth_errors={"ns:2": "no user is named"})
     [found] = [finding for finding in findings if finding.level > Level.GOOD]
     assert (found.check, found.level) == ("rights", Level.WARNING)
-    assert found.text == "ns:2 does not let you look: no user is named"
+    assert found.text == "ns:2 denied access: no user is named"
 
 
 def test_no_visible_leader_is_a_warning_if_a_replica_denies_access():

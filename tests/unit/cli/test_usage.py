@@ -153,7 +153,7 @@ def test_killing_an_unknown_or_stopped_process_fails(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, ClusterSpec(replicas=1, port_base=9000))
     with pytest.raises(UsageError, match="no process broker-z-0"):
         cluster.kill("broker-z-0")
-    with pytest.raises(CommandError, match="does not run"):
+    with pytest.raises(CommandError, match="is not running"):
         cluster.kill("broker-a-0")
 
 

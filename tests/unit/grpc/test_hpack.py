@@ -113,5 +113,5 @@ def test_dynamic_table_evicts_the_oldest_entries():
 def test_huffman_text_with_padding():
     assert decode_huffman(bytes.fromhex("f1e3c2e5f23a6ba0ab90f4ff")) == "www.example.com"
     assert decode_huffman(b"") == ""
-    with pytest.raises(ValueError, match="within a symbol"):
+    with pytest.raises(ValueError, match="in the middle of a symbol"):
         decode_huffman(bytes.fromhex("f1e3c2e5f23a6ba0ab90f4ffff"))

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from broker.grpc.clients import CLIENTS_PER_CONNECTION_MAX, ClientTable
+from broker.grpc.client_adapters import CLIENTS_PER_CONNECTION_MAX, ClientTable
 from broker.grpc.service import GrpcService, rpc
 from broker.grpc.statuses import CallRejectedError
 from broker.tasks import Tasks

@@ -177,7 +177,7 @@ def test_decompressed_size_is_limited(kind):
     flags = 0x201 if kind == "stream" else kind
     bomb = COMPRESSORS[kind](bytes(3_000_000))
     assert len(m.decompress_body(bomb, flags, bytes_max=3_000_000)) == 3_000_000
-    with pytest.raises(RemoteProtocolError, match="inflates"):
+    with pytest.raises(RemoteProtocolError, match="bytes when decompressed"):
         m.decompress_body(bomb, flags, bytes_max=2_999_999)
 
 

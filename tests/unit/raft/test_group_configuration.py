@@ -83,14 +83,17 @@ def test_replica_numbers_are_unique_and_survive_a_rebuild() -> None:
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        (lambda: THREE.with_learner("b", "h:1", "h:2"), "b is already a replica of the group"),
+        (
+            lambda: THREE.with_learner("b", "h:1", "h:2"),
+            "b is already a replica of the broker group",
+        ),
         (
             lambda: THREE.with_learner("d", "h:1", "127.0.0.1:2"),
             "b already has the address 127.0.0.1:2",
         ),
         (lambda: THREE.with_promoted("b"), "b is not a learner"),
         (lambda: THREE.with_promoted("x"), "x is not a learner"),
-        (lambda: THREE.without("x"), "x is not a replica of the group; it has a, b, c"),
+        (lambda: THREE.without("x"), "x is not a replica of the broker group; it has a, b, c"),
         (lambda: group_of("a").without("a"), "the only voter"),
         (
             lambda: group_of("a").with_learner("b", "h:1", "h:2").without("a"),
@@ -370,7 +373,7 @@ def test_peers_below_the_feature_level_are_rejected() -> None:
     found.admit(Identity("b", 0, "directory-b", level=0))
     assert msgspec.msgpack.decode(log.members or b"")[0] == 1
     found.set_feature_level(1)
-    with pytest.raises(PeerRefusedError, match="b runs a program that is older"):
+    with pytest.raises(PeerRefusedError, match="b runs a dledger version that is too old"):
         found.admit(Identity("b", 0, "directory-b", level=0))
     found.admit(Identity("b", 0, "directory-b", level=1))
     found.admit(Identity("b", 0, "directory-b"))  # a hello response carries no feature level

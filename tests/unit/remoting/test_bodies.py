@@ -304,7 +304,7 @@ def test_truncated_compressed_registrations_are_rejected():
 
 
 def test_a_registration_may_not_inflate_without_limit():
-    with pytest.raises(MalformedBodyError, match="inflates"):
+    with pytest.raises(MalformedBodyError, match="bytes when decompressed"):
         b.decode_register_broker(zlib.compress(bytes(40_000_000)), compressed=True)
 
 

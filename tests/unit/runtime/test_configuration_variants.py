@@ -143,7 +143,7 @@ def test_suspicious_settings_are_reported(
         warn_questionable_settings(relative)
     assert str(Path("data").absolute()) in caplog.text
     assert "nameservers is empty" in caplog.text
-    assert "their defaults are recommended: limits.forwards_max\n" in caplog.text
+    assert "remove them from the configuration: limits.forwards_max\n" in caplog.text
     plan_with(tmp_path, lambda raw: raw.update(data_directory="~/data"))
     plan = str(tmp_path / "dledger.toml")
     install = ["service", "install", "--cluster", plan, "--host", HOSTS[0]]
