@@ -330,7 +330,8 @@ async def test_report_only_logs_denials_and_allows_the_requests(tmp_path, caplog
                 assert (await client.send("orders", b"x")).code == 0
         assert (await log_in(cluster.anonymous, "ann", "wrong")).code == 0
     lines = [line.getMessage() for line in caplog.records if "request=SEND" in line.getMessage()]
-    assert [line.partition(" from=")[0] for line in lines] == [
+    # The second send of each client is suppressed, and logged when the broker stops.
+    assert [line.partition(" from=")[0] for line in lines] == 2 * [
         "would be refused: user=(nobody)", "would be refused: user=ann",
         "would be refused: user=eve", "would be refused: user=ann",
     ]  # fmt: skip

@@ -74,7 +74,7 @@ def test_the_priority_factor_lets_lower_priorities_through(tmp_path):
             body = {"groupName": "fair", "attributes": {"priority.factor": factor}}
             return await client.call(code, {}, json.dumps(body).encode())
 
-        assert "0..100" in (await put("101")).remark
+        assert "from 0 to 100" in (await put("101")).remark
         assert (await put("0")).code == 0
         strict, fair = Popper(client, "t"), Popper(client, "t", group="fair")
         assert {await next_one(strict) for _ in range(8)} == {"3"}

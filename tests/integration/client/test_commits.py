@@ -115,7 +115,7 @@ async def test_releasing_a_queue_overwrites_a_late_stale_commit() -> None:
                 assert await reader.poll(60) is not None
             await reader.commit()
             cluster.group.offsets["cg", "t", 0] = 1  # a previous owner's late commit
-            await reader.reader._queues.give_up([queue])
+            await reader.reader._queues.revoke([queue])
             assert committed(cluster) == {0: 4}
 
 

@@ -84,7 +84,7 @@ def test_users_log_in_and_see_what_they_may(chromium, cluster):
         page.goto("/group?name=shop")
         log_in(page, "ann", "not her secret")
         page.get_by_role("alert").wait_for()
-        assert "ann" in page.get_by_role("alert").inner_text()
+        assert "The name or the secret is wrong." in page.get_by_role("alert").inner_text()
         log_in(page, "ann", SECRETS["ann"])
         page.get_by_role("heading", level=1, name="shop").wait_for()
 
