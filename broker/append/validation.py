@@ -319,7 +319,7 @@ class MessageEncoder:
                     plain.clear()
                 plain[others] = message.tag_hash
         if not stored:
-            raise MessageRejectedError("cannot store a batch without messages")
+            raise MessageRejectedError("a batch without messages is invalid")
         _check_stored(stored)
         return stored
 
