@@ -11,10 +11,10 @@ from functools import partial
 from itertools import chain
 
 from broker.append.write_gate import transfer_leadership_when_full
+from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
 from broker.cluster.peer_status import PeerStatusClient
 from broker.cluster.raft_setup import make_raft, raise_level
-from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread

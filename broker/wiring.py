@@ -22,8 +22,8 @@ from broker.clients.heartbeats import ClientProcessor
 from broker.clients.queue_locks import LockProcessor
 from broker.clients.remote_producers import RemoteProducers
 from broker.clients.replica_fan_out import OtherReplicas
+from broker.cluster.leader_address import SharedAddress
 from broker.cluster.registration import Registrar
-from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.delays.admission import Delays

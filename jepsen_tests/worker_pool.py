@@ -12,7 +12,7 @@ from collections import Counter
 from pathlib import Path
 from typing import IO, Protocol
 
-from cli.cluster.supervisor import server_environment
+from cli.cluster.processes import server_environment
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.workloads.plan import WorkerPlan, save_plan
 from jepsen_tests.workloads.registry import Stage, stage_of

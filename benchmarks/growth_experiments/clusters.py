@@ -16,7 +16,7 @@ from benchmarks import disk_ceiling, failover, machine
 from benchmarks.growth_experiments.results import Setup
 from cli.cluster import LocalCluster, free_port_base, probe
 from cli.cluster.layout import ClusterSpec
-from cli.cluster.supervisor import ProcessPlan
+from cli.cluster.processes import ProcessPlan
 from cli.commands.bench import run_cases
 from dledger.bench import Load
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from broker.names import CARRIER_TOPICS
+from broker.system_topics import CARRIER_TOPICS
 from dledger.access.policies import Action, Kind, RequiredPermission
 from dledger.codes import DEAD_LETTER_PREFIX, PROBE_GROUP, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from broker import names
+from broker import system_topics
 from broker.access.permissions import (
     ANY_USER,
     CONSUMERS_IN_BODY,
@@ -363,9 +363,12 @@ class ClientProcessor:
                 return False
             self._catalog.ensure_group_soon(consumer.group)
             group = GroupConfig(name=consumer.group)
-        if group.retry_queue_count > 0 and store.topic(names.retry_topic(group.name)) is None:
+        if (
+            group.retry_queue_count > 0
+            and store.topic(system_topics.retry_topic(group.name)) is None
+        ):
             self._catalog.ensure_topic_soon(
-                names.retry_topic_config(group.name, group.retry_queue_count)
+                system_topics.retry_topic_config(group.name, group.retry_queue_count)
             )
         return True
 

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 
 from broker.access.users import read_rules, read_users
-from broker.cluster.shared_address import SharedAddress
+from broker.cluster.leader_address import SharedAddress
 from broker.context import BrokerContext
 from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from broker import names
+from broker import system_topics
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
 from broker.grpc.heartbeats import OK
@@ -198,7 +198,11 @@ class AckHandlers:
         if handle.broker_name != self._context.config.broker_name:
             text = f"the receipt handle belongs to another broker group: {handle.broker_name[:128]}"
             raise CallRejectedError(Code.INVALID_RECEIPT_HANDLE, text)
-        name = topic.name if handle.retry_mark == NORMAL_MARK else names.retry_topic(group.name)
+        name = (
+            topic.name
+            if handle.retry_mark == NORMAL_MARK
+            else system_topics.retry_topic(group.name)
+        )
         return handle, name
 
 

@@ -17,7 +17,7 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Final, cast
 
-from broker import names
+from broker import system_topics
 from broker.context import BrokerContext
 from broker.filters.tags import SQL, TAG
 from broker.grpc.authorization import MEMBERSHIP, as_request
@@ -125,7 +125,7 @@ class ReceiveHandlers:
         if self._may_have_retries(header.consumer_group):
             retries = PopMessageHeader(
                 consumer_group=header.consumer_group,
-                topic=names.retry_topic(header.consumer_group),
+                topic=system_topics.retry_topic(header.consumer_group),
                 queue_id=ANY_QUEUE,
                 message_count_max=header.message_count_max,
                 invisible_ms=header.invisible_ms,
@@ -211,7 +211,7 @@ class ReceiveHandlers:
     def _may_have_retries(self, group: str) -> bool:
         """Return whether a pop of the consumer group's retry topic may find a message."""
         store, raft = self._context.store, self._context.raft
-        topic = store.topic(names.retry_topic(group))
+        topic = store.topic(system_topics.retry_topic(group))
         if topic is None:
             return False
         if not raft.is_serving and raft.leader_id is not None:

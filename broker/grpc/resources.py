@@ -6,7 +6,7 @@ A resource's namespace is ignored, as in RocketMQ's proxy.
 from __future__ import annotations
 
 from broker.grpc.statuses import CallRejectedError
-from broker.names import FORBIDDEN_SEND_TOPICS
+from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.errors import InvalidParameterError
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from broker import names
+from broker import system_topics
 from broker.context import BrokerContext
 from broker.grpc.authorization import TOPIC_IN_USE
 from broker.grpc.heartbeats import OK
@@ -203,7 +203,7 @@ class RouteHandlers:
         """Return the configuration that a topic would get if a send created it."""
         config = self._context.config
         template = self._catalog.template(AUTO_CREATE_TOPIC)
-        if template is None or names.is_system_topic(
+        if template is None or system_topics.is_system_topic(
             name, cluster_name=config.cluster_name, broker_name=config.broker_name
         ):
             raise TopicNotFoundError(f"topic {name} does not exist; create it first")

@@ -20,10 +20,10 @@ from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
 from broker.grpc.statuses import CallRejectedError, status_of
 from broker.grpc.topic_locations import TopicLocator
 from broker.grpc.transaction_ids import TransactionId, decode_transaction_id
-from broker.names import FORBIDDEN_SEND_TOPICS
 from broker.send.admission import allows_fast_path
 from broker.send.grpc_fast_path import GrpcFastPath
 from broker.send.remoting_fast_path import peer_host
+from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.codes import MessageFlag, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,

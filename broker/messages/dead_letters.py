@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from broker import names
+from broker import system_topics
 from broker.messages.copies import RETRY_HISTORY, RETRY_REASON, free_property_space, make_fit
 from dledger.message import (
     RECONSUME_TIMES_MAX,
@@ -68,7 +68,7 @@ class SendBack(NamedTuple):
     @property
     def is_dead(self) -> bool:
         """Whether the message is dead-lettered."""
-        return names.is_dead_letter_topic(self.topic)
+        return system_topics.is_dead_letter_topic(self.topic)
 
 
 def send_back(
@@ -95,7 +95,7 @@ def send_back(
     limit = group.retry_max if reconsume_max is None or reconsume_max < 0 else reconsume_max
     is_dead = delay_level < 0 or 0 <= limit <= message.reconsume_times
     times = min(message.reconsume_times + 1, RECONSUME_TIMES_MAX)
-    retry_topic = names.retry_topic(group.name)
+    retry_topic = system_topics.retry_topic(group.name)
     properties = dict(message.properties)
     properties.setdefault(Property.RETRY_TOPIC, message.topic)
     properties.setdefault(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)
@@ -113,7 +113,7 @@ def send_back(
     properties[Property.DEAD_LETTER_ORIGIN_TOPIC] = origin[0]
     properties[Property.DEAD_LETTER_ORIGIN_MESSAGE_ID] = origin[1]
     make_fit(properties)
-    return SendBack(names.dead_letter_topic(group.name), 0, properties, times)
+    return SendBack(system_topics.dead_letter_topic(group.name), 0, properties, times)
 
 
 def is_beyond_retries(

@@ -23,8 +23,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from broker.messages.copies import copy_of
-from broker.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.replicated.messages_command import EncodedMessage
+from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import (
     Property,

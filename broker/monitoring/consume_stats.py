@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker import names
+from broker import system_topics
 from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluster, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -137,7 +137,7 @@ class StatisticsProcessor:
                 consumed = stored.get((name, queue_id))
                 offsets[queue] = self._offsets(group, topic, queue_id, consumed)
             flow = self._context.statistics.group(group, name)
-            if flow is not None and names.group_of_retry_topic(name) is None:
+            if flow is not None and system_topics.group_of_retry_topic(name) is None:
                 consume_tps += flow.messages.minute(now_s).per_second
         return ConsumeStats(offsets=offsets, consume_tps=consume_tps)
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from broker import names
+from broker import system_topics
 from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -84,8 +84,8 @@ class ConsumerStatusProcessor:
         """
         context = self._context
         store, clock = context.store, context.clock
-        known = {name for name in store.groups if not names.is_system_group(name)}
-        known.update(n for n in store.groups_with_offsets() if not names.is_system_group(n))
+        known = {name for name in store.groups if not system_topics.is_system_group(name)}
+        known.update(n for n in store.groups_with_offsets() if not system_topics.is_system_group(n))
         shown = context.visible(
             command, known, lambda name: RequiredPermission(Kind.GROUP, name, SEE)
         )
@@ -156,7 +156,7 @@ class ConsumerStatusProcessor:
         for timer in timers:
             if _RETRY in timer.stored:
                 topic = decode_properties(stored_properties(timer.stored)).get(Property.REAL_TOPIC)
-                found[names.group_of_retry_topic(topic or "") or ""] += 1
+                found[system_topics.group_of_retry_topic(topic or "") or ""] += 1
         return found
 
     def _group(
@@ -182,7 +182,7 @@ class ConsumerStatusProcessor:
                 if since_ms and (not oldest[0] or since_ms < oldest[0]):
                     oldest = (since_ms, backlog.topic, first)
                 seen.append(first)
-        letters = store.topic(names.dead_letter_topic(name))
+        letters = store.topic(system_topics.dead_letter_topic(name))
         low, high = (0, 0) if letters is None else store.queue_bounds(letters.topic_id, 0)
         if letters is not None and high > low:
             low = max(low, store.consumer_offset(REPLAY_GROUP, letters.name, 0) or 0)

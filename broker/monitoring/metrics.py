@@ -26,7 +26,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from broker import names
+from broker import system_topics
 from broker.context import BrokerContext
 from broker.monitoring.backlogs import Backlog, Backlogs, count_unacked
 from broker.replicated.pop_table import queue_rows
@@ -148,7 +148,7 @@ class RocketmqMetrics:
             )
         ]
         for backlog, age_s in backlogs:
-            is_retry = names.group_of_retry_topic(backlog.topic) is not None
+            is_retry = system_topics.group_of_retry_topic(backlog.topic) is not None
             values = (*self._node, backlog.topic, backlog.group, str(is_retry).lower())
             lag.add_metric(values, backlog.messages)
             for family in latencies:
@@ -163,8 +163,8 @@ class RocketmqMetrics:
             labels=(*_NODE, "topic", "consumer_group"),
         )
         for topic, flow in self._statistics.topics():
-            if names.is_dead_letter_topic(topic):
-                group = topic.removeprefix(names.dead_letter_topic(""))
+            if system_topics.is_dead_letter_topic(topic):
+                group = topic.removeprefix(system_topics.dead_letter_topic(""))
                 family.add_metric((*self._node, topic, group), flow.messages.amount)
         return family
 
@@ -457,12 +457,12 @@ class BrokerMetrics(Collector):
         held = dict.fromkeys((each.group for each in backlogs), 0)
         topics = store.topics if self._context.raft.is_serving else {}
         for name, topic in topics.items():
-            if names.is_dead_letter_topic(name):
+            if system_topics.is_dead_letter_topic(name):
                 bounds = (
                     store.queue_bounds(topic.topic_id, queue_id)
                     for queue_id in range(topic.read_queue_count)
                 )
-                group = name.removeprefix(names.dead_letter_topic(""))
+                group = name.removeprefix(system_topics.dead_letter_topic(""))
                 held[group] = sum(high - low for low, high in bounds)
         for part in _parts(sorted(held.items())):
             family = GaugeMetricFamily(

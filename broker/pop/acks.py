@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec import field
 
-from broker import names
+from broker import system_topics
 from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
@@ -250,7 +250,7 @@ class PopAckProcessor:
         bits = pack_bits(unpack_bits(entry.bitmap()))
         topic = entry.topic
         if entry.retry_mark != NORMAL_MARK and not topic.startswith(RETRY_PREFIX):
-            topic = names.retry_topic(entry.group)
+            topic = system_topics.retry_topic(entry.group)
         if min(entry.start, entry.pop_ms, entry.queue_id) < 0 or not bits:
             raise InvalidParameterError(
                 "acknowledgement out of range: expected at least one message and a "

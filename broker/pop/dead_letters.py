@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from broker import names
+from broker import system_topics
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
@@ -116,7 +116,7 @@ class PopDeadLetters:
                 settled(rejected)
 
         try:
-            self._catalog.ensure_topic(names.dead_letter_topic_config(group), made)
+            self._catalog.ensure_topic(system_topics.dead_letter_topic_config(group), made)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:

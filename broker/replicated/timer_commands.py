@@ -19,12 +19,12 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
-from broker.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
 from broker.replicated.command_types import CommandType
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import MessagesCommand, Run
 from broker.replicated.recalls import record_recall
+from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import InvariantError, invariant
 from dledger.message import get_property, stored_properties
 from store.state import keys

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Callable
 
 from broker.interfaces import LogView
-from broker.names import CARRIER_TOPICS
+from broker.system_topics import CARRIER_TOPICS
 from dledger.errors import OffsetOutOfRangeError, RemoteProtocolError
 from dledger.message import (
     STORED_SIZE_MIN,

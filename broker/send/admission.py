@@ -8,7 +8,7 @@ handler.
 from __future__ import annotations
 
 from broker.messages.priorities import has_priorities
-from broker.names import FORBIDDEN_SEND_TOPICS
+from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
 from dledger.errors import PermissionDeniedError
 from dledger.model import TopicConfig

@@ -12,7 +12,7 @@ from functools import partial
 
 from msgspec import field
 
-from broker import names
+from broker import system_topics
 from broker.access.authorizer import principal_of
 from broker.access.permissions import published
 from broker.append.deduplication import MessageId
@@ -240,7 +240,7 @@ class SendProcessor:
         context.quotas.send(topic, count, len(command.body), began_s)
         store_host = self._store_host
         # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
-        has_handle = target.name != names.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
+        has_handle = target.name != system_topics.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
 
         def appended(
             queue_offset: int, physical_offsets: list[int], error: DLedgerError | None
@@ -290,7 +290,7 @@ class SendProcessor:
             )
             or self._lock_clock.any_held(group.name)
         ):
-            header.topic = names.dead_letter_topic(group.name)
+            header.topic = system_topics.dead_letter_topic(group.name)
             header.queue_id = 0
             header.properties = dead_letters.without_delay(header.properties)
 
@@ -368,20 +368,20 @@ class SendProcessor:
         """
         name = header.topic
         validate_topic(name)
-        group = names.group_of_retry_topic(name)
+        group = system_topics.group_of_retry_topic(name)
         if group is not None:
             config = self._context.store.group(group)
             if config is None:
                 raise GroupNotFoundError(f"subscription group {group} does not exist")
-            return names.retry_topic_config(group, config.retry_queue_count)
-        if names.is_dead_letter_topic(name):
+            return system_topics.retry_topic_config(group, config.retry_queue_count)
+        if system_topics.is_dead_letter_topic(name):
             group = name[len(DEAD_LETTER_PREFIX) :]
             if self._context.store.group(group) is None:
                 raise GroupNotFoundError(f"subscription group {group} does not exist")
-            return names.dead_letter_topic_config(group)
+            return system_topics.dead_letter_topic_config(group)
         template = self._catalog.template(header.default_topic)
         settings = self._context.config
-        if template is None or names.is_system_topic(
+        if template is None or system_topics.is_system_topic(
             name, cluster_name=settings.cluster_name, broker_name=settings.broker_name
         ):
             raise TopicNotFoundError(f"topic[{name}] not exist, apply first please!")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 
-from broker import names
+from broker import system_topics
 from broker.access.authorizer import principal_of
 from broker.access.permissions import checks
 from broker.clients.remote_producers import RemoteProducers
@@ -72,7 +72,7 @@ class ReplyProcessor:
             header = command.header(SendMessageHeader)
         else:
             header = command.header(SendMessageHeaderV2)
-        if header.topic != names.reply_topic(self._context.config.cluster_name):
+        if header.topic != system_topics.reply_topic(self._context.config.cluster_name):
             raise InvalidParameterError(
                 f"invalid topic {header.topic} for a reply: expected the cluster's reply topic"
             )

@@ -6,7 +6,7 @@ import itertools
 import logging
 from collections.abc import Callable
 
-from broker import names
+from broker import system_topics
 from broker.access.permissions import SUB, checks, of_topic, on_group
 from broker.append.validation import EncodedRequest
 from broker.context import BrokerContext
@@ -201,5 +201,5 @@ class SendBackProcessor:
 
 def _config_of(back: dead_letters.SendBack, group: GroupConfig) -> TopicConfig:
     if back.is_dead:
-        return names.dead_letter_topic_config(group.name)
-    return names.retry_topic_config(group.name, group.retry_queue_count)
+        return system_topics.dead_letter_topic_config(group.name)
+    return system_topics.retry_topic_config(group.name, group.retry_queue_count)

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Mapping, Set
 from typing import Generic, TypeVar
 
-from broker import names
+from broker import system_topics as names
 from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
 from broker.interfaces import RaftView

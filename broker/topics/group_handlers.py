@@ -7,7 +7,7 @@ from collections.abc import Set
 
 import msgspec
 
-from broker import names
+from broker import system_topics
 from broker.access.permissions import (
     DELETE,
     DELETED_GROUPS_IN_BODY,
@@ -186,7 +186,7 @@ class GroupProcessor:
 def _check_deletable(name: str) -> None:
     if not name:
         raise InvalidParameterError("the group name is empty")
-    if names.is_system_group(name):
+    if system_topics.is_system_group(name):
         raise InvalidParameterError(f"the group[{name}] is a system group")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Set
 
-from broker import names
+from broker import system_topics as names
 from broker.access.permissions import (
     ANY_USER,
     DELETE,

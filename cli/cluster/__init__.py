@@ -6,7 +6,7 @@ from cli.cluster.local import (
     LocalCluster,
 )
 from cli.cluster.ports import check_port_free, free_port_base
-from cli.cluster.supervisor import stray_plan
+from cli.cluster.processes import stray_plan
 
 __all__ = [
     "START_TIMEOUT_S",

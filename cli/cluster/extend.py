@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from broker.names import is_system_group, is_system_topic
+from broker.system_topics import is_system_group, is_system_topic
 from cli.errors import UsageError
 
 if TYPE_CHECKING:

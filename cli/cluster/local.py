@@ -37,7 +37,15 @@ from cli.cluster.local_files import (
     save_layout,
 )
 from cli.cluster.ports import check_ports, is_port_free
-from cli.cluster.processes import servers_in
+from cli.cluster.processes import (
+    ProcessPlan,
+    StopResult,
+    Supervisor,
+    broker_process,
+    nameserver_process,
+    servers_in,
+    stray_plan,
+)
 from cli.cluster.status import (
     ClusterStatus,
     GroupStatus,
@@ -46,14 +54,6 @@ from cli.cluster.status import (
     query_cluster,
     replica_targets,
     why_not_ready,
-)
-from cli.cluster.supervisor import (
-    ProcessPlan,
-    StopResult,
-    Supervisor,
-    broker_process,
-    nameserver_process,
-    stray_plan,
 )
 from cli.errors import CommandError, StartError, UsageError
 from dledger.clock import Clock, SystemClock

@@ -13,14 +13,14 @@ from broker.cluster.plan import ClusterPlan, NameserverEntry, ReplicaEntry
 from cli.cluster import systemd
 from cli.cluster.layout import GroupLayout, Layout, NameserverLayout, ReplicaLayout
 from cli.cluster.membership import GroupMembers
-from cli.cluster.status import GroupStatus, query_cluster, replica_targets
-from cli.cluster.supervisor import (
+from cli.cluster.processes import (
     ProcessPlan,
     StopResult,
     Supervisor,
     broker_process,
     nameserver_process,
 )
+from cli.cluster.status import GroupStatus, query_cluster, replica_targets
 from cli.errors import CommandError, UsageError
 from dledger.client.sync.admin import Admin
 from dledger.clock import Clock, SystemClock

@@ -16,7 +16,7 @@ from cli.errors import UsageError
 from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, read_plan
 from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from dledger.access.audit import FILE_NAME
 from dledger.access.policies import Action, Kind, RequiredPermission, Rule, decide, make_rule
 from dledger.config import expand_path

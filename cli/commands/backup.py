@@ -22,7 +22,7 @@ from cli.options import (
     use_replica_credentials,
 )
 from cli.output import print_json, print_line, print_notice
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from dledger.config import expand_path
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, NoReturn
 
 import typer
 
-from cli.cluster.supervisor import server_environment
+from cli.cluster.processes import server_environment
 from cli.errors import CommandError, UsageError
 from cli.options import read_plan
 from dledger.config import expand_path

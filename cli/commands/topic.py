@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from broker.names import is_system_topic
+from broker.system_topics import is_system_topic
 from cli.cluster.extend import extend
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption, YesOption

@@ -18,7 +18,7 @@ import typer
 from cli.cluster import START_TIMEOUT_S, STOP_GRACE_S, LocalCluster
 from cli.cluster.layout import DEFAULT_PORT_BASE, ClusterSpec
 from cli.cluster.local_files import load_layout
-from cli.cluster.processes import servers_in
+from cli.cluster.processes import StopResult, servers_in
 from cli.cluster.status import (
     ClusterStatus,
     ReplicaStatus,
@@ -28,7 +28,6 @@ from cli.cluster.status import (
     with_members,
     with_remembered,
 )
-from cli.cluster.supervisor import StopResult
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.options import (
     DEFAULT_DATA,
@@ -47,7 +46,7 @@ from cli.output import (
     print_notice,
     print_table,
 )
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from cli.web.background import BackgroundConsole, is_installed
 from dledger.tls.expiry import WARNING_DAYS
 

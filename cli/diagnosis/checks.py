@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from dledger.tls.expiry import WARNING_DAYS
 
 ENTRIES_BEHIND_MAX = 10_000

@@ -17,7 +17,17 @@ from starlette.staticfiles import StaticFiles
 
 from cli.web.context import Console
 from cli.web.middleware import SecurityMiddleware
-from cli.web.pages import action, group, home, login, message, pending, search, topic, users
+from cli.web.pages import (
+    action,
+    delayed_and_half_messages,
+    group,
+    home,
+    login,
+    message,
+    search,
+    topic,
+    users,
+)
 
 HERE = Path(__file__).parent
 
@@ -52,7 +62,7 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
         Route("/message/body", page(message.body)),
         Route("/topics", page(topic.topics)),
         Route("/topic", page(topic.topic)),
-        Route("/waiting", page(pending.waiting)),
+        Route("/waiting", page(delayed_and_half_messages.waiting)),
         Route("/users", page(users.users)),
         Route("/do/{name}", page(action.do), methods=["GET", "POST"]),
         Route("/search", page(search.search)),

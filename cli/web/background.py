@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from cli.cluster.layout import HOST
-from cli.cluster.supervisor import ProcessPlan, StopResult, Supervisor, log_tail
+from cli.cluster.processes import ProcessPlan, StopResult, Supervisor, log_tail
 from cli.errors import CommandError
 from dledger.clock import SystemClock
 from dledger.net.addresses import join_address

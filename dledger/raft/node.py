@@ -56,7 +56,7 @@ from dledger.raft.member_configuration import Configuration, encode_entry
 from dledger.raft.membership import Membership
 from dledger.raft.membership_changes import MembershipChanges
 from dledger.raft.pysyncobj_adapter import CANDIDATE, LEADER
-from dledger.raft.quorum_monitor import QuorumMonitor
+from dledger.raft.quorum_logger import QuorumLogger
 
 logger = logging.getLogger(__name__)
 
@@ -355,7 +355,7 @@ class RaftNode(SnapshotHost):
             configured=configured,
         )
         self._engine = engine_class(replica_id, self._membership, config, log, self, clock, random)
-        self._quorum_monitor = QuorumMonitor(self._engine)
+        self._quorum_logger = QuorumLogger(self._engine)
         self.changes = MembershipChanges(self, self._engine, config, clock, self._wait)
         catch_up_index = 0 if snapshots is None else snapshots.catch_up_index
         self._engine.restore(machine.applied_index, catch_up_index)
@@ -870,7 +870,7 @@ class RaftNode(SnapshotHost):
             if not self._stopped:  # a callback may have hit a fatal disk error
                 self._notify_leadership()
                 now = self._clock.monotonic()
-                self._quorum_monitor.check(now)
+                self._quorum_logger.check(now)
                 self._pending.expire(now, self._commit_timeout_error)
                 self._barriers.release(self._engine.round_confirmed, self.applied_index)
                 if self._apply_barriers:

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from cli.cluster import probe
+from cli.cluster.processes import ProcessPlan, Supervisor, log_tail, nameserver_process
 from cli.cluster.status import ClusterStatus, ReplicaStatus, ReplicaTarget, query_cluster
-from cli.cluster.supervisor import ProcessPlan, Supervisor, log_tail, nameserver_process
 from dledger.clock import Clock, SystemClock
 from dledger.config import render_toml
 from jepsen_tests.hosts.addressing import Addressing

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from cli.cluster.supervisor import server_environment
+from cli.cluster.processes import server_environment
 from jepsen_tests.hosts.cleanup import CleanUp
 from jepsen_tests.hosts.link_shape import LinkShape
 from jepsen_tests.hosts.packet_switch import detour_port, inner_port

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.delivery_queue import Delivery
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.errors import DLedgerError

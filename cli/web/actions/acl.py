@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from cli.acl_roles import ROLES, rules_of
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values
 from cli.web.actions.users import get_user, to_users
 from dledger.access.policies import Rule, make_rule

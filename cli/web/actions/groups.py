@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from cli.commands.dlq import ReplayJob, replay_letters
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import moment_ms
 from dledger.errors import InvalidParameterError

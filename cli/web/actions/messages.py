@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import link
 from dledger.errors import InvalidParameterError

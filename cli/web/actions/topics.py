@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from broker.runtime.quotas import BYTES, MESSAGES
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
 from cli.web.formatting import link
 

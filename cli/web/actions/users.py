@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from cli.shell import command_line
+from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values
 from dledger.access.credentials import make_secret
 from dledger.errors import NotFoundError

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from starlette.requests import Request
 from starlette.responses import Response
 
-from broker.names import is_system_topic
+from broker.system_topics import is_system_topic
 from cli.web.context import Console
 from cli.web.formatting import moment_ms
 from cli.web.sessions import Session

@@ -21,7 +21,7 @@ from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import AdminConfig, nameserver_addresses, one_of
 from dledger.client.consumer.decompression import decode_messages, decompress_body
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.credentials import client_credentials
 from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
 from dledger.clock import Clock, SystemClock

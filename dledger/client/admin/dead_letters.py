@@ -16,7 +16,7 @@ from dledger.access.audit import Operation
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import one_of
 from dledger.client.consumer.filters import subscribe
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, RequestCode
 from dledger.errors import NotFoundError, RouteNotFoundError

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dledger.client.cluster.broker_versions import BrokerVersions
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue

@@ -15,7 +15,7 @@ from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.delivery_queue import DeliveryQueue
 from dledger.client.consumer.filters import Subscription
 from dledger.client.consumer.initial_offsets import InitialOffsets
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.ordering import OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import UNKNOWN, ProcessQueue
 from dledger.client.consumer.pull_requests import Puller

@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
+from dledger.client.consumer.admin_handlers import BrokerRequestHandlers, MemberState
 from dledger.client.consumer.assigned_queues import AssignedQueues
-from dledger.client.consumer.broker_requests import BrokerRequestHandlers, MemberState
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.consumer.filters import Subscription, subscribe
 from dledger.client.consumer.initial_offsets import InitialOffsets

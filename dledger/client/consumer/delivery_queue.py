@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from dledger.client.consumer.broker_requests import OutcomeCallback
+from dledger.client.consumer.admin_handlers import OutcomeCallback
 from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.ordering import OrderedBuffer
 from dledger.client.consumer.process_queue import ProcessQueue

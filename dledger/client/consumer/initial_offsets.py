@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.tasks import run_concurrently
 from dledger.codes import ONLY_FIRST
 from dledger.errors import DLedgerError, RequestTimeoutError

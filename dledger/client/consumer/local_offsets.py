@@ -34,7 +34,7 @@ import msgspec
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.errors import ConfigError
 from dledger.model import MessageQueue
 from dledger.runtime.private_files import make_folder, open_private, write_file

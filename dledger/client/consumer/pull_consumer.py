@@ -13,7 +13,7 @@ from dledger.client.config import PullConsumerConfig, nameserver_addresses, one_
 from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.filters import Sql, Subscription, subscribe
 from dledger.client.consumer.initial_offsets import InitialOffsets
-from dledger.client.consumer.offsets import Offsets, epoch_ms
+from dledger.client.consumer.offset_requests import Offsets, epoch_ms
 from dledger.client.consumer.pull_requests import Puller
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks

@@ -11,7 +11,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SimpleConsumerConfig, nameserver_addresses, one_of
 from dledger.client.consumer.filters import Sql, Subscription, subscribe, subscribe_all
 from dledger.client.consumer.initial_offsets import InitialOffsets
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pop_requests import (
     Popper,
     PopSource,

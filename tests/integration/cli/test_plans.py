@@ -15,8 +15,8 @@ from broker.cluster.plan import ClusterPlan
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.plan_host import HostSupervisor, describe_leader
+from cli.cluster.processes import ProcessPlan
 from cli.cluster.status import GroupStatus, ReplicaStatus
-from cli.cluster.supervisor import ProcessPlan
 from cli.main import run
 from dledger.clock import ManualClock
 from dledger.config import build_config

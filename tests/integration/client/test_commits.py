@@ -9,7 +9,7 @@ import pytest
 
 from dledger import AsyncPullConsumer
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.codes import RequestCode
 from dledger.errors import ConnectFailedError, DLedgerError, RequestTimeoutError
 from dledger.model import MessageQueue

@@ -13,7 +13,7 @@ from dledger.client.config import (
     PullConsumerConfig,
     PushConsumerConfig,
 )
-from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.producer.producer import AsyncProducer

@@ -15,8 +15,8 @@ import pytest
 from broker.replicated.feature_levels import NEWEST
 from cli.cluster import LocalCluster
 from cli.cluster.probe import broker_runtime
+from cli.cluster.processes import server_environment
 from cli.cluster.status import ClusterStatus
-from cli.cluster.supervisor import server_environment
 from dledger import (
     Admin,
     ConsumeFrom,

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.names import SCHEDULE_TOPIC
 from broker.replicated import state_machine
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bulk_apply import apply_single_messages
@@ -26,6 +25,7 @@ from broker.replicated.feature_levels import NEWEST
 from broker.replicated.group_clock import TimeSeen
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part, SendIdentity
 from broker.replicated.state_machine import BrokerStateMachine
+from broker.system_topics import SCHEDULE_TOPIC
 from dledger.message import encode_stored
 from dledger.model import TopicConfig
 from store.state.producer_state import DeduplicationLimits

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from broker.names import SCHEDULE_TOPIC
 from broker.replicated.commands import (
     encode_commit_offsets,
     encode_delete_group,
@@ -20,6 +19,7 @@ from broker.replicated.commands import (
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part, SendIdentity
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.timer_commands import deliver_prefix, encode_cancel
+from broker.system_topics import SCHEDULE_TOPIC
 from dledger.message import encode_stored
 from dledger.model import GroupConfig, TopicConfig
 from store.state.producer_state import DeduplicationLimits

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import pytest
 
-from broker.names import SCHEDULE_TOPIC
 from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
@@ -19,6 +18,7 @@ from broker.replicated.timer_commands import (
     deliver_prefix,
     encode_cancel,
 )
+from broker.system_topics import SCHEDULE_TOPIC
 from dledger.errors import InvariantError
 from dledger.message import encode_stored
 from dledger.model import TopicConfig

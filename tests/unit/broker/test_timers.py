@@ -13,11 +13,11 @@ from broker.append.appender import Appender, AppenderConfig
 from broker.delays import delivery
 from broker.delays.delivery import TimerDelivery, TimerInFlightError
 from broker.messages.delays import DelayRules
-from broker.names import TIMER_TOPIC
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.state_machine import BrokerStateMachine
+from broker.system_topics import TIMER_TOPIC
 from dledger.clock import ManualClock
 from dledger.errors import (
     CommitTimeoutError,

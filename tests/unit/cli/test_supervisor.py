@@ -11,14 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.supervisor import (
-    ProcessPlan,
-    Supervisor,
-    command_line,
-    is_ours,
-    log_tail,
-    read_pid,
-)
+from cli.cluster.processes import ProcessPlan, Supervisor, command_line, is_ours, log_tail, read_pid
 from dledger.clock import SystemClock
 from dledger.runtime.logs import LOG_BYTES_MAX
 from tests.support.waiting import DEADLINE_S

@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from cli.cluster.supervisor import server_environment
+from cli.cluster.processes import server_environment
 from cli.main import run
 from cli.web.background import PORT_OFFSET
 from tests.support.ports import free_port_base

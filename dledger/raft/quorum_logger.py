@@ -13,7 +13,7 @@ GRACE_PERIOD_S = 2.0  # longer than a normal leader change
 
 
 class MonitoredEngine(Protocol):
-    """The Raft engine methods that `QuorumMonitor` uses."""
+    """The Raft engine methods that `QuorumLogger` uses."""
 
     def has_leader(self) -> bool:
         """Return whether this replica leads or has recently heard from a leader."""
@@ -32,7 +32,7 @@ class MonitoredEngine(Protocol):
         ...
 
 
-class QuorumMonitor:
+class QuorumLogger:
     """A monitor that logs once when a broker group stays leaderless, and once on recovery."""
 
     def __init__(self, engine: MonitoredEngine) -> None:

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from dledger.raft.member_configuration import Configuration
-from dledger.raft.quorum_monitor import GRACE_PERIOD_S, QuorumMonitor
+from dledger.raft.quorum_logger import GRACE_PERIOD_S, QuorumLogger
 from tests.support.one_replica import group_of
 
 
@@ -29,7 +29,7 @@ class Engine:
 
 def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     engine = Engine()
-    watch = QuorumMonitor(engine)
+    watch = QuorumLogger(engine)
     with caplog.at_level(logging.INFO):
         for now in (100.0, 100.0 + GRACE_PERIOD_S / 2):
             watch.check(now)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker import names
+from broker import system_topics
 
 
 def topics(**changes):
@@ -13,7 +13,7 @@ def topics(**changes):
         "auto_create": True,
         **changes,
     }
-    return {topic.name: topic for topic in names.system_topics(**settings)}
+    return {topic.name: topic for topic in system_topics.system_topics(**settings)}
 
 
 def test_a_new_broker_group_has_the_topics_that_clients_expect():
@@ -55,27 +55,27 @@ def test_equal_cluster_and_broker_names_make_one_topic():
     ],
 )
 def test_system_topics_are_distinguished_from_user_topics(name, expected):
-    assert names.is_system_topic(name, cluster_name="C", broker_name="b") is expected
+    assert system_topics.is_system_topic(name, cluster_name="C", broker_name="b") is expected
 
 
 def test_every_system_topic_is_listed_and_reserved():
-    listed = names.system_topic_names(cluster_name="C", broker_name="b")
+    listed = system_topics.system_topic_names(cluster_name="C", broker_name="b")
     assert set(topics()) <= set(listed)
     assert listed == sorted(listed)
     for name in listed:
-        assert names.is_system_topic(name, cluster_name="C", broker_name="b")
+        assert system_topics.is_system_topic(name, cluster_name="C", broker_name="b")
 
 
 def test_retry_and_dead_letter_topic_names_are_recognized():
-    assert names.retry_topic("g") == "%RETRY%g"
-    assert names.group_of_retry_topic("%RETRY%g") == "g"
-    assert names.group_of_retry_topic("g") is None
-    assert names.retry_topic_config("g", 0).write_queue_count == 1
-    assert names.is_dead_letter_topic("%DLQ%g")
-    assert not names.is_dead_letter_topic("g")
+    assert system_topics.retry_topic("g") == "%RETRY%g"
+    assert system_topics.group_of_retry_topic("%RETRY%g") == "g"
+    assert system_topics.group_of_retry_topic("g") is None
+    assert system_topics.retry_topic_config("g", 0).write_queue_count == 1
+    assert system_topics.is_dead_letter_topic("%DLQ%g")
+    assert not system_topics.is_dead_letter_topic("g")
 
 
 def test_system_consumer_groups_are_recognized():
-    assert names.is_system_group("TOOLS_CONSUMER")
-    assert names.is_system_group("CID_RMQ_SYS_TRANS")
-    assert not names.is_system_group("billing")
+    assert system_topics.is_system_group("TOOLS_CONSUMER")
+    assert system_topics.is_system_group("CID_RMQ_SYS_TRANS")
+    assert not system_topics.is_system_group("billing")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from broker.cluster.shared_address import SharedAddress
+from broker.cluster.leader_address import SharedAddress
 from broker.tasks import Tasks
 from dledger.errors import ConfigError
 from tests.support.virtual_loop import run_virtual
