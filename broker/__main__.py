@@ -157,7 +157,7 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
         await broker.stop()
     except DLedgerError as error:
         # A failed disk fails again on close. The first failure has already been reported.
-        logger.error("the broker did not stop cleanly: %s", error)
+        logger.error("the broker did not stop cleanly: reason=%s", error)
         return EXIT_FAILED
     finally:
         for task in background:

@@ -112,7 +112,11 @@ class Dispatcher:
         self, connection: Connection, command: Command, error: Exception, handled_by: HandledBy
     ) -> None:
         if command.has_response:
-            logger.error("request failed after responding: code=%d", command.code, exc_info=error)
+            logger.error(
+                "internal error in a request handler after its response was sent: request_code=%d",
+                command.code,
+                exc_info=error,
+            )
         elif isinstance(error, NotLeaderError) or (
             handled_by is HandledBy.HERE_THEN_LEADER
             and isinstance(error, RequestError)
@@ -122,7 +126,11 @@ class Dispatcher:
             self.redirect(connection, command)
         else:
             if not isinstance(error, DLedgerError):
-                logger.error("request failed: code=%d", command.code, exc_info=error)
+                logger.error(
+                    "internal error in a request handler, the request failed: request_code=%d",
+                    command.code,
+                    exc_info=error,
+                )
             connection.reply_error(command, error)
         if isinstance(error, FATAL_ERRORS):
             self._on_fatal(error)

@@ -253,7 +253,11 @@ class Broker:
             try:
                 await self._server.listen(self.config.listen_host, port)
             except ConfigError as error:
-                logger.info("not listening on the VIP port for old Java clients: reason=%s", error)
+                logger.info(
+                    "cannot listen on the extra port that old Java clients use (VIP channel); "
+                    "other clients are unaffected: reason=%s",
+                    error,
+                )
 
     async def stop(self) -> None:
         """Transfer leadership, then stop the client servers, Raft, the log and the state.
@@ -338,7 +342,7 @@ class Broker:
         """Do nothing: each service that depends on leadership gets this notification from Raft."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     # --- internals --------------------------------------------------------------------------
 
@@ -350,7 +354,7 @@ class Broker:
     def _on_fatal(self, error: BaseException) -> None:
         if self._failure is None:
             self._failure = error
-            logger.critical("stopping: %s", error)
+            logger.critical("the broker is stopping after a fatal error: reason=%s", error)
             self._failed.set()
             if self._services is not None and isinstance(error, DiskFailureError):
                 self._services.store.distrust()

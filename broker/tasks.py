@@ -45,5 +45,9 @@ class Tasks:
             return
         error = task.exception()
         if error is not None:
-            logger.error("task failed: name=%s", task.get_name(), exc_info=error)
+            logger.error(
+                "internal error in a background task of the broker: name=%s",
+                task.get_name(),
+                exc_info=error,
+            )
             self._on_fatal(error)

@@ -125,7 +125,7 @@ async def _serve(config: NameserverConfig) -> None:
     await server.start()
     endpoint = join_address(config.host, server.port)
     reporting = asyncio.ensure_future(manager.report(lambda: f"nameserver at {endpoint}"))
-    logger.info("nameserver ready address=%s", endpoint)
+    logger.info("nameserver ready: address=%s", endpoint)
     manager.ready()
     try:
         await stopping.wait()

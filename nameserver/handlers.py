@@ -212,7 +212,9 @@ class NameserverProcessor:
         if header.term < 0:
             raise InvalidParameterError(f"dlTerm must be at least 0, not {header.term}")
         if header.body_crc32 and header.body_crc32 != zlib.crc32(command.body) & _CRC_MASK:
-            raise BodyChecksumError("bodyCrc32 does not match the body")
+            raise BodyChecksumError(
+                "bodyCrc32 does not match the body of the broker's registration; register again"
+            )
         body = bodies.decode_register_broker(command.body, compressed=header.compressed)
         outcome = self._routes.register(
             Registration(
@@ -237,7 +239,7 @@ class NameserverProcessor:
         self._key_values.remember_group(header.broker_name, header.cluster_name)
         if outcome.is_new_member or outcome.is_new_leader:
             logger.info(
-                "broker registered broker_name=%s broker_id=%d address=%s term=%d",
+                "broker registered: broker_name=%s broker_id=%d address=%s term=%d",
                 header.broker_name,
                 header.broker_id,
                 header.broker_address,
@@ -261,7 +263,7 @@ class NameserverProcessor:
         ):
             self._forget_users()
             logger.info(
-                "broker unregistered broker_name=%s broker_id=%d address=%s",
+                "broker unregistered: broker_name=%s broker_id=%d address=%s",
                 header.broker_name,
                 header.broker_id,
                 header.broker_address,
@@ -466,7 +468,8 @@ class NameserverProcessor:
             self._forget_users()
         for member in removed:
             logger.warning(
-                "broker removed broker_name=%s broker_id=%d address=%s reason=%s",
+                "broker removed from the nameserver's routes: broker_name=%s broker_id=%d "
+                "address=%s reason=%s",
                 member.broker_name,
                 member.broker_id,
                 member.address,

@@ -114,7 +114,11 @@ class KeyValueHandlers:
         return bodies.encode_kv_table(table) if table else b""
 
     def order_of(self, topic: str) -> str:
-        """Return an ordered topic's queue counts per broker group, or "" if none are stored."""
+        """Return a topic's `orderTopicConf`, or "" if none is stored.
+
+        The value, such as "broker-a:4;broker-b:4", fixes the number of queues that producers of an
+        ordered topic use in each broker group.
+        """
         return self._table.find(ORDER_TOPIC_NAMESPACE, topic) or ""
 
     def forget_order(self, topic: str) -> None:
@@ -144,7 +148,7 @@ class KeyValueHandlers:
             logger.warning(
                 (
                     "cannot save the broker group's name; tools may not list the broker "
-                    "group while it is down: broker_name=%s error=%s"
+                    "group while it is down: broker_name=%s reason=%s"
                 ),
                 broker_name,
                 error,

@@ -72,7 +72,7 @@ class SettingsProcessor:
             if "log_level" in changes:
                 logging.getLogger().setLevel(self._context.config.log_level)
         text = " ".join(f"{name}={value}" for name, value in changes.items())
-        logger.info("settings changed: %s", text)
+        logger.info("broker settings changed at run time: %s", text)
         if self._context.authorizer is not None:
             self._context.authorizer.audit.changed(*principal_of(command), f"set {text}")
         connection.reply(command)

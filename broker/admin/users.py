@@ -101,7 +101,9 @@ class AccessProcessor:
             if name in users or self._is_own(name):
                 raise InvalidParameterError(f"user {name} already exists")
             if len(users) >= USERS_MAX:
-                raise FlowControlError(f"the limit of {USERS_MAX} users is reached")
+                raise FlowControlError(
+                    f"the limit of {USERS_MAX} users is reached: delete an unused user first"
+                )
             secrets = (self._sealed(name, requested.secret or ""),)
             user = User(secrets, _is_super(requested, False), _is_enabled(requested, True))
             self._require_grantable(command, (), is_super=user.is_super)
@@ -221,7 +223,7 @@ class AccessProcessor:
             for entry in policy.entries or ()
         ]
         if not new:
-            raise InvalidParameterError("the request contains no ACL rule")
+            raise InvalidParameterError("the request contains no ACL rule: expected at least one")
         self._context.require(command, of_user(name, UPDATE))
         async with self._lock:
             self._user(name)
@@ -356,7 +358,9 @@ class AccessProcessor:
         text = command.ext.get("graceMs", "0")
         grace_ms = int(text) if text.isascii() and text.isdigit() else -1
         if not 0 <= grace_ms <= GRACE_MAX_MS:
-            raise InvalidParameterError(f"graceMs must be from 0 to {GRACE_MAX_MS}")
+            raise InvalidParameterError(
+                f"invalid graceMs {text[:40]!r}: expected 0 to {GRACE_MAX_MS} ms"
+            )
         now_ms, authorizer = self._context.clock.wall_ms(), self._authorizer
         if not grace_ms or authorizer is None:
             return ()
@@ -410,7 +414,7 @@ def _may_be_done(command: Command) -> bool:
 def _user_name(command: Command) -> str:
     name = command.ext.get("username", "").strip()
     if not name:
-        raise InvalidParameterError("username is missing")
+        raise InvalidParameterError("username is missing: the request must name a user")
     return name
 
 

@@ -616,7 +616,10 @@ def _call_whole(callback: ProposalCallback, result: object, error: DLedgerError 
     except InvariantError:
         raise
     except Exception:
-        _logger.exception("proposal callback failed")
+        _logger.exception(
+            "internal error in the callback of a replicated command; its request may get no "
+            "response"
+        )
 
 
 def _nothing(first: int, offsets: list[int], error: DLedgerError | None) -> None:

@@ -162,7 +162,7 @@ def call_back(
     except InvariantError:
         raise
     except Exception:
-        _logger.exception("append callback failed")
+        _logger.exception("internal error: an append callback failed; its send may get no response")
 
 
 # Delay before responding to a duplicate whose original timed out. Without the delay, the producer

@@ -165,7 +165,9 @@ class MessageEncoder:
         if header.sys_flag & _TRANSACTION_BITS == _PREPARED:
             raise PermissionDeniedError("a transactional message cannot be in a batch")
         if header.reconsume_times < 0:
-            raise InvalidParameterError("reconsumeTimes must not be negative")
+            raise InvalidParameterError(
+                f"invalid reconsumeTimes {header.reconsume_times}: must not be negative"
+            )
         sys_flag = header.sys_flag & ~_TRANSACTION_BITS
         template = self.template(topic, sys_flag, header.reconsume_times, len(born_host))
         born = template.born(header.born_timestamp_ms, born_host)

@@ -122,10 +122,15 @@ async def _transfer_leadership(
     for peer in sorted(connected, key=lambda peer: -progress[peer]["match_index"]):
         if not await has_disk_space(peer) or not raft.is_serving:
             continue
-        logger.warning("the disk is full: transferring leadership to %s", peer)
+        logger.warning("this leader's disk is full, transferring leadership: target=%s", peer)
         try:
             await raft.transfer_leadership(peer, timeout_s=TRANSFER_S)
         except DLedgerError as error:
-            logger.info("leadership transfer failed: wanted=%s reason=%s", peer, error)
+            logger.info(
+                "cannot transfer leadership away from this replica, whose disk is full: "
+                "target=%s reason=%s",
+                peer,
+                error,
+            )
         else:
             return

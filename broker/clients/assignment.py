@@ -87,7 +87,8 @@ class AssignmentProcessor:
         validate_group(body.group)
         if not 0 < len(body.client_id) <= _CLIENT_ID_LENGTH_MAX:
             raise InvalidParameterError(
-                f"clientId must have 1 to {_CLIENT_ID_LENGTH_MAX} characters"
+                f"clientId must have 1 to {_CLIENT_ID_LENGTH_MAX} characters, not "
+                f"{len(body.client_id)}"
             )
         mode = ModeRow()
         topic = self._context.store.topic(body.topic)
@@ -116,7 +117,10 @@ class AssignmentProcessor:
         if mode is None:
             raise InvalidParameterError(f"mode {body.mode[:32]!r} is neither PULL nor POP")
         if not -1 <= body.share_queue_count < 1 << 31:
-            raise InvalidParameterError("popShareQueueNum is out of range")
+            raise InvalidParameterError(
+                f"invalid popShareQueueNum {body.share_queue_count} (the number of other "
+                "consumers whose queues a pop consumer shares): expected -1 to 2147483647"
+            )
         if store.topic(body.topic) is None:
             raise TopicNotFoundError(f"topic[{body.topic}] not exist")
         self._context.gate.check()

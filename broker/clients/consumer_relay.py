@@ -101,7 +101,9 @@ class RelayProcessor:
         try:
             _, _, physical_offset = parse_offset_message_id(header.message_id)
         except (DLedgerError, ValueError) as error:
-            raise InvalidParameterError(f"msgId {header.message_id[:80]!r}: {error}") from error
+            raise InvalidParameterError(
+                f"invalid msgId {header.message_id[:80]!r}, expected an offset message ID: {error}"
+            ) from error
         data = self._reader.view(physical_offset)
         if data is None and not self._context.raft.is_serving:
             data = await self._view_late(physical_offset)

@@ -286,7 +286,7 @@ class ClientProcessor:
         groups = self._context.clients.consumer_groups()
         before = self._context.raft.peer_progress().get(self._previous_leader)
         if before is not None and not before["connected"]:
-            # The previous leader is down, and the pulls parked there are lost.
+            # The previous leader is down, and the long polls waiting there are lost.
             self._released = {group for group in groups if not self._is_ordered(group)}
             self._remind(RELEASE_REMINDERS)
         for group in groups:

@@ -45,7 +45,7 @@ class LockProcessor:
                 )
             )
         if not isinstance(granted, list):
-            raise InvariantError(f"locking returned {granted!r}")
+            raise InvariantError(f"unexpected result of the command that locks queues: {granted!r}")
         name = self._context.config.broker_name
         held = [MessageQueue(topic, name, queue_id) for topic, queue_id in granted]
         connection.reply(command, body=encode_locked_queues(held))

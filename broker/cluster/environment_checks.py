@@ -37,9 +37,10 @@ async def monitor_environment(
     clocks_ahead_s: dict[str, float] | None = None,
     expiry: ExpiryWatch | None = None,
 ) -> None:
-    """Check the settings once, then check certificates and clocks periodically.
+    """Log warnings about risky settings, expiring TLS certificates and clock skew.
 
-    Only the leader checks clocks.
+    Settings are checked once. Certificates and clocks are checked periodically until the task is
+    cancelled. Only the leader compares its clock with those of the other replicas.
 
     Args:
         config: This replica's configuration.

@@ -95,7 +95,10 @@ class SharedAddress:
         if self._listener is not None:
             close_listener(self._listener)
             self._listener = None
-            logger.info("shared address released: address=%s", self._address)
+            logger.info(
+                "stopped listening on the address that only the leader serves: shared_address=%s",
+                self._address,
+            )
             self._on_changed()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
@@ -115,7 +118,8 @@ class SharedAddress:
                     if not has_warned:
                         has_warned = True
                         logger.warning(
-                            "cannot bind the shared address yet, retrying: reason=%s", error
+                            "the leader cannot listen on shared_address yet, will retry: reason=%s",
+                            error,
                         )
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, RETRY_MAX_S)
@@ -124,7 +128,10 @@ class SharedAddress:
                     close_listener(listener)
                     return
                 self._listener = listener
-                logger.info("shared address bound: address=%s", self._address)
+                logger.info(
+                    "listening on the address that only the leader serves: shared_address=%s",
+                    self._address,
+                )
                 self._on_changed()
                 return
         finally:

@@ -78,7 +78,11 @@ async def prefer_leader(
             try:
                 await raft.transfer_leadership(replica_id)
             except DLedgerError as error:
-                logger.info("leadership transfer failed: preferred=%s reason=%s", replica_id, error)
+                logger.info(
+                    "cannot transfer leadership to the preferred leader: target=%s reason=%s",
+                    replica_id,
+                    error,
+                )
 
 
 async def transfer_before_stop(raft: RaftView, timeout_s: float = TRANSFER_TIMEOUT_S) -> None:

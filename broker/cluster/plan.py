@@ -49,7 +49,7 @@ _ADDRESSES = ("id", "address", "raft_address")
 
 @dataclass(frozen=True, kw_only=True)
 class NameserverEntry:
-    """One nameserver in the plan.
+    """One nameserver in the cluster plan.
 
     Attributes:
         id: Unique in the cluster; also the name of the nameserver's directory.
@@ -72,13 +72,13 @@ class NameserverEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaEntry:
-    """One replica in the plan.
+    """One replica in the cluster plan.
 
     Attributes:
         id: Unique in the cluster.
         address: The address that clients connect to.
         settings: The replica's `broker.toml` settings. The host-specific `listen_host` and
-            `data_directory` are included only if the plan sets them.
+            `data_directory` are included only if the cluster plan sets them.
     """
 
     id: str
@@ -241,7 +241,7 @@ class ClusterPlan:
         """Return the replica with the given id.
 
         Raises:
-            ConfigError: The plan has no such replica.
+            ConfigError: The cluster plan has no such replica.
         """
         for entry in self.replicas():
             if entry.id == replica_id:
@@ -269,8 +269,8 @@ class ClusterPlan:
         Args:
             replica: A replica of this plan.
             listen_host: Used unless the plan sets `listen_host`. Defaults to the replica's host.
-            data_directory: The replica's data directory; overrides the plan.
-            environ: Environment variables; `DLEDGER_BROKER__...` entries override the plan.
+            data_directory: The replica's data directory; overrides the cluster plan.
+            environ: Environment variables; `DLEDGER_BROKER__...` entries override the cluster plan.
 
         Raises:
             ConfigError: A value is invalid. The error names the replica and the key.
@@ -305,7 +305,7 @@ class ClusterPlan:
 
 
 def load_plan(path: str | Path) -> ClusterPlan:
-    """Read and validate a plan file.
+    """Read and validate a cluster plan file.
 
     Raises:
         ConfigError: The file cannot be read or is invalid.

@@ -144,7 +144,11 @@ async def raise_level(raft: RaftNode, store: StateStore) -> None:
         if raft.is_serving and raft.group_level > store.level:
             with contextlib.suppress(DLedgerError):  # the next leader retries
                 await raft.submit(encode_raise_level(raft.group_level))
-                logger.info("feature level raised: level=%d", store.level)
+                logger.info(
+                    "feature level raised in the broker group; releases that lack this level "
+                    "can no longer join: level=%d",
+                    store.level,
+                )
         if store.level > reached:
             with contextlib.suppress(StoreError):  # retried in the next round
                 raft.set_feature_level(store.level)

@@ -136,7 +136,9 @@ class TimerDelivery:
             elif isinstance(result, TimersCancelled):
                 callback(len(result.removed), None)
             else:
-                raise InvariantError(f"cancelling timers returned {result!r}")
+                raise InvariantError(
+                    f"unexpected result of the command that recalls delayed messages: {result!r}"
+                )
 
         try:
             self._raft.propose(encode_cancel(timer_keys), decided)
@@ -174,7 +176,7 @@ class TimerDelivery:
             self._run()
         except Exception as error:
             # Fatal, because an unreadable timer would block all later timers forever.
-            logger.exception("cannot deliver delayed messages: unexpected error")
+            logger.exception("internal error while delivering delayed messages; they may be late")
             self._on_fatal(error)
 
     def _run(self) -> None:
@@ -280,7 +282,9 @@ class TimerDelivery:
                     error,
                 )
             elif not isinstance(result, TimersDelivered) or result.messages is None:
-                raise InvariantError(f"delivering existing timers returned {result!r}")
+                raise InvariantError(
+                    f"unexpected result of the command that delivers delayed messages: {result!r}"
+                )
             else:
                 self.delivered_count += len(timer_keys)
             self._decided(term, error)

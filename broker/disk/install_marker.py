@@ -106,7 +106,10 @@ def finish_installation(
     if received is None:
         raise StoreError(f"{directory}: the snapshot to be installed is gone; rebuild this replica")
     info, source = received
-    logger.warning("finishing the installation of a snapshot applied_index=%d", info.applied_index)
+    logger.warning(
+        "resuming a snapshot installation that a restart interrupted: applied_index=%d",
+        info.applied_index,
+    )
     state_directory = directory / "state"
     done = Installation(found.applied_index, found.record, is_done=True)
     if _read(directory / DONE_MARKER) != done:

@@ -47,7 +47,9 @@ def read_joining(directory: Path) -> Joining | None:
     try:
         return msgspec.json.decode(data, type=Joining)
     except msgspec.DecodeError as error:
-        raise StoreError(f"{directory / JOIN_FILE} is damaged: {error}") from error
+        raise StoreError(
+            f"{directory / JOIN_FILE} is damaged: {error}; this replica must be rebuilt"
+        ) from error
 
 
 def move_aside(directory: Path, stamp: str) -> Path | None:

@@ -74,7 +74,8 @@ class UnconsumedTracker:
                 totals[key] = totals.get(key, 0) + count
         for (topic, group), count in self._lost.most_common(_NAMED_MAX):
             logger.warning(
-                "deleted %d messages of %s that the consumer group %s had not read: %s",
+                "retention deleted messages that a consumer group had not read: count=%d "
+                "topic=%s group=%s reason=%s",
                 count,
                 topic,
                 group,
@@ -82,7 +83,8 @@ class UnconsumedTracker:
             )
         if len(self._lost) > _NAMED_MAX:
             logger.warning(
-                "unread messages of %d more consumer groups were also deleted",
+                "retention also deleted unread messages of consumer groups not listed "
+                "above: groups=%d",
                 len(self._lost) - _NAMED_MAX,
             )
 
@@ -234,8 +236,8 @@ class FollowerRetention:
         is_over = waited_s >= self._wait_s
         if is_over and not wait.is_over:
             logger.warning(
-                "old segments are no longer kept for a replica that makes no progress: "
-                "replica=%s match_index=%d waited_s=%.1f disk_short=%s",
+                "retention stops waiting for a lagging replica, which may need a snapshot "
+                "to catch up: replica=%s match_index=%d waited_s=%.1f disk_nearly_full=%s",
                 peer,
                 match,
                 waited_s,
@@ -274,7 +276,7 @@ class Retention:
             try:
                 await self.run_once()
             except DiskFullError as error:
-                logger.warning("cannot delete old messages: %s", error)
+                logger.warning("retention cannot delete old messages: reason=%s", error)
 
     async def run_once(self) -> None:
         """Run one retention pass.
@@ -289,7 +291,7 @@ class Retention:
             except DiskFailureError:
                 raise
             except DLedgerError as error:
-                logger.info("deleting old messages failed, trying again later: %s", error)
+                logger.info("retention failed to delete old messages, will retry: reason=%s", error)
         await self._shorten_log()
 
     # --- on the leader ----------------------------------------------------------------------
@@ -329,8 +331,8 @@ class Retention:
             # Freeing space takes priority, as it does over unconsumed messages.
             logger.warning(
                 (
-                    "cannot copy the messages of open transactions before deleting old "
-                    "segments; they may be lost: %s"
+                    "retention cannot preserve the messages of open transactions before "
+                    "deleting old log segments; they may be lost: reason=%s"
                 ),
                 error,
             )
@@ -448,8 +450,8 @@ class Retention:
                 raise
             logger.warning(
                 (
-                    "cannot take a snapshot; deleting only the log segments that the "
-                    "previous one covers: %s"
+                    "retention cannot take a snapshot, so it deletes only the log segments "
+                    "that the previous snapshot covers: reason=%s"
                 ),
                 error,
             )

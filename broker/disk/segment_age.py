@@ -103,7 +103,9 @@ class SegmentAges:
                 raise
             except DLedgerError as error:
                 logger.info(
-                    "cannot replicate the broker group's clock, trying again later: %s", error
+                    "cannot replicate the clock by which retention measures the age of "
+                    "messages, will retry: reason=%s",
+                    error,
                 )
 
     def dated(self) -> list[DatedSegment]:

@@ -233,7 +233,7 @@ class Installer:
             logger.warning(
                 (
                     "cannot remove the marker file of a finished snapshot installation, "
-                    "trying again later: %s"
+                    "will retry: reason=%s"
                 ),
                 error,
             )

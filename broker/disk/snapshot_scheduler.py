@@ -51,7 +51,7 @@ class Snapshotter:
             try:
                 await self.take()
             except DiskFullError as error:
-                logger.warning("snapshot failed: %s", error)
+                logger.warning("cannot take a snapshot of the broker's state: reason=%s", error)
 
     async def _wait(self, interval_s: float) -> None:
         """Wait until the next snapshot is due."""
@@ -141,7 +141,9 @@ class Snapshotter:
                     return await self._maintenance.run(work, stores.store.release_pages)
             except CopyAbortedError as error:
                 logger.info(
-                    "the copy of the state was aborted; starting the snapshot again: %s", error
+                    "copying the broker's state for a snapshot was aborted, starting "
+                    "again: reason=%s",
+                    error,
                 )
 
     def _is_superseded(self, info: SnapshotInfo) -> bool:

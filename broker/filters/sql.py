@@ -420,7 +420,9 @@ def compile_sql(expression: str) -> SqlFilter:
         # With an inline transformer, `parse` returns a node, contrary to lark's type hints.
         node: object = parser.parse(expression)
         if not isinstance(node, _Node):
-            raise _SemanticError("not a condition")
+            raise _SemanticError(
+                "the expression is not a condition: expected a comparison such as a > 1"
+            )
         return SqlFilter(expression, _condition(node).evaluate)
     except _SemanticError as error:
         raise SubscriptionParseError(f"SQL filter {expression!r}: {error}") from None

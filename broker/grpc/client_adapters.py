@@ -110,7 +110,8 @@ class GrpcClient:
         """Pass the response to a remoting request to the gRPC call that issued the request."""
         if command.has_response:
             logger.error(
-                "dropping a second response to the same request: code=%d client=%s",
+                "internal error: dropping a second response to a gRPC client's request: "
+                "code=%d client=%s",
                 command.code,
                 self.client_id,
             )

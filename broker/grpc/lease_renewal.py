@@ -290,8 +290,8 @@ class LeaseReporter:
             except DLedgerError as error:
                 logger.debug(
                     (
-                        "cannot report live consumers to the leader for lease renewal, will "
-                        "retry: %s"
+                        "cannot report connected gRPC consumers to the leader, will retry; "
+                        "their messages are redelivered if their leases expire: reason=%s"
                     ),
                     error,
                 )  # will be retried

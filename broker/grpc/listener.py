@@ -87,7 +87,10 @@ class GrpcListener:
         self._service = make_service(
             self._services, handle=self._handle, connection_lost=self._connection_lost
         )
-        logger.info("gRPC service loaded: address=%s", self._services.context.grpc_address)
+        logger.info(
+            "gRPC service loaded and ready for clients: address=%s",
+            self._services.context.grpc_address,
+        )
         return self._service
 
 

@@ -206,7 +206,12 @@ class TopicLocator:
             if response.code == ResponseCode.SUCCESS:
                 served = decode_kv_table(response.body).get("grpcAddress", "")
         except DLedgerError as error:
-            logger.debug("cannot fetch the gRPC address: replica=%s reason=%s", address, error)
+            logger.debug(
+                "cannot fetch another replica's gRPC address for a topic route: replica=%s "
+                "reason=%s",
+                address,
+                error,
+            )
         finally:
             del self._lookups[address]
         if len(self._grpc_addresses) >= CACHE_ENTRIES_MAX:

@@ -177,7 +177,7 @@ class MetricsServer:
             async with asyncio.timeout(REQUEST_S):
                 await self._respond(reader, writer)
         except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError) as error:
-            logger.debug("metrics request failed: %s", error)
+            logger.debug("cannot serve an HTTP request on the metrics port: reason=%s", error)
             writer.transport.abort()  # close() would wait for a peer that is not reading
         finally:
             writer.close()

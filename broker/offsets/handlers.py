@@ -113,7 +113,9 @@ class OffsetProcessor:
         topic = self._topic(header.topic)
         _check_queue(topic, header.queue_id, max(topic.read_queue_count, topic.write_queue_count))
         if header.commit_offset < 0:
-            raise InvalidParameterError("commitOffset must not be negative")
+            raise InvalidParameterError(
+                f"commitOffset must not be negative, got {header.commit_offset}"
+            )
 
         if self._is_outdated(header.consumer_group, topic, header.queue_id, header.commit_offset):
             self._context.tasks.spawn(self._ignore(connection, command), "outdated-offset")

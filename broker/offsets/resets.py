@@ -125,7 +125,9 @@ class ResetProcessor:
         self._catalog.ensure_group_soon(group)
         self._commits.flush()  # earlier commits must not undo the reset
         await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets)))
-        logger.info("offsets reset: group=%s topic=%s targets=%s", group, topic, targets[:64])
+        logger.info(
+            "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, targets[:64]
+        )
 
     def _check_group(self, name: str) -> None:
         validate_group(name)

@@ -66,9 +66,10 @@ class PendingChanges:
                 self._indeterminate[message_key] = (self._raft.term, self._log.last_index)
 
     def drop_resolved(self) -> None:
-        """Remove proposals whose outcome was unknown and that can no longer take effect.
+        """Stop tracking messages whose proposed change no longer has an unknown outcome.
 
-        Lookups also remove them, but only lazily.
+        The outcome is settled once the change's log index is applied or the Raft term changes.
+        Without this call, a message is forgotten only when it is next looked up.
         """
         for message_key in list(self._indeterminate):
             self._is_indeterminate(message_key)
@@ -157,7 +158,9 @@ class PopAcks:
                 elif isinstance(result, tuple) and len(result) == len(taken):
                     callback(Acked(result[number]), None)
                 else:
-                    raise InvariantError(f"acknowledging returned {result!r}")
+                    raise InvariantError(
+                        f"unexpected result of the command that acknowledges messages: {result!r}"
+                    )
             self._schedule()
 
         try:

@@ -98,7 +98,10 @@ class PopDeadLetters:
                 self._end(message_key, error)
             else:
                 logger.warning(
-                    ("cannot dead-letter a popped message, will retry later: place=%s reason=%s"),
+                    (
+                        "cannot move a popped message to the dead-letter queue, will retry: "
+                        "message=%s reason=%s"
+                    ),
                     message_key,
                     error,
                 )
@@ -137,7 +140,10 @@ class PopDeadLetters:
             raise
         except DLedgerError as error:
             logger.debug(
-                ("cannot delay the next attempt to dead-letter a message: place=%s reason=%s"),
+                (
+                    "cannot postpone the next attempt to move a popped message to the "
+                    "dead-letter queue: message=%s reason=%s"
+                ),
                 message_key,
                 error,
             )

@@ -2,7 +2,7 @@
 
 A pop scans the topic's queues, selects messages and proposes the selection. The messages are
 delivered when the entry is applied. Until then, other pops of the same consumer group skip those
-queues. A pop that finds nothing is parked until new messages arrive, unacked messages become
+queues. A pop that finds nothing waits until new messages arrive, unacked messages become
 visible again, or it times out.
 
 Source: RocketMQ `PopMessageProcessor`, `PopLongPollingService`, `NotificationProcessor`,
@@ -132,7 +132,7 @@ INVISIBLE_MAX_MS: Final = 3 * 86_400_000
 _ATTEMPT_ID_MAX: Final = 256
 _ALL_OFFSETS: Final = 1 << 62
 _FROM_NEWEST: Final = 1
-# The fraction of a follower's forwarding timeout for which a forwarded pop may be parked.
+# The fraction of a follower's forwarding timeout for which a forwarded pop may wait.
 _FORWARDED_SHARE: Final = 0.6
 SCAN_MAX_MS: Final = 1000
 
@@ -167,7 +167,7 @@ class PopProcessor:
         self._round_robin = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
-        # By ID of a topic with parked pops: the group clock time of the next redelivery.
+        # By ID of a topic with waiting pops: the group clock time of the next redelivery.
         self._visible: dict[int, int] = {}
         self._to_wake: dict[tuple[int, int], None] = {}
         # Topics in which the limit on unacked messages holds back delivery.
@@ -188,7 +188,9 @@ class PopProcessor:
                 f"invalid invisibleTime {header.invisible_ms}: expected 1 to {INVISIBLE_MAX_MS} ms"
             )
         if header.message_count_max < 1:
-            raise InvalidParameterError("maxMsgNums must be at least 1")
+            raise InvalidParameterError(
+                f"maxMsgNums must be at least 1, got {header.message_count_max}"
+            )
         request = self._admit(connection, command, header)
         request.count_max = min(header.message_count_max, COUNT_MAX)
         request.invisible_ms = header.invisible_ms
@@ -312,7 +314,7 @@ class PopProcessor:
         """Select messages from the request's queues, one queue after another."""
         scan = QueueScan()
         context, criteria = self._context, request.criteria
-        # The topic may have gained queues since the pop was parked.
+        # The topic may have gained queues since the pop began to wait.
         topic = context.store.topic_by_id(request.topic.topic_id) or request.topic
         request.topic = topic
         now_ms = context.group_clock.now_ms()
@@ -419,7 +421,11 @@ class PopProcessor:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.debug("cannot advance the pop position past filtered messages: %s", error)
+            logger.debug(
+                "cannot save a pop consumer group's progress past messages that its filter "
+                "skips; they will be scanned again: reason=%s",
+                error,
+            )
 
     def _propose(
         self,
@@ -444,7 +450,9 @@ class PopProcessor:
         def done(result: object, error: DLedgerError | None) -> None:
             self._free(queue_refs)
             if error is None and not isinstance(result, Popped):
-                raise InvariantError(f"popping returned {result!r}")
+                raise InvariantError(
+                    f"unexpected result of the command that pops messages: {result!r}"
+                )
             for queue_ref in sorted(queue_refs):
                 self._follow_reset(queue_ref)
             decided(result if isinstance(result, Popped) else None, error)
@@ -618,7 +626,7 @@ class PopProcessor:
         self._polls.drop_request(connection.id, lambda request: request.command is command)
 
     def on_serving(self, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     def on_stopped_serving(self) -> None:
         """Redirect all long-polling pops to the next leader."""
@@ -627,7 +635,7 @@ class PopProcessor:
             self._redirect(request.connection, request.command)
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     def close(self) -> None:
         """Stop the timer and respond to all long-polling pops with an empty result."""
@@ -681,6 +689,9 @@ class PopProcessor:
                 self._fail(request, error)
                 return
             request.connection.reply_error(request.command, error)
-            logger.error("cannot resume a long-polling pop", exc_info=error)
+            logger.error(
+                "internal error while serving a pop request that was waiting for messages",
+                exc_info=error,
+            )
             if isinstance(error, FATAL_ERRORS):
                 self._context.on_fatal(error)

@@ -221,7 +221,7 @@ class PopLeases:
         self.close()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     def close(self) -> None:
         """Stop the expiry timer."""
@@ -241,7 +241,11 @@ class PopLeases:
         holds = all_leases(self._context.store.rows)
         over = [EndedLease(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]
         if over:
-            logger.info("consumers are silent, redelivering their messages: count=%d", len(over))
+            logger.info(
+                "leases of unresponsive pop consumers expired, redelivering their "
+                "unacknowledged messages: consumers=%d",
+                len(over),
+            )
             command = EndLeases(now_ms, over[:HOLDERS_PER_COMMAND_MAX])
             self._propose(command, lambda error: self._arm(0 if error is None else _RETRY_MS))
         elif holds:

@@ -357,7 +357,10 @@ class PullProcessor:
             if isinstance(error, FATAL_ERRORS):
                 self._context.on_fatal(error)
             elif not isinstance(error, DLedgerError):
-                logger.error("cannot resume a long-polling pull", exc_info=error)
+                logger.error(
+                    "internal error while serving a pull request that was waiting for messages",
+                    exc_info=error,
+                )
 
     def _rerun(self, parked: ParkedPull) -> None:
         pull: Pull = parked.request

@@ -105,7 +105,9 @@ class QueryProcessor:
         """
         header = command.header(ViewMessageHeader)
         if header.physical_offset < 0:
-            raise InvalidParameterError("offset must not be negative")
+            raise InvalidParameterError(
+                f"offset must not be negative, got {header.physical_offset}"
+            )
         data = self._reader.view(header.physical_offset)
         if data is None:
             raise MessageNotFoundError(

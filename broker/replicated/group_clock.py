@@ -186,7 +186,7 @@ class GroupClock:
         self._serves = False
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     def _state_replaced(self) -> None:
         stored = clock_ms(self._store.rows)

@@ -101,7 +101,7 @@ class LiveSettings:
             except ConfigError as error:
                 # Another version stored this value. Fall back to the file's value.
                 logger.warning(
-                    "ignoring an invalid setting that was changed at run time: %s", error
+                    "ignoring an invalid setting that was changed at run time: reason=%s", error
                 )
         return config
 

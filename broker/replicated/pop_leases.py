@@ -85,11 +85,12 @@ class EndedLease(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EndLeases(msgspec.Struct, frozen=True, array_like=True):
-    """Command that ends leases and makes their messages visible.
+    """Command that ends pop consumers' leases, so their unacked messages are redelivered.
 
-    A lease that was renewed in the meantime does not end. One command releases a limited number of
-    runs (the messages that one pop took from one queue); a later command releases the rest. Result:
-    a sorted tuple of the affected topic IDs.
+    A lease that was renewed after the command was proposed does not end. Messages are released in
+    runs: a run is the messages that one pop took from one queue. One command releases a limited
+    number of runs; a later command releases the rest. Applying the command returns the sorted IDs
+    of the affected topics.
 
     Attributes:
         now_ms: The time at which the messages become visible.

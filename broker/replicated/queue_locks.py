@@ -156,7 +156,7 @@ class LockClock:
         """Do nothing."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
 
 def holder(rows: RowReader, group: str, topic: str, queue_id: int, now_ms: int) -> str | None:

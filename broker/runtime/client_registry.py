@@ -413,8 +413,8 @@ class ClientRegistry:
             self.guard_counts.detected += 1
             logger.warning(
                 (
-                    "members of a consumer group have different subscriptions: group=%s "
-                    "members=%d kinds=%d"
+                    "members of a consumer group have different subscriptions and may miss "
+                    "messages: group=%s members=%d distinct_subscriptions=%d"
                 ),
                 entry.name,
                 len(entry.members),

@@ -1,4 +1,4 @@
-"""The table of parked long-poll requests. No I/O.
+"""The table of long-poll requests that are waiting for messages ("parked"). No I/O.
 
 A pull that finds nothing is parked on its queue until a message arrives or its deadline passes. The
 table only returns the pulls that are due; the caller responds to them.

@@ -197,9 +197,13 @@ class DayTotals:
 
 @dataclass(slots=True)
 class Counters:
-    """Counters since startup and last observed values that `Statistics` does not cover.
+    """This replica's metrics on forwarding, deduplication, retention, clocks and registration.
+
+    Counts start at zero when the process starts.
 
     Attributes:
+        forwarded: Requests forwarded to the leader.
+        deduplicated: Messages recognized as duplicates and not stored again.
         unread_deleted: Messages deleted before being consumed, by topic and consumer group.
         clocks_ahead_s: The clock skew that the leader last measured, by replica ID.
         nameservers: Whether this replica is registered, by nameserver address.

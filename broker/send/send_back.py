@@ -163,7 +163,9 @@ class SendBackProcessor:
         rules, now_ms = self._delays.rules, self._context.clock.wall_ms()
         if header.delay_ms is not None:
             if header.delay_ms < 0:
-                raise InvalidParameterError("dlDelayMs must not be negative")
+                raise InvalidParameterError(
+                    f"dlDelayMs must not be negative, got {header.delay_ms}"
+                )
             if header.delay_ms == 0:
                 back.properties.pop(Property.DELAY, None)
                 return None

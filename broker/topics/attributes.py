@@ -57,5 +57,8 @@ def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str
         else:
             changed[name] = value
     if len(changed) > COUNT_MAX:
-        raise InvalidParameterError(f"more than {COUNT_MAX} attributes")
+        raise InvalidParameterError(
+            f"more than {COUNT_MAX} attributes: the change would leave {len(changed)}; remove "
+            "some with -name"
+        )
     return changed

@@ -46,7 +46,9 @@ def check_capacity(name: str, limit: int, known: Mapping[str, object], wanted: S
     """
     new = wanted - known.keys()
     if new and len(known) + len(new) > limit:
-        raise FlowControlError(f"limits.{name} = {limit} is reached")
+        raise FlowControlError(
+            f"limits.{name} = {limit} is reached: delete unused ones or raise the limit"
+        )
 
 
 def definite_failure(error: DLedgerError | None, what: str) -> DLedgerError:
@@ -217,7 +219,9 @@ class Catalog:
             elif isinstance(result, kind):
                 creations.finish(name, result, None)
             else:
-                raise InvariantError(f"creating {name!r} returned {result!r}")
+                raise InvariantError(
+                    f"unexpected result of the command that creates {name!r}: {result!r}"
+                )
 
         try:
             self._raft.propose(command, done)

@@ -74,7 +74,10 @@ class TopicChanges:
         except DLedgerError as error:
             # The update has succeeded, and the periodic check will retry the removal.
             logger.info(
-                ("cannot remove a topic's surplus queues yet, will retry: topic=%s reason=%s"),
+                (
+                    "cannot finish reducing a topic's queue count yet, will retry: topic=%s "
+                    "reason=%s"
+                ),
                 config.name,
                 error,
             )
@@ -87,7 +90,10 @@ class TopicChanges:
                 try:
                     await self.check_queues()
                 except DLedgerError as error:
-                    logger.info("removing queues failed, trying again later: reason=%s", error)
+                    logger.info(
+                        "cannot finish reducing the queue counts of topics, will retry: reason=%s",
+                        error,
+                    )
 
     async def check_queues(self) -> None:
         """Remove drained queues and restore removed queues that have unconsumed messages."""
@@ -113,8 +119,8 @@ class TopicChanges:
             return
         logger.info(
             (
-                "making removed queues readable again because they have unconsumed messages: "
-                "topic=%s queues=%d"
+                "queues being removed from a topic still have unconsumed messages, making "
+                "them readable again: topic=%s read_queues=%d"
             ),
             name,
             count,
@@ -166,7 +172,11 @@ class TopicChanges:
                     topic, read_queue_count=topic.read_queue_goal, read_queue_goal=0
                 )
             )
-            logger.info("queues removed: topic=%s queues=%d", name, topic.read_queue_goal)
+            logger.info(
+                "finished reducing a topic's queue count: topic=%s remaining_queues=%d",
+                name,
+                topic.read_queue_goal,
+            )
 
     def _is_quiet(self, topic: TopicConfig, queue_ids: range) -> bool:
         """Return whether the queues were never written or have been idle for `QUIET_S`."""

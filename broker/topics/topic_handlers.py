@@ -276,7 +276,10 @@ class TopicProcessor:
                 f"invalid perm[{header.permission}]: expected 0 to {PERMISSION_MAX}"
             )
         if header.filter_type not in _FILTER_TYPES:
-            raise InvalidParameterError(f"topicFilterType[{header.filter_type}] is unknown")
+            raise InvalidParameterError(
+                f"topicFilterType[{header.filter_type}] is unknown: expected "
+                f"{' or '.join(sorted(_FILTER_TYPES))}"
+            )
         existing = self._context.store.topic(header.topic)
         attributes = change_attributes(
             {} if existing is None else existing.attributes, header.attributes

@@ -364,7 +364,11 @@ class TransactionService:
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.info("cannot ask producers for the outcome of open transactions: %s", error)
+                logger.info(
+                    "cannot ask producers whether to commit or roll back their open "
+                    "transactions: reason=%s",
+                    error,
+                )
 
     async def _check_some(self) -> int:
         context, config = self._context, self._config
@@ -403,7 +407,8 @@ class TransactionService:
         except DLedgerError as error:
             # Count the failure, so that this transaction does not block later ones.
             logger.warning(
-                "cannot ask the producer for a transaction's outcome: half=%d error=%s",
+                "cannot ask the producer whether to commit or roll back an open "
+                "transaction: half_offset=%d reason=%s",
                 half_offset,
                 error,
             )
@@ -448,7 +453,10 @@ class TransactionService:
             raise
         except DLedgerError as error:
             logger.warning(
-                ("cannot give up an unresolved transaction, will retry: half=%d error=%s"),
+                (
+                    "cannot give up a transaction that its producer never resolved, will "
+                    "retry: half_offset=%d reason=%s"
+                ),
                 half_offset,
                 error,
             )
@@ -459,8 +467,9 @@ class TransactionService:
         message = self._read(half_offset, half)
         logger.warning(
             (
-                "giving up a transaction that its producer never resolved: "
-                "half_offset=%d group=%s checks=%d found=%s"
+                "giving up a transaction that its producer never committed or rolled back; "
+                "its message is not delivered: half_offset=%d producer_group=%s checks=%d "
+                "message_found=%s"
             ),
             half_offset,
             half.group,
@@ -506,7 +515,7 @@ class TransactionService:
         """Do nothing. In-flight proposals complete through their own callbacks."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing."""
+        """Ignore this Raft event: which replica is the leader does not matter here."""
 
 
 def half_topic_config() -> TopicConfig:

@@ -517,7 +517,9 @@ class Engine(SyncObjAdapter):
             self._membership.save_if_dirty()
         except DiskFullError as error:
             # A leader that cannot write the no-op of its term could never commit anything.
-            logger.warning("cannot become leader, because the disk is full: %s", error)
+            logger.warning(
+                "this replica cannot become leader, because its disk is full: reason=%s", error
+            )
             self._set_role(FOLLOWER)
             return
         now = self._time.now
@@ -580,7 +582,8 @@ class Engine(SyncObjAdapter):
             sum(response_times[peer] > deadline for peer in self.other_voters)
         ):
             logger.info(
-                "stepping down: no response from a majority for %d ms", self._config.check_quorum_ms
+                "stepping down as leader, a majority of replicas does not respond: timeout_ms=%d",
+                self._config.check_quorum_ms,
             )
             self._set_role(FOLLOWER)
             self.leader = None
@@ -787,7 +790,8 @@ class Engine(SyncObjAdapter):
         never decreases, but a lost copy must not help to commit further entries.
         """
         logger.warning(
-            "follower %s lost acknowledged entries, resending them: first=%d last=%d",
+            "a follower lost log entries that it had acknowledged, resending them: "
+            "follower=%s first_index=%d last_index=%d",
             node.id,
             index,
             progress.acked,
@@ -880,7 +884,8 @@ class Engine(SyncObjAdapter):
                 # Do not acknowledge. The leader resends later, and the other replicas can still
                 # commit.
                 logger.warning(
-                    "cannot store entries from the leader, which will resend them: %s", error
+                    "cannot store log entries from the leader, which will resend them: reason=%s",
+                    error,
                 )
                 self._rejected = RejectedAppend(
                     term=message["term"],
@@ -931,7 +936,8 @@ class Engine(SyncObjAdapter):
             applied_index=self.last_applied,
         )
         logger.info(
-            "truncating entries that were never committed: first_index=%d last_index=%d",
+            "discarding uncommitted log entries that conflict with the leader's log: "
+            "first_index=%d last_index=%d",
             index,
             self._log.last_index,
         )
@@ -1179,7 +1185,11 @@ class Engine(SyncObjAdapter):
             return False
         reader = self._host.open_snapshot()
         if reader is None or reader.applied_index < first:
-            logger.warning("follower %s needs a snapshot, but none is available", node.id)
+            logger.warning(
+                "a follower needs a snapshot to catch up, but the leader has none available: "
+                "follower=%s",
+                node.id,
+            )
             if reader is not None:
                 reader.close()
             self._probe_first_index(node)
@@ -1276,7 +1286,7 @@ class Engine(SyncObjAdapter):
             return
         if message["first_index"]:
             # The follower now durably holds the entry that was sent with `snapshot_end`.
-            logger.info("snapshot installed: follower=%s", node.id)
+            logger.info("a follower has installed the leader's snapshot: follower=%s", node.id)
             self._drop_outgoing(node.id)
             progress.restart(now)
             progress.confirmed(message["first_index"], now)
@@ -1312,7 +1322,7 @@ class Engine(SyncObjAdapter):
             if fits and not incoming.installing and zlib.crc32(data) == message["piece_crc"]:
                 incoming.writer.write(data)
         except DiskFullError as error:
-            logger.warning("cannot store the leader's snapshot, discarding it: %s", error)
+            logger.warning("cannot store the leader's snapshot, discarding it: reason=%s", error)
             self._drop_incoming()
             return
         self._send_snapshot_response(node, message, position=incoming.writer.position)
@@ -1365,7 +1375,7 @@ class Engine(SyncObjAdapter):
             self._incoming = None
             if error is not None:
                 logger.warning(
-                    "cannot install the leader's snapshot, requesting it again: %s", error
+                    "cannot install the leader's snapshot, requesting it again: reason=%s", error
                 )
                 self._send_snapshot_response(node, message, position=0)
                 return

@@ -1,4 +1,4 @@
-"""Raft membership configurations: the voters and learners of a group. No I/O.
+"""Raft membership configurations: the voters and learners of a broker group. No I/O.
 
 A configuration is stored as a Raft-internal log entry. Only one replica changes at a time, so the
 majorities of two consecutive configurations always overlap (Ongaro's dissertation, chapter 4):
@@ -30,7 +30,7 @@ ADDRESS_BYTES_MAX = 255
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One replica of a group.
+    """One replica of a broker group.
 
     Attributes:
         id: The replica's name. The name of a removed replica may be reused.
@@ -50,7 +50,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The members of a group, in effect from a given log entry.
+    """The members of a broker group, in effect from a given log entry.
 
     Attributes:
         members: The members, sorted by number.

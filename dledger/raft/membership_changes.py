@@ -219,7 +219,7 @@ class MembershipChanges:
 
         def done(_result: object, error: DLedgerError | None) -> None:
             if error is None:
-                logger.info("the broker group's membership has changed: %s", description)
+                logger.info('the broker group\'s membership has changed: change="%s"', description)
 
         try:
             self._check_possible()
@@ -227,7 +227,8 @@ class MembershipChanges:
             self._node.propose_configuration(changed, done)
         except DLedgerError as error:
             logger.info(
-                "cannot change the broker group's membership yet, will retry: %s: %s",
+                'cannot change the broker group\'s membership yet, will retry: change="%s" '
+                "reason=%s",
                 description,
                 error,
             )
@@ -251,7 +252,7 @@ class MembershipChanges:
             )
 
     async def _propose(self, changed: Configuration, description: str) -> Configuration:
-        logger.info("changing the broker group's membership: %s", description)
+        logger.info('changing the broker group\'s membership: change="%s"', description)
 
         def propose(callback: ProposalCallback) -> None:
             nonlocal changed

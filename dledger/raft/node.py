@@ -171,7 +171,9 @@ class Proposals:
         try:
             return callback()
         except Exception as raised:
-            logger.exception("the callback of a proposal raised")
+            logger.exception(
+                "internal error in the callback of a Raft proposal; its request may get no response"
+            )
             self._on_raised(raised)
             return None
 
@@ -293,7 +295,7 @@ class RaftNode(SnapshotHost):
         level: int = 0,
         configured: Configuration | None = None,
     ) -> None:
-        """Create a node. Call `start` to join the group.
+        """Create a node. Call `start` to join the broker group.
 
         Args:
             replica_id: This replica's name, unique in the group.
@@ -714,7 +716,7 @@ class RaftNode(SnapshotHost):
             # The entries are safe in the log. The state catches up when space is available.
             if self._apply_error is None:
                 logger.warning(
-                    "cannot apply committed entries until there is disk space: %s", error
+                    "cannot apply committed log entries until there is disk space: reason=%s", error
                 )
             self._apply_error = error
             self._apply_blocked_until = self._clock.monotonic() + APPLY_RETRY_S
@@ -722,7 +724,11 @@ class RaftNode(SnapshotHost):
             return False
         if self._apply_error is not None:
             self._apply_error = None
-            logger.info("resumed applying committed entries: applied_index=%d", self.applied_index)
+            logger.info(
+                "disk space is available again, resumed applying committed log entries: "
+                "applied_index=%d",
+                self.applied_index,
+            )
         self._pending.applied(entries, results)
         return True
 
@@ -787,13 +793,18 @@ class RaftNode(SnapshotHost):
         if self._stopped or isinstance(error, PeerRefusedError):
             return
         logger.critical(
-            "stopping permanently, because replica %s rejected this replica: %s", peer_id, error
+            "stopping permanently, another replica rejected this replica: rejected_by=%s reason=%s",
+            peer_id,
+            error,
         )
         try:
             self._membership.fence(str(error))
         except StoreError as failure:
             logger.error(
-                ("cannot record on disk that this replica must not rejoin its broker group: %s"),
+                (
+                    "cannot record on disk that this replica must not rejoin its broker group: "
+                    "reason=%s"
+                ),
                 failure,
             )
         self._fatal(error)
@@ -810,7 +821,9 @@ class RaftNode(SnapshotHost):
             self._expected_at += late_s
             if late_s * 1000 > self._config.election_timeout_min_ms:
                 logger.info(
-                    "this process was stalled; extending the Raft timeouts: seconds=%.3f", late_s
+                    "this process was paused or overloaded, extending the Raft timeouts to "
+                    "avoid a needless election: stalled_s=%.3f",
+                    late_s,
                 )
             self._engine.paused(late_s)
             self._apply_barriers.paused(late_s)

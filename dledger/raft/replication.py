@@ -69,9 +69,11 @@ class DeferredFollowers:
         return self._uncommitted[0][1] if self._names and self._uncommitted else float("inf")
 
     def review(self, commit_index: int, now: float) -> bool:
-        """Choose which followers receive entries late, after a commit or a timeout.
+        """Update the set of deferred followers and return whether it changed.
 
-        Return whether the selection has changed.
+        A deferred follower is not needed for the quorum, so the leader sends it entries late. If
+        the oldest uncommitted entry is overdue, no follower is deferred any longer. If that entry
+        was sent to all followers and has committed, the voters outside its quorum are deferred.
         """
         uncommitted, names = self._uncommitted, self._names
         if not uncommitted:

@@ -322,7 +322,9 @@ class TcpTransport:
             except (OSError, ProtocolError, StoreError) as error:  # a timeout is an OSError
                 if isinstance(error, HandshakeError) and error.cause is not Cause.CLOSED:
                     self._log_error_once(peer_id, error)
-                logger.debug("connection to %s failed: %s", peer_id, error)
+                logger.debug(
+                    "outgoing Raft connection failed: replica=%s reason=%s", peer_id, error
+                )
                 self._warn_if_unreachable(peer_id, known, str(error) or dns_timeout_reason(text))
             except Exception as error:  # only cancellation may end the dial loop
                 self._log_error_once(peer_id, error)
@@ -340,7 +342,9 @@ class TcpTransport:
         if self._logged_errors.get(peer_id) != str(error):
             self._logged_errors[peer_id] = str(error)
             text = f"it {error}" if isinstance(error, HandshakeError) else error
-            logger.warning("no connection with replica %s: %s", peer_id, text)
+            logger.warning(
+                "cannot establish a Raft connection: replica=%s reason=%s", peer_id, text
+            )
 
     def _warn_if_unreachable(self, peer_id: str, known: Sequence[str], why: str) -> None:
         """Warn once when a peer has been unreachable for `UNREACHABLE_WARNING_S`."""
@@ -375,16 +379,17 @@ class TcpTransport:
         return hello.encode()
 
     def check_hello(self, payload: bytes, certificate: Mapping[str, Any] | None = None) -> str:
-        """Validate a hello and return the sender's replica ID.
+        """Validate the first message of a Raft connection (the hello); return the sender's ID.
 
         Args:
             payload: The hello without its length prefix.
             certificate: The peer's certificate; None on a plaintext connection.
 
         Raises:
-            ProtocolError: The hello is malformed, is for another group or replica, or does not
-                match the certificate.
-            ReplicationError: The sender is not admitted, or expects another incarnation.
+            ProtocolError: The hello is malformed, is for another broker group or replica, or does
+                not match the certificate.
+            ReplicationError: The sender is not accepted as a member of the broker group, or
+                expects another incarnation (a rebuilt replica with this replica's name).
         """
         config, hello = self._config, decode_hello(payload)
         hello.check(config.cluster_name, config.group_name, config.replica_id)
@@ -419,7 +424,7 @@ class TcpTransport:
         # Rejected peers keep retrying, so do not log the same reason twice in a row.
         if text != self._last_rejection:
             self._last_rejection = text
-            logger.warning("Raft connection refused: %s", error)
+            logger.warning("incoming Raft connection refused: reason=%s", error)
         return text.encode()[: HELLO_BYTES_MAX - 1] + b"\n"
 
     def attach(self, incoming: _Incoming) -> None:
@@ -469,7 +474,7 @@ class TcpTransport:
             self._receiver.on_message(peer_id, message)
 
     def _up(self, peer_id: str) -> None:
-        logger.info("connected to replica %s", peer_id)
+        logger.info("Raft connection established: replica=%s", peer_id)
         if self._receiver is not None:
             self._receiver.on_peer_up(peer_id)
 
@@ -478,7 +483,7 @@ class TcpTransport:
         if self._outgoing.get(peer_id) is not outgoing:
             return
         del self._outgoing[peer_id]
-        logger.info("connection to replica %s closed", peer_id)
+        logger.info("Raft connection closed: replica=%s", peer_id)
         if self._receiver is not None and not self._stopped:
             self._receiver.on_peer_down(peer_id, reset=reset)
 
@@ -575,7 +580,11 @@ class _Incoming(asyncio.Protocol):
                     self._transport.write(self._owner.reject(error))
                 self._transport.close()
             else:
-                logger.warning("Raft connection from %s closed: %s", self.peer_id, error)
+                logger.warning(
+                    "closing a Raft connection after an error: replica=%s reason=%s",
+                    self.peer_id,
+                    error,
+                )
                 self._transport.abort()
 
     def _receive_hello(self, data: bytes) -> bytes:

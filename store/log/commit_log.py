@@ -233,7 +233,9 @@ class ActiveSegment:
         segment.begin(file, capacity)
         self._segments.append(segment)
         self.segment = segment
-        logger.info("segment rolled base_offset=%d capacity_bytes=%d", base, capacity)
+        logger.info(
+            "started a new log segment file: base_offset=%d capacity_bytes=%d", base, capacity
+        )
 
     def _extend(self, active: Segment, capacity: int) -> None:
         """Grow an empty segment instead of rolling: two segments cannot share a base offset."""
@@ -417,7 +419,7 @@ class CommitLog:
             log = cls(directory, config, fs, group, mark, lock)
             log._adopt(found, vote, members)
             stack.pop_all()
-        logger.info("log opened directory=%s %s", directory, log)
+        logger.info("commit log opened: directory=%s state=%s", directory, log)
         return log
 
     def __repr__(self) -> str:
@@ -620,7 +622,11 @@ class CommitLog:
         self._last_term = term or 0
         self._offset_end = offset
         self._group.restart(self._last_index, offset)
-        logger.info("log truncated last_index=%d offset_end=%d", self._last_index, offset)
+        logger.info(
+            "removed entries from the end of the commit log: last_index=%d offset_end=%d",
+            self._last_index,
+            offset,
+        )
 
     def reset_to(self, record: bytes) -> None:
         """Replace the whole log with one that contains only `record`. Keep term and vote.
@@ -647,7 +653,7 @@ class CommitLog:
         self._offset_end = found.segments[-1].end
         self._last_index, self._last_term = found.last_index, found.last_term
         self._group.restart(self._last_index, self._offset_end)
-        logger.info("replaced the whole log to install a snapshot: %s", self)
+        logger.info("replaced the whole commit log to install a snapshot: state=%s", self)
 
     def segments(self) -> list[SegmentRange]:
         """Return the ranges of all segments except the active one, oldest first."""
@@ -679,7 +685,7 @@ class CommitLog:
         for segment in dropped:
             segment.close()
         logger.info(
-            "old segments deleted first_index=%d offset_min=%d segments_dropped=%d",
+            "old log segments deleted: first_index=%d offset_min=%d segments_dropped=%d",
             self.first_index,
             self.offset_min,
             count,

@@ -450,7 +450,7 @@ class GroupCommit:
             return
         self.failure = error
         # Not CRITICAL: the subscriber that stops the process logs at that level.
-        logger.error("the log has failed and accepts no more writes: error=%s", error)
+        logger.error("the commit log has failed and accepts no more writes: reason=%s", error)
         for callback in self._on_failure:
             callback(error)
 

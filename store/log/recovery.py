@@ -81,7 +81,8 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
     found = scan_log(fs, directory, config, mark.offset)
     if found.cut_at is not None:
         logger.warning(
-            "torn tail cut physical_offset=%d reason=%s segments_dropped=%d",
+            "recovery cut an incomplete write off the end of the commit log, as is normal "
+            "after a crash: physical_offset=%d reason=%s segments_dropped=%d",
             found.cut_at,
             found.cut_reason.value if found.cut_reason else "",
             len(found.dropped),

@@ -221,7 +221,7 @@ class Snapshots:
             with store_errors(directory), (directory / DATA_FILE).open("rb") as file:
                 if _size_and_crc(file) == (info.size_bytes, info.crc):
                     return True
-        logger.error("snapshot removed, it is damaged: applied_index=%d", applied_index)
+        logger.error("removed a damaged snapshot: applied_index=%d", applied_index)
         self._remove(directory.name)
         return False
 
@@ -241,10 +241,12 @@ class Snapshots:
                 install_file(self.data_file(info), state_directory, info)
             except CorruptRecordError as error:
                 # Fall back to the next older snapshot, if any.
-                logger.error("snapshot removed, it is damaged: %s", error)
+                logger.error("removed a damaged snapshot: reason=%s", error)
                 self._remove(self._directory_of(info.applied_index).name)
                 continue
-            logger.info("state restored from a snapshot applied_index=%d", info.applied_index)
+            logger.info(
+                "broker state restored from a snapshot: applied_index=%d", info.applied_index
+            )
             return info
         return None
 
@@ -363,7 +365,7 @@ def _read(file: IO[bytes]) -> bytes:
     try:
         return file.read(_STEP_BYTES)
     except OSError as error:
-        logger.error("cannot read %s: %s", file.name, error)
+        logger.error("cannot read a snapshot file: path=%s reason=%s", file.name, error)
         return b""
 
 
@@ -375,7 +377,9 @@ def _sync(directory: Path) -> tuple[int, int]:
 
 
 def _applied(directory: Path) -> tuple[int, int]:
-    """Return a copy's applied index and term, or (0, 0) if no entry was applied.
+    """Return the index and term of the last log entry applied to the state in `directory`.
+
+    Return (0, 0) if no entry was applied.
 
     Raises:
         UnusableStateError: The directory does not contain a copy of the state.

@@ -374,7 +374,7 @@ class StateStore:
     # --- consumer offsets -------------------------------------------------------------------
 
     def consumer_offset(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Return the next offset that the group will consume, or None if none is stored."""
+        """Return the next offset that the consumer group will read, or None if none is stored."""
         config = self._tables.topics.get(topic)
         name = group.encode()
         if config is None or not 0 < len(name) <= keys.NAME_BYTES_MAX or queue_id < 0:
@@ -657,7 +657,9 @@ def _load_tables(environment: LmdbEnvironment) -> StateTables:
 
 
 def _discard(path: Path, reason: str, restore: Callable[[Path], object] | None) -> None:
-    _logger.warning("state discarded, it is rebuilt from the log path=%s reason=%s", path, reason)
+    _logger.warning(
+        "broker state discarded, rebuilding it from the commit log: path=%s reason=%s", path, reason
+    )
     (path / DATA_FILE).unlink(missing_ok=True)
     _restore(path, restore)
 

@@ -107,7 +107,7 @@ def test_unread_deleted_messages_are_logged_counted_and_not_lag(tmp_path, caplog
             assert found["dledger_consumer_oldest_unconsumed_seconds", done] == 0
             assert found["dledger_unread_deleted_total", slow] == low - 1
             assert found["dledger_unread_deleted_total", done] == 0
-            assert "of t that the consumer group slow had not read: retention" in caplog.text
+            assert "topic=t group=slow reason=retention" in caplog.text
 
     asyncio.run(run())
 

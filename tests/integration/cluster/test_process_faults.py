@@ -195,7 +195,7 @@ def test_a_torn_last_record_is_truncated_and_the_replica_catches_up(cluster: Loc
         segment = segments(cluster, victim)[-1]
         _tear(segment)
         restart(cluster, victim)
-        assert "torn tail cut" in cluster.log_path(victim).read_text()
+        assert "recovery cut an incomplete write" in cluster.log_path(victim).read_text()
         load.wait_acknowledged(100)
     load.check()
     cluster.wait(whole)

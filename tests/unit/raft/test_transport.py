@@ -223,7 +223,7 @@ def test_an_invalid_address_is_logged_and_retried(caplog: pytest.LogCaptureFixtu
         a, at_a = transport("a", ports), Receiver()
         at_a.identity = Identity("a", 0, "directory-a")
         await a.start(at_a, {"b": PeerEndpoint(0, "nowhere")})
-        await until(lambda: "no connection with replica b" in caplog.text)
+        await until(lambda: "cannot establish a Raft connection: replica=b" in caplog.text)
         await asyncio.sleep(0)
         assert not a._dialers["b"].done()
         await a.stop()
