@@ -103,7 +103,7 @@ def read_plan(path: Path) -> ClusterPlan:
 
 
 def use_plan_credentials(plan: ClusterPlan) -> ClusterPlan:
-    """Make this process's clients use the plan's CA and credentials. Return the plan."""
+    """Make this process's clients use the cluster plan's CA and credentials; return the plan."""
     tls, access = plan.broker.get("tls", {}), plan.broker.get("access", {})
     _export_credentials(tls.get("ca"), access.get("credentials"), tls.get("mode"))
     return plan

@@ -135,7 +135,7 @@ def confirm(prompt: str) -> bool:
     if not answer.endswith("\n"):
         print_notice("")
     if not answer and (sys.stdin is None or not sys.stdin.isatty()):
-        print_notice("no input to confirm with: proceeding as with --yes")
+        print_notice("no input to read a confirmation from: proceeding as with --yes")
         return True
     return answer.strip().lower() in ("y", "yes")
 

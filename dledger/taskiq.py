@@ -164,7 +164,7 @@ class DLedgerBroker(AsyncBroker):
                     raise
                 failures += 1
                 logger.info(
-                    "receiving tasks failed, retrying queue=%s error=%s", self.queue_name, error
+                    "receiving tasks failed, retrying: queue=%s error=%s", self.queue_name, error
                 )
                 await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
                 continue

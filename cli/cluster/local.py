@@ -409,7 +409,10 @@ class LocalCluster:
             time.sleep(_POLL_S)
 
     def _follow(self) -> None:
-        """Reload the layout. If the data directory was moved, update each `broker.toml`."""
+        """Reread the cluster's layout from disk and adapt to a moved data directory.
+
+        After a move, each replica's `broker.toml` is rewritten with the new paths.
+        """
         self.refresh()
         if not self.is_new:
             follow_move(self.directory, self.layout)

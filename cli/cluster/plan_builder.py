@@ -80,7 +80,9 @@ def split_hosts(text: str, option: str = "--hosts") -> list[str]:
         raise UsageError(f"{option} must name at least one host, as in 10.0.0.1,10.0.0.2,10.0.0.3")
     for host in hosts:
         if ":" in host and host.count(":") == 1:
-            raise UsageError(f"{option}: {host} must be without a port; the plan gives the ports")
+            raise UsageError(
+                f"{option}: {host} must be without a port; the cluster plan assigns the ports"
+            )
         if split_address(join_address(host, 1)) is None:
             raise UsageError(f"{option}: {host!r} is not a valid host name or IP address")
     if len(set(hosts)) != len(hosts):
@@ -89,7 +91,7 @@ def split_hosts(text: str, option: str = "--hosts") -> list[str]:
 
 
 def make_plan(spec: PlanSpec) -> dict[str, Any]:
-    """Return the content of a plan file.
+    """Return the content of a cluster plan.
 
     The replicas of a broker group get different hosts, and preferred leaders are spread evenly.
 
@@ -137,12 +139,12 @@ def _nameservers(spec: PlanSpec) -> Sequence[str]:
 
 
 def plan_text(plan: Mapping[str, Any]) -> str:
-    """Render a plan as TOML, with an introductory comment."""
+    """Render a cluster plan as TOML, with an introductory comment."""
     return _HEAD + render_toml(plan)
 
 
 def _groups(hosts: Sequence[str], count: int, replicas: int) -> Iterator[dict[str, Any]]:
-    """Yield the `[[groups]]` tables of a plan."""
+    """Yield the `[[groups]]` tables of a cluster plan."""
     taken = Counter[str]()  # replicas per host
     leads = Counter[str]()  # preferred leaders per host
     for number in range(count):
@@ -178,7 +180,7 @@ Texts = Mapping[str, str]
 
 
 def running_plan(nameservers: Sequence[str]) -> dict[str, Any]:
-    """Return the content of a plan file that describes a running cluster.
+    """Return the content of a cluster plan that describes a running cluster.
 
     Raises:
         CommandError: No nameserver responds, or a broker group has no leader to report its members.

@@ -22,12 +22,12 @@ DEFAULT: Final = "default"
 
 
 def change_plan(path: Path, changes: Mapping[str, str]) -> list[str]:
-    """Change settings in the `[broker]` table of a plan and return the IDs of all its replicas.
+    """Change settings in a cluster plan's `[broker]` table and return all its replica IDs.
 
     The file is left unchanged on error.
 
     Args:
-        path: The plan file.
+        path: The cluster plan's file.
         changes: Values as text, by dotted setting name. The value `default` removes the setting.
 
     Raises:
@@ -54,7 +54,7 @@ def _parse_value(value: str) -> object:
 
 
 def _with_setting(text: str, name: str, value: object) -> str:
-    """Return the text of a plan with one setting changed, or removed if `value` is None."""
+    """Return the cluster plan's text with one setting changed, or removed if `value` is None."""
     expected = tomllib.loads(text)
     with suppress(TOMLKitError, TypeError, ValueError):
         document = tomlkit.parse(text)

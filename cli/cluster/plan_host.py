@@ -36,7 +36,7 @@ POLL_S = 1.0
 
 
 def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
-    """Return the hosts of the plan that refer to this machine.
+    """Return the hosts of the cluster plan that refer to this machine.
 
     Args:
         plan: The cluster plan.
@@ -48,7 +48,9 @@ def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
     known = plan.hosts()
     if named is not None:
         if named not in known:
-            raise UsageError(f"--host {named} is not in the plan, which has {', '.join(known)}")
+            raise UsageError(
+                f"--host {named} is not in the cluster plan, which has {', '.join(known)}"
+            )
         return [named]
     found = own_hosts(known)
     if not found:
@@ -60,7 +62,7 @@ def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
 
 
 def select_entry(entries: Sequence[Entry], name: str | None, option: str) -> Entry:
-    """Return the nameserver or replica called `name`. Default: the only one on this host.
+    """Return the nameserver or replica called `name`, or this host's if `name` is None.
 
     Raises:
         UsageError: There is not exactly one match.
@@ -70,7 +72,7 @@ def select_entry(entries: Sequence[Entry], name: str | None, option: str) -> Ent
         for entry in entries:
             if entry.id == name:
                 return entry
-        raise UsageError(f"{option} {name} is not in the plan, which has {ids}")
+        raise UsageError(f"{option} {name} is not in the cluster plan, which has {ids}")
     here = own_hosts([entry.host for entry in entries])
     found = [entry for entry in entries if entry.host in here]
     if len(found) != 1:
@@ -108,7 +110,7 @@ def planned_processes(
 
     Args:
         plan: The cluster plan.
-        path: The plan's file, which the brokers read themselves.
+        path: The cluster plan's file, which the brokers read themselves.
         hosts: The hosts to include.
         data: The directory that has a subdirectory for each process.
     """
@@ -306,7 +308,7 @@ def join_planned(
     The replica starts without data. An existing member with the same ID is removed first.
 
     Args:
-        path: The plan's file.
+        path: The cluster plan's file.
         plan: The cluster plan.
         name: The replica's ID. Default: the only replica on this host.
         group: If given, the broker group that the replica must belong to.

@@ -1,6 +1,6 @@
 """The certificates and credentials that `dledger cluster init --secure` creates.
 
-They are written to a directory next to the plan:
+They are written to a directory next to the cluster plan:
 
     dledger-hosts/ca.key          the CA's private key: keep it off the servers
     dledger-hosts/cluster.toml    the credentials of the cluster's internal superuser
@@ -54,7 +54,7 @@ def secret_files(plan: ClusterPlan) -> list[Path]:
 def write_host_folders(
     folder: Path, hosts: Sequence[str], plan: str, *, is_quiet: bool = False
 ) -> None:
-    """Write a directory per host with the plan, certificates, credentials and metrics token.
+    """Write each host's directory: cluster plan, certificates, credentials and metrics token.
 
     An existing CA, credentials file and token are reused, so hosts can be added later. With
     `is_quiet`, progress goes to standard error instead of standard output.

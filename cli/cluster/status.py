@@ -307,7 +307,7 @@ def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
         for replica in group.replicas
     ]
     if informed.serving:
-        # A plan may still list a removed replica or a replica's previous address.
+        # A cluster plan may still list a removed replica or a replica's previous address.
         addresses = set(informed.members.values())
         replicas = [r for r in replicas if r.answers or r.refusal or r.address in addresses]
     known = {replica.id for replica in replicas}

@@ -97,7 +97,7 @@ class UnitSettings:
     Attributes:
         program: The absolute path of the `dledger` command.
         plan: The path of the cluster plan on this host.
-        data: The plan's data directory.
+        data: The cluster plan's data directory.
         folders: Data directories of individual servers outside `data`.
         user: The user that runs the servers.
     """

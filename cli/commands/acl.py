@@ -244,7 +244,10 @@ def grant(
         return
     print_notice(f"{name} may now: {'; '.join(after)}")
     if lost and not keeps:
-        print_notice(f"this replaced: {'; '.join(lost)} (keep it with --add)")
+        print_notice(
+            f"this grant replaced the earlier rules: {'; '.join(lost)} (use --add to keep "
+            "earlier rules)"
+        )
 
 
 @app.command("revoke")

@@ -32,7 +32,7 @@ _SLOW = {"latency": 20, "paced": 10, "end-to-end": 10, "fan-out": 5}
 
 BenchCases = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[CASE]...", help=f"Cases to run: {', '.join(_CASES)}. Default: all."),
+    typer.Argument(metavar="CASE", help=f"Cases to run: {', '.join(_CASES)}. Default: all."),
 ]
 BenchMessages = Annotated[
     int, typer.Option(min=1, help="Number of messages; slow cases send fewer.")

@@ -111,7 +111,7 @@ def transfer_leader(
     replica: Annotated[
         str | None,
         typer.Argument(
-            metavar="[REPLICA]", help="The new leader. Default: any replica that is ready."
+            metavar="REPLICA", help="The new leader. Default: any replica that is ready."
         ),
     ] = None,
     away_from: Annotated[
@@ -191,7 +191,10 @@ def add_replica(
         str | None,
         typer.Option(
             "--replica",
-            help=("The replica of the cluster plan to add. Default: the only one on this host."),
+            help=(
+                "The replica of the cluster plan to add. It can be omitted if the cluster plan "
+                "puts exactly one replica on this host."
+            ),
         ),
     ] = None,
     data: DataOption = DEFAULT_DATA,

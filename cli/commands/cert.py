@@ -32,7 +32,7 @@ def _cert() -> None:
 Hosts = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="HOST[,HOST...]...",
+        metavar="HOST[,HOST...]",
         help="All names and addresses of one server, separated by commas.",
     ),
 ]
@@ -71,7 +71,7 @@ def create(
     files = [names[0] for names in servers] + list(clients or ())
     for name in files:
         if name in (".", "..") or "/" in name or f"{name}.pem" == CA_FILE:
-            raise UsageError(f"{name!r} cannot be the name of a file")
+            raise UsageError(f"{name!r} cannot be used as the certificate's file name")
         if files.count(name) > 1:
             raise UsageError(f"{name} is named twice")
     from dledger.tls.certificates import make_certificate
@@ -98,7 +98,7 @@ def create(
 @app.command("show")
 def show(
     files: Annotated[
-        list[Path], typer.Argument(metavar="FILE...", parser=expand_path, help="PEM files.")
+        list[Path], typer.Argument(metavar="FILE", parser=expand_path, help="PEM files.")
     ],
     json_output: JsonOption = False,
 ) -> None:
@@ -117,7 +117,8 @@ def show(
             [
                 str(path),
                 each.name,
-                each.kind + (" + key" if each.has_key else ""),
+                ("CA" if each.kind == "authority" else each.kind)
+                + (" + key" if each.has_key else ""),
                 " ".join(each.hosts),
                 "itself" if each.issuer == each.name else each.issuer,
                 _until(each, now),
@@ -133,7 +134,7 @@ def show(
 def _names(text: str) -> list[str]:
     names = [name.strip() for name in text.split(",") if name.strip()]
     if not names:
-        raise UsageError(f"{text!r} names no host")
+        raise UsageError(f"{text!r} names no host: expected HOST[,HOST...]")
     return names
 
 

@@ -1,4 +1,4 @@
-"""`dledger cluster init|show|start|stop`: a multi-host cluster described by a plan file."""
+"""`dledger cluster init|show|start|stop`: a multi-host cluster described by a cluster plan."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ Output = Annotated[
         "--output",
         metavar="FILE",
         parser=expand_path,
-        help=("File to write the plan to, or - for standard output."),
+        help=("File to write the cluster plan to, or - for standard output."),
     ),
 ]
 Secure = Annotated[
@@ -149,7 +149,7 @@ def init(
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     json_output: JsonOption = False,
 ) -> None:
-    """Write the plan of a new cluster, which assigns replicas and nameservers to hosts.
+    """Write a new cluster plan, which assigns replicas and nameservers to hosts.
 
     The same options always produce the same file, so you can copy it to the hosts or create it on
     each.
@@ -206,7 +206,7 @@ def show(
     cluster: PlanOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Print the plan of a running cluster, even if it was set up without one.
+    """Print the cluster plan of a running cluster, even if it was set up without one.
 
     With --cluster, print the content of that file without contacting any server.
     """
@@ -304,7 +304,7 @@ def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan
 
     Raises:
         UsageError: There is no plan, or its hosts differ from `hosts`.
-        ConfigError: The plan is invalid.
+        ConfigError: The cluster plan is invalid.
     """
     path = path or find_plan()
     if hosts is not None:
@@ -319,7 +319,7 @@ def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan
 
 
 def _ensure_plan(path: Path, hosts: str) -> Path:
-    """Write a plan for these hosts, or check that the existing plan has the same hosts."""
+    """Write a cluster plan for these hosts, or check that the existing one has the same hosts."""
     from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts
 
     wanted = split_hosts(hosts)

@@ -99,7 +99,7 @@ def set_(
     settings: Annotated[
         list[str],
         typer.Argument(
-            metavar="NAME=VALUE...", help=("Settings to change, e.g. store.retention_hours=7d.")
+            metavar="NAME=VALUE", help=("Settings to change, e.g. store.retention_hours=7d.")
         ),
     ],
     cluster: PlanOption = None,
@@ -131,7 +131,8 @@ def set_(
 
         if group or address:
             raise UsageError(
-                "--cluster changes all replicas of the plan: edit the file to change only some"
+                "--cluster changes all replicas of the cluster plan: edit the file to "
+                "change only some"
             )
         addresses = change_plan(cluster, changes)
         text = f"{cluster} was changed: restart the replicas one at a time"

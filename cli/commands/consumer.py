@@ -263,7 +263,10 @@ def parse_target(text: str, *, has_queue: bool) -> ConsumeFrom | int | Offset:
         if number != text:
             return int(number)
         if not has_queue:
-            raise typer.BadParameter("an offset needs --queue", param_hint="--to")
+            raise typer.BadParameter(
+                "an offset needs --queue, because offsets differ from queue to queue",
+                param_hint="--to",
+            )
         return Offset(int(number))
     try:
         moment = datetime.fromisoformat(text)

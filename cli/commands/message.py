@@ -268,7 +268,10 @@ def trace(
 
     rows = trace_events(message_id, run_admin(nameserver, operation))
     if not rows:
-        raise NotFoundError(f"no trace of {message_id} in {where}; do its clients write traces?")
+        raise NotFoundError(
+            f"no trace of {message_id} in {where}; traces exist only if the producer or consumer "
+            "has tracing enabled"
+        )
     if json_output:
         print_json(rows)
         return

@@ -107,7 +107,7 @@ KeepGoing = Annotated[
 def produce(
     topic: Annotated[str, typer.Argument(metavar="TOPIC")],
     file: Annotated[
-        str, typer.Argument(metavar="[FILE|-]", help=("Input file, or - for standard input."))
+        str, typer.Argument(metavar="FILE|-", help=("Input file, or - for standard input."))
     ] = "-",
     queue: Queue = None,
     shard_key: ShardKey = None,

@@ -70,7 +70,7 @@ def group_guard(
     mode: Annotated[
         str | None,
         typer.Argument(
-            metavar="[warn|refuse]",
+            metavar="warn|refuse",
             help=("How to treat a member whose subscriptions differ from the others'."),
         ),
     ] = None,

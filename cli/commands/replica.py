@@ -44,10 +44,10 @@ def rebuild(
     replica: Annotated[
         str | None,
         typer.Argument(
-            metavar="[REPLICA]",
+            metavar="REPLICA",
             help=(
-                "The replica, e.g. broker-a-1. Default with a cluster plan: the only one "
-                "on this host."
+                "The replica, e.g. broker-a-1. With a cluster plan, it can be omitted if "
+                "the plan puts exactly one replica on this host."
             ),
         ),
     ] = None,
@@ -118,7 +118,7 @@ def wait(
     replica: Annotated[
         str | None,
         typer.Argument(
-            metavar="[REPLICA]", help=("The replica to wait for. Default: all on this host.")
+            metavar="REPLICA", help=("The replica to wait for. Default: all on this host.")
         ),
     ] = None,
     cluster: PlanOption = None,

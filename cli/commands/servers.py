@@ -234,7 +234,7 @@ def broker_start(
             "--data",
             metavar="DIR",
             parser=expand_path,
-            help="With --cluster: the replica's data directory. Default: the plan's.",
+            help="With --cluster: the replica's data directory. Default: as in the cluster plan.",
         ),
     ] = None,
     log_file: LogFile = None,
@@ -242,7 +242,7 @@ def broker_start(
 ) -> None:
     """Run one broker replica until Ctrl-C."""
     if (config is None) == (cluster is None):
-        raise UsageError("name a broker.toml with --config, or a cluster's plan with --cluster")
+        raise UsageError("name a broker.toml with --config, or a cluster plan with --cluster")
     if config is not None:
         if replica is not None or data is not None:
             raise UsageError(

@@ -63,7 +63,9 @@ InstallUser = Annotated[
 PrintOnly = Annotated[bool, typer.Option("--print", help="Print the units and change nothing.")]
 ReplacePlan = Annotated[
     bool,
-    typer.Option("--replace-plan", help="Overwrite a plan in /etc/dledger that was edited."),
+    typer.Option(
+        "--replace-plan", help="Overwrite a cluster plan in /etc/dledger that was edited."
+    ),
 ]
 
 
@@ -91,7 +93,7 @@ def install(
     user = user or unit_user("broker", _below(root, UNIT_FOLDER)) or USER
     processes = planned_processes(plan, path, hosts_here(plan, host), plan.data_directory)
     if not processes:
-        raise UsageError(f"the plan has no process on {host}")
+        raise UsageError(f"the cluster plan has no process on {host}")
     program = _program()
     own_plan = PLAN_PATHS[-1]
     units = _units(plan, program, user)

@@ -224,7 +224,7 @@ def extend_(
     group: Annotated[str, typer.Option("--broker-group", "--broker", help="The new broker group.")],
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[TOPIC]...", help=("Topics to extend. Default: all.")),
+        typer.Argument(metavar="TOPIC", help=("Topics to extend. Default: all.")),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,

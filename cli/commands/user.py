@@ -86,7 +86,10 @@ def show_user(
         f"{'enabled' if user.is_enabled else 'disabled'}"
     )
     if user.missing:
-        print_notice(f"this user is missing or different in broker group {', '.join(user.missing)}")
+        print_notice(
+            "this user is missing or has different settings in broker group "
+            f"{', '.join(user.missing)}"
+        )
     print_rules([user])
 
 
@@ -159,7 +162,7 @@ def update_user(
 ) -> None:
     """Enable or disable a user, or make it a super user."""
     if is_super is None and is_enabled is None:
-        raise UsageError("nothing to change; see --super, --normal, --enable, --disable")
+        raise UsageError("nothing to change: give --super, --normal, --enable or --disable")
     change(nameserver, lambda users: users.update(name, is_super=is_super, is_enabled=is_enabled))
     if json_output:
         print_json({"user": name, "super": is_super, "enabled": is_enabled})

@@ -161,7 +161,11 @@ class ClusterPoller:
                 except NotAdmittedError:
                     self._is_revoked = True
                 except DLedgerError as error:
-                    logger.debug("cannot revalidate user %s: %s", self.name, error)
+                    logger.debug(
+                        "cannot check whether a console login is still valid: user=%s error=%s",
+                        self.name,
+                        error,
+                    )
                 self._recheck_at_s = loop.time() + RECHECK_S
         return self._is_revoked
 
@@ -235,7 +239,7 @@ class ClusterPoller:
                     examination = await collect_status(self._remoting, nameservers, planned)
                     self._record_sample(make_overview(_now_ms(), examination, {}, {}))
             except DLedgerError as error:
-                logger.warning("cannot poll the cluster: %s", error)
+                logger.warning("cannot poll the cluster's status: error=%s", error)
                 await asyncio.sleep(1.0)
                 continue
             took_s = loop.time() - began

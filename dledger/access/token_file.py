@@ -43,7 +43,9 @@ class TokenFile:
             if self._stamp() != self._seen:
                 self._token = self._read()
         except (OSError, ConfigError) as error:
-            logger.warning("the token file cannot be used, the old token stays valid: %s", error)
+            logger.warning(
+                "cannot reload the token file, the old token stays valid: error=%s", error
+            )
 
     def _stamp(self) -> tuple[int, int, int]:
         status = self._path.stat()

@@ -393,7 +393,7 @@ class Channel(virtual.Channel):
                 lease()
             self._prefetch.changed()
         except ClientClosedError:
-            text = "message not %s because its connection is closed; it will be redelivered"
+            text = "connection is closed, the message will be redelivered: intended_outcome=%s"
             logger.warning(text, disposition.value)
 
     def close(self) -> None:
@@ -406,7 +406,7 @@ class Channel(virtual.Channel):
         try:
             self.cluster_client.run(self._close(queues))
         except DLedgerError as error:
-            logger.debug("channel not closed cleanly: %s", error)
+            logger.debug("kombu channel not closed cleanly: error=%s", error)
 
     async def _close(self, queues: list[SharedQueue]) -> None:
         await self._prefetch.close(CLOSE_S)

@@ -198,7 +198,7 @@ class ClusterClient:
             await self.admin.create_topic(topic, queue_count=_EXCHANGE_QUEUES, broker_names=names)
         else:
             await self.admin.create_topic(topic)
-        logger.info("topic created topic=%s", topic)
+        logger.info("topic created: topic=%s", topic)
 
     async def prioritize(self, topic: str, priority_max: int) -> None:
         """Make `topic` a priority topic that supports the priorities 0 to `priority_max`."""
@@ -284,7 +284,7 @@ class ClusterClientPool:
                 cluster_client.close()
             except DLedgerError as error:
                 logger.debug(
-                    "cluster client not closed cleanly link=%s error=%s", cluster_client, error
+                    "cluster client not closed cleanly: client=%s error=%s", cluster_client, error
                 )
 
 

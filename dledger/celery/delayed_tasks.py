@@ -91,7 +91,8 @@ def revoke(cluster_client: ClusterClient, payload: Mapping[str, Any]) -> None:
         recalled = cluster_client.run(recall(cluster_client, task_ids))
     except DLedgerError as error:
         logger.warning(
-            ("cannot cancel revoked tasks in the broker; they may still be delivered: %s"), error
+            ("cannot cancel revoked tasks in the broker; they may still be delivered: error=%s"),
+            error,
         )
         return
     for task_id in recalled:

@@ -152,7 +152,9 @@ class Fetcher:
                 if not await self._fetch():
                     await self._reader.consumer.wait_messages(WAIT_S)
                 if failures >= _COMPLAINT_FAILURES:
-                    logger.warning("the broker is responding again: %r", self._reader.consumer)
+                    logger.warning(
+                        "the broker is responding again: consumer=%r", self._reader.consumer
+                    )
                 failures = 0
             except Exception as error:
                 if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
@@ -162,7 +164,9 @@ class Fetcher:
                     return
                 failures += 1
                 if failures == _COMPLAINT_FAILURES:
-                    logger.warning("the broker is not responding, tasks are delayed: %s", error)
+                    logger.warning(
+                        "the broker is not responding, tasks are delayed: error=%s", error
+                    )
                 await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
 
     async def _fetch(self) -> bool:

@@ -146,7 +146,7 @@ class TopicTailer:
                     self._failed(error)
                     return
                 failures += 1
-                logger.debug("pull failed queue=%s error=%s", queue, error)
+                logger.debug("cannot pull messages from a queue: queue=%s error=%s", queue, error)
                 await asyncio.sleep(backoff_s(failures, _POLL_S, _PAUSE_MAX_S))
             while self._is_full():  # noqa: ASYNC110 - another thread takes them
                 await asyncio.sleep(_POLL_S)

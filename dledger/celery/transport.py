@@ -92,7 +92,7 @@ class Transport(virtual.Transport):
             super().close_connection(connection)
             self.cluster_client.run(self._close())
         except DLedgerError as error:  # for example in a forked child
-            logger.debug("connection not closed cleanly: %s", error)
+            logger.debug("kombu connection not closed cleanly: error=%s", error)
             self.inbox.close()
         finally:
             CLUSTER_CLIENTS.release(self.cluster_client)

@@ -147,7 +147,7 @@ class AsyncApplication:
             if number == signal.SIGINT and self._stopping.is_set() and me is not None:
                 is_interrupted = True
                 me.cancel()
-            logger.info("application stopping signal=%s", number.name)
+            logger.info("application stopping on a signal: signal=%s", number.name)
             self._stopping.set()
 
         caught: list[signal.Signals] = []

@@ -92,7 +92,7 @@ class FailureLog:
         text = "".join(traceback.format_exception(error))
         readable = text.encode(errors="backslashreplace").decode()
         logger.error(
-            "handler failed group=%s topic=%s queue=%s offset=%s reconsume_times=%s%s%s%s",
+            "handler failed: group=%s topic=%s queue=%s offset=%s reconsume_times=%s%s%s%s",
             self._group,
             message.topic,
             message.queue_id,

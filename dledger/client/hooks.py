@@ -163,7 +163,7 @@ class SendHookRunner:
                 work.results = found if isinstance(found, list) else [found]
         except BaseException as raised:
             if raised is not error:
-                logger.exception("hook failed after a send group=%s", self._group)
+                logger.exception("hook failed after a send: group=%s", self._group)
 
 
 @contextmanager

@@ -79,4 +79,4 @@ class TaskSet:
 def log_failure(task: asyncio.Task[Any]) -> None:
     """Log a task's exception, if any. For use as a done callback."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        logger.error("background task failed name=%s", task.get_name(), exc_info=error)
+        logger.error("background task failed: name=%s", task.get_name(), exc_info=error)

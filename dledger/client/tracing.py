@@ -84,7 +84,7 @@ class Tracer:
             await asyncio.gather(task, return_exceptions=True)
             self.dropped += len(self._records)
         if self.dropped:
-            logger.warning("trace records dropped group=%s count=%d", self._group, self.dropped)
+            logger.warning("trace records dropped: group=%s count=%d", self._group, self.dropped)
 
     # --- events -------------------------------------------------------------------------------
 
@@ -175,7 +175,7 @@ class Tracer:
         except DLedgerError as error:
             self.dropped += len(batch)
             logger.debug(
-                "cannot send trace records; they are dropped group=%s error=%s", self._group, error
+                "cannot send trace records; they are dropped: group=%s error=%s", self._group, error
             )
 
     async def _send(self, batch: Sequence[Record]) -> None:

@@ -300,7 +300,7 @@ class Connection(asyncio.Protocol, Generic[S]):
             self._rest = self._take_frames(data)
         except Http2Error as error:
             self._rest = b""
-            logger.warning("connection closed: %s peer=%s", error, self.peer)
+            logger.warning("connection closed: reason=%s peer=%s", error, self.peer)
             self.close(error.code, str(error))
 
     def pause_writing(self) -> None:

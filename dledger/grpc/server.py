@@ -257,7 +257,7 @@ class GrpcServer:
                 )
 
     def _refuse(self, connection: ServerConnection, why: str) -> None:
-        logger.warning("connection refused: %s peer=%s", why, connection.peer)
+        logger.warning("connection refused: reason=%s peer=%s", why, connection.peer)
         self._reject_quietly(connection, why)
 
     def _reject_quietly(self, connection: ServerConnection, why: str) -> None:
@@ -312,8 +312,8 @@ class GrpcServer:
             most = max(self._connections, key=lambda connection: connection.waiting_bytes)
             logger.warning(
                 (
-                    "connection closed: all clients together have %d unread bytes, over "
-                    "the limit, and this client has the most: %d peer=%s"
+                    "connection closed because unread responses exceed the server's limit "
+                    "and this client has the most: total_bytes=%d client_bytes=%d peer=%s"
                 ),
                 unread,
                 most.waiting_bytes,

@@ -286,7 +286,8 @@ class ServerConnection(Connection[ServerCall]):
         if self.waiting_bytes > self._limits.unread_bytes_max:
             limit = self._limits.unread_bytes_max
             logger.warning(
-                "call reset: the client has more than %d bytes unread method=%s peer=%s",
+                "gRPC call reset because the client is not reading its responses: "
+                "unread_bytes_max=%d method=%s peer=%s",
                 limit,
                 call.method,
                 self.peer,
@@ -335,7 +336,7 @@ class ServerConnection(Connection[ServerCall]):
                 return None
             self._rest = b""
             logger.warning(
-                "connection closed: %s peer=%s",
+                "connection closed: reason=%s peer=%s",
                 describe_wrong_protocol(data, self._server.remoting_port),
                 self.peer,
             )
@@ -406,7 +407,7 @@ class ServerConnection(Connection[ServerCall]):
             metadata = parse_metadata(fields)
             timeout_s = parse_timeout(metadata.get("grpc-timeout"))
         except ValueError as error:
-            logger.info("call refused: %s peer=%s", error, self.peer)
+            logger.info("gRPC call refused: reason=%s peer=%s", error, self.peer)
             self._count_idle()
             self._write(encode_reset(stream_id, ErrorCode.PROTOCOL_ERROR))
             return
@@ -545,7 +546,7 @@ class ServerConnection(Connection[ServerCall]):
         except GrpcError as error:
             call.end(error.status, error.text)
         except Exception:
-            logger.exception("call failed: method=%s peer=%s", call.method, self.peer)
+            logger.exception("gRPC call failed: method=%s peer=%s", call.method, self.peer)
             call.end(GrpcStatus.INTERNAL, "internal server error; see the server's log")
 
     def _on_reset(self, stream: ServerCall, code: int) -> None:

@@ -48,5 +48,5 @@ def _validate(what: str, name: str, length_max: int) -> None:
         )
     if _NAME.fullmatch(name) is None:
         raise InvalidParameterError(
-            f"the {what} name {name!r} may hold only letters, digits and the characters % | _ -"
+            f"the {what} name {name!r} may contain only letters, digits and the characters % | _ -"
         )

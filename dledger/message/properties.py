@@ -109,7 +109,9 @@ def encode_properties(properties: Mapping[str, str]) -> bytes:
         text = "".join([f"{name}\x01{value}\x02" for name, value in properties.items()])
         raw = text.encode()
     except UnicodeEncodeError as exc:
-        raise MessageRejectedError("message properties hold a lone surrogate") from exc
+        raise MessageRejectedError(
+            "message properties contain a lone surrogate, which UTF-8 cannot encode"
+        ) from exc
     count = len(properties)
     if raw.count(b"\x01") != count or raw.count(b"\x02") != count:
         raise MessageRejectedError(

@@ -548,7 +548,9 @@ def decode_stored(
         body_length,
     ) = head.unpack_from(buffer, start)
     if magic != MAGIC_V1 and magic != _MAGIC_V2:
-        raise RemoteProtocolError(f"stored message at byte {start} has a bad magic {magic:#x}")
+        raise RemoteProtocolError(
+            f"stored message at byte {start} has a bad magic number {magic:#x}"
+        )
     body: bytes = bytes(buffer[body_at : body_at + body_length])
     if verify_crc and crc32(body) & 0x7FFFFFFF != checksum:
         raise RemoteProtocolError(f"stored message at byte {start} has a bad body checksum")

@@ -430,7 +430,7 @@ class RemotingClient:
         try:
             credentials = self._credentials()
         except ConfigError as exc:
-            logger.warning("cannot reload the credentials, keeping the old ones: %s", exc)
+            logger.warning("cannot reload the credentials, keeping the old ones: error=%s", exc)
             return
         for address, connection in list(self._connections.items()):
             held = self._logins[address]
@@ -440,7 +440,9 @@ class RemotingClient:
                 await connection.identify(credentials, self.config.connect_timeout_s)
                 self._logins[address] = credentials
             except NotAdmittedError as exc:
-                logger.warning("the new credentials were rejected, keeping the old ones: %s", exc)
+                logger.warning(
+                    "the new credentials were rejected, keeping the old ones: error=%s", exc
+                )
                 with contextlib.suppress(DLedgerError):
                     await connection.identify(held, self.config.connect_timeout_s)
             except DLedgerError as exc:

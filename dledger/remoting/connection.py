@@ -198,7 +198,9 @@ class Link(asyncio.Protocol):
         try:
             self.reply_raw(command, code, encode_ext(ext), body, remark)
         except LocalProtocolError as exc:
-            logger.error("cannot encode the response to request %d: %s", command.code, exc)
+            logger.error(
+                "cannot encode the response to a request: code=%d error=%s", command.code, exc
+            )
             self.reply_raw(command, ResponseCode.SYSTEM_ERROR, b"", b"", str(exc))
 
     def reply_raw(
@@ -330,7 +332,7 @@ class Link(asyncio.Protocol):
         if self._closing or transport is None:
             return
         if reason:
-            logger.info("connection closed: %s peer=%s", reason, self.peer)
+            logger.info("connection closed: reason=%s peer=%s", reason, self.peer)
         self._flush_held(transport, everything=True)
         self._closing = True
         if transport.is_closing():
@@ -345,7 +347,7 @@ class Link(asyncio.Protocol):
     def abort(self, reason: str) -> None:
         """Reset the connection, discard unsent data and fail all requests in flight."""
         if self._transport is not None and not self._lost.done():
-            logger.info("connection aborted: %s peer=%s", reason, self.peer)
+            logger.info("connection aborted: reason=%s peer=%s", reason, self.peer)
             self._closing = True
             reset(self._transport)
 
@@ -501,7 +503,9 @@ class Link(asyncio.Protocol):
         self._pump()
 
     def _reject(self, exc: RemoteProtocolError) -> None:
-        logger.warning("connection closed: malformed frame: %s peer=%s", exc, self.peer)
+        logger.warning(
+            "connection closed after a malformed frame: error=%s peer=%s", exc, self.peer
+        )
         self.close()
 
     def _update_reading(self) -> None:
@@ -620,7 +624,7 @@ class Link(asyncio.Protocol):
             self._watch_stall(transport)
             return
         logger.warning(
-            ("connection closed: the peer stopped reading, with %d bytes still to send peer=%s"),
+            ("connection closed because the peer stopped reading: unsent_bytes=%d peer=%s"),
             self.write_buffered_bytes,
             self.peer,
         )

@@ -500,7 +500,8 @@ class RemotingServer:
             await asyncio.wait({self._idle}, timeout=drain_s)
             if self.inflight:
                 logger.warning(
-                    "server stopped with %d requests in flight; they get no response", self.inflight
+                    "server stopped with requests in flight; they get no response: requests=%d",
+                    self.inflight,
                 )
         open_connections = [*self.connections, *self._refused]
         for connection in open_connections:
@@ -522,7 +523,8 @@ class RemotingServer:
         """Log that a gRPC client connected to the remoting port."""
         there = f"connect it to port {self.grpc_port}" if self.grpc_port else "set grpc_port"
         logger.warning(
-            "connection closed: a gRPC client connected to the remoting port: %s peer=%s",
+            "connection closed because a gRPC client connected to the remoting port: "
+            "remedy=%s peer=%s",
             there,
             peer,
         )
@@ -559,7 +561,7 @@ class RemotingServer:
 
     def _refuse(self, connection: Connection, why: str) -> None:
         """Log and reject a connection for lack of capacity. Its requests have no effect."""
-        logger.warning("connection refused: %s peer=%s", why, connection.peer)
+        logger.warning("connection refused: reason=%s peer=%s", why, connection.peer)
         self._reject_quietly(connection, why)
 
     def _reject_quietly(self, connection: Connection, why: str) -> None:

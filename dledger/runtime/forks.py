@@ -54,7 +54,7 @@ def _notify_all() -> None:
         try:
             owner.forked()
         except Exception:
-            logger.exception("fork handler failed: %r", owner)
+            logger.exception("fork handler failed: handler=%r", owner)
 
 
 if hasattr(os, "register_at_fork"):

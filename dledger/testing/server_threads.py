@@ -174,7 +174,7 @@ class ReplicaHost:
     async def _end_when_failed(self, broker: Broker) -> None:
         """Stop the broker after a fatal error, as its own process would."""
         failure = await broker.wait_failed()
-        logger.error("replica %s failed: %s", self.config.replica_id, failure)
+        logger.error("replica failed: replica=%s error=%s", self.config.replica_id, failure)
         with contextlib.suppress(DLedgerError):
             await broker.stop()
 

@@ -137,12 +137,12 @@ def _signer(authority: Issued) -> tuple[x509.Name, ec.EllipticCurvePrivateKey]:
         certificate = x509.load_pem_x509_certificate(authority.certificate)
         key = serialization.load_pem_private_key(authority.key, None)
     except (ValueError, TypeError) as error:
-        raise ConfigError("authority", None, f"cannot be read: {error}") from error
+        raise ConfigError("CA", None, f"cannot be read: {error}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         rule = "must have an elliptic-curve key, as created by `dledger cert create`"
-        raise ConfigError("authority", None, rule)
+        raise ConfigError("CA", None, rule)
     if key.public_key() != certificate.public_key():
-        raise ConfigError("authority", None, "has a key that does not belong to its certificate")
+        raise ConfigError("CA", None, "has a key that does not belong to its certificate")
     return certificate.subject, key
 
 

@@ -104,11 +104,11 @@ class ReloadingContext:
             except ConfigError as error:
                 if not self._is_failing:
                     logger.warning(
-                        "cannot use the new certificates, keeping the old ones: %s", error
+                        "cannot use the new certificates, keeping the old ones: error=%s", error
                     )
                 self._is_failing = True
             else:
-                logger.info("certificates renewed: %s", ", ".join(map(str, self._files)))
+                logger.info("certificates renewed: files=%s", ", ".join(map(str, self._files)))
                 self._is_failing = False
             self._seen = seen
         return self._context

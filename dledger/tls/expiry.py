@@ -69,7 +69,7 @@ def _ends_of(tls: TlsSection) -> Mapping[Path, float]:
     try:
         return _read_ends(tls, tuple(file.stat().st_mtime_ns for file in files))
     except (ConfigError, OSError) as error:  # reported by the code that loads the file
-        logger.debug("cannot check when certificates expire: %s", error)
+        logger.debug("cannot check when certificates expire: error=%s", error)
         return {}
 
 

@@ -51,7 +51,8 @@ class SelfSignedCertificate:
                 return make(self._path)
             except ConfigError as error:
                 logger.warning(
-                    ("cannot use the stored self-signed certificate, creating a new one: %s"), error
+                    ("cannot use the stored self-signed certificate, creating a new one: error=%s"),
+                    error,
                 )
         if self._pem is None:
             self._pem = self._make_pem()

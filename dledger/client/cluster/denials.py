@@ -36,4 +36,4 @@ class DenialLog:
             if len(self._logged_ms) >= _TEXTS_MAX:
                 self._logged_ms.clear()
             self._logged_ms[error.remark] = now_ms
-            logger.warning("permission denied, retrying until it is granted: %s", error)
+            logger.warning("permission denied, retrying until it is granted: error=%s", error)

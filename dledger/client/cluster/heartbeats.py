@@ -192,7 +192,7 @@ class Heartbeats:
             response = await self._remoting.request(address, RequestCode.HEART_BEAT, None, body)
         except DLedgerError as error:
             self._registered.discard(address)
-            logger.debug("heartbeat failed address=%s error=%s", address, error)
+            logger.debug("heartbeat failed: address=%s error=%s", address, error)
             return
         if response.code == ResponseCode.SUCCESS:
             self._registered.add(address)
@@ -202,7 +202,7 @@ class Heartbeats:
                 self._denials.record(response_error(response, address))
         else:
             logger.warning(
-                "heartbeat rejected address=%s code=%s remark=%s",
+                "heartbeat rejected: address=%s code=%s remark=%s",
                 address,
                 response.code,
                 response.remark,

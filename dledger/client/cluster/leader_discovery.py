@@ -171,7 +171,7 @@ class LeaderFinder:
             return
         except DLedgerError as error:
             logger.debug(
-                "cannot ask a replica whether it is the leader address=%s error=%s", address, error
+                "cannot ask a replica whether it is the leader: address=%s error=%s", address, error
             )
             return
         if found.is_set():

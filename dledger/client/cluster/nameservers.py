@@ -89,13 +89,15 @@ class Nameservers:
     def _record_reachable(self) -> None:
         if self._is_silent:
             self._is_silent = False
-            logger.warning("a nameserver responds again addresses=%s", " ".join(self.addresses))
+            logger.warning(
+                "a nameserver is responding again: addresses=%s", " ".join(self.addresses)
+            )
 
     def _record_unreachable(self, error: DLedgerError) -> None:
         if not self._is_silent:
             self._is_silent = True
             logger.warning(
-                "no nameserver responds, trying again addresses=%s error=%s",
+                "no nameserver responds, trying again: addresses=%s error=%s",
                 " ".join(self.addresses),
                 error,
             )

@@ -65,7 +65,7 @@ class PendingReplies:
         future = self._waiting.get(named.get(Property.CORRELATION_ID, ""))
         if future is None or future.done():
             logger.info(
-                "dropping a reply that no request is waiting for correlation_id=%s",
+                "reply message dropped because no request is waiting for it: correlation_id=%s",
                 named.get(Property.CORRELATION_ID),
             )
             return

@@ -88,8 +88,8 @@ class ReplicaMonitor:
                 if await self._find_successor(broker_name, address):
                     logger.info(
                         (
-                            "closing the connection to %s and retrying its long polls: "
-                            "another replica is the leader"
+                            "closing the connection to a replica that is no longer the "
+                            "leader and retrying its long polls: address=%s"
                         ),
                         address,
                     )

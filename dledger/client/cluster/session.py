@@ -393,7 +393,9 @@ class ClientSession:
             done, _ = await asyncio.wait({request}, timeout=pause_s)
             while not done:
                 if await self._find_successor(broker_name, address):
-                    raise RequestTimeoutError(f"no response from {address}, which no longer leads")
+                    raise RequestTimeoutError(
+                        f"no response from {address}, which is no longer the leader"
+                    )
                 done, _ = await asyncio.wait({request}, timeout=SILENCE_S)
             return request.result()
         finally:
@@ -596,13 +598,13 @@ class ClientSession:
         try:
             await self.route(topic, guess_queues=guess_queues, refresh=True)
         except DLedgerError as error:
-            logger.debug("cannot refresh a topic's route topic=%s error=%s", topic, error)
+            logger.debug("cannot refresh a topic's route: topic=%s error=%s", topic, error)
 
     async def _refresh_groups(self) -> None:
         try:
             await self._fetch_broker_groups()
         except DLedgerError as error:
-            logger.debug("cannot refresh the list of broker groups error=%s", error)
+            logger.debug("cannot refresh the list of broker groups: error=%s", error)
 
     async def _poll_routes(self) -> None:
         waited = 0.0

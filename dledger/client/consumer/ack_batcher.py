@@ -134,7 +134,9 @@ class AckBatcher:
                 _fail(
                     ack,
                     ClientClosedError(
-                        "the client was closed during the acknowledgement", definite=False
+                        "the client was closed during the acknowledgement; the message may "
+                        "be redelivered",
+                        definite=False,
                     ),
                 )
             self._in_flight[name, linger_ms > 0] -= 1

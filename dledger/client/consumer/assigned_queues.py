@@ -111,7 +111,7 @@ class AssignedQueues:
         try:
             await self.commit(timeout_s=_CLOSE_COMMIT_S)
         except DLedgerError as error:
-            logger.warning("final offset commit failed group=%s error=%s", self._group, error)
+            logger.warning("final offset commit failed: group=%s error=%s", self._group, error)
         for window in self.windows.values():
             window.dropped = True
         if self._locks is not None:  # includes queues dropped with an unacked message
@@ -141,7 +141,7 @@ class AssignedQueues:
         try:
             await self._commit(windows)
         except DLedgerError as error:
-            logger.warning("periodic offset commit failed group=%s error=%s", self._group, error)
+            logger.warning("periodic offset commit failed: group=%s error=%s", self._group, error)
 
     async def _commit(self, windows: list[ProcessQueue], timeout_s: float | None = None) -> None:
         self._deliveries.apply_finished()
@@ -224,7 +224,10 @@ class AssignedQueues:
                 await self._commit_window(window, _CLOSE_COMMIT_S)
         except DLedgerError as error:
             logger.warning(
-                "commit of a revoked queue failed queue=%s error=%s", window.queue, error
+                "cannot commit the offset of a queue that is no longer assigned to this "
+                "consumer: queue=%s error=%s",
+                window.queue,
+                error,
             )
 
     async def _wait_unacked(self, windows: list[ProcessQueue]) -> None:
@@ -242,7 +245,9 @@ class AssignedQueues:
         while any(ordered_buffer.has_unacked(window.queue) for window in windows):
             if loop.time() > deadline:
                 logger.warning(
-                    "queues revoked while a message is still being processed group=%s", self._group
+                    "drain_timeout_s expired, releasing queues while a message is still "
+                    "being processed: group=%s",
+                    self._group,
                 )
                 break
             await asyncio.sleep(_UNACKED_POLL_S)
@@ -308,7 +313,12 @@ class AssignedQueues:
                 self._session.denials.record(error)
                 failures += 1
                 level = logging.WARNING if failures % 20 == 5 else logging.DEBUG
-                logger.log(level, "pull failed queue=%s error=%s", window.queue, error)
+                logger.log(
+                    level,
+                    "cannot pull messages from a queue: queue=%s error=%s",
+                    window.queue,
+                    error,
+                )
                 await asyncio.sleep(backoff_s(failures, _PULL_FAILURE_MIN_S, _PULL_FAILURE_MAX_S))
                 continue
             failures = 0
@@ -369,7 +379,7 @@ class AssignedQueues:
             )
         except DLedgerError as error:
             logger.debug(
-                "cannot check whether the queue's offset was reset queue=%s error=%s", queue, error
+                "cannot check whether the queue's offset was reset: queue=%s error=%s", queue, error
             )
             return
         if result.status is PullStatus.OFFSET_ILLEGAL and not window.dropped:
@@ -396,7 +406,8 @@ class AssignedQueues:
         This is used when the consumer group's offset was reset or is out of range.
         """
         logger.warning(
-            "offset was reset or is out of range queue=%s offset=%s continued_at=%s",
+            "offset was reset or is out of range, continuing at the broker's offset: "
+            "queue=%s offset=%s continued_at=%s",
             window.queue,
             window.next_offset,
             offset,
@@ -413,8 +424,8 @@ class AssignedQueues:
             # The next pull starts at the old offset and is corrected again.
             logger.warning(
                 (
-                    "cannot commit the corrected offset of a queue; the next pull corrects "
-                    "it again error=%s"
+                    "cannot commit a queue's new offset after a reset or an out-of-range "
+                    "pull; the next pull corrects it again: error=%s"
                 ),
                 error,
             )

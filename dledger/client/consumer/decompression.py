@@ -26,7 +26,8 @@ def decompress_body(message: ReceivedMessage) -> None:
     """
     if not inflate(message):
         logger.warning(
-            "body cannot be decompressed and is delivered as stored topic=%s queue=%s offset=%s",
+            "cannot decompress a message body, delivering it compressed: topic=%s queue=%s "
+            "offset=%s",
             message.topic,
             message.queue_id,
             message.queue_offset,

@@ -418,7 +418,7 @@ class DeliveryQueue:
             self._ordered_buffer.fail(delivery)
         delay_s = self._local.failed(delivery.message)
         logger.warning(
-            "message will be delivered again topic=%s queue=%s offset=%s in_s=%.1f reason=%s",
+            "message will be delivered again: topic=%s queue=%s offset=%s delay_s=%.1f reason=%s",
             delivery.message.topic,
             delivery.message.queue_id,
             delivery.message.queue_offset,

@@ -96,7 +96,7 @@ class InitialOffsets:
             logger.info(
                 (
                     "timed out committing the initial offsets of some queues; they are "
-                    "looked up later group=%s"
+                    "looked up later: group=%s"
                 ),
                 self._group,
             )
@@ -106,7 +106,7 @@ class InitialOffsets:
                 logger.info(
                     (
                         "cannot commit the initial offset of a queue; it is looked up "
-                        "later queue=%s error=%s"
+                        "later: queue=%s error=%s"
                     ),
                     queue,
                     error,

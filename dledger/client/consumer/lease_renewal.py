@@ -279,5 +279,9 @@ class LeaseManager:
                 logger.warning(text, message.topic, message.message_id)
                 lease.due_s = math.inf
             except DLedgerError as error:
-                logger.debug("lease renewal failed id=%s error=%s", message.message_id, error)
+                logger.debug(
+                    "lease renewal failed, the message may be redelivered: id=%s error=%s",
+                    message.message_id,
+                    error,
+                )
                 lease.due_s = 0.0  # retry at the next check

@@ -106,7 +106,9 @@ class QueueLocks:
                 for owner, queues in _grouped(wanted, self._owner).items():
                     held |= await self._take(name, owner, queues)
             except DLedgerError as error:
-                logger.info("cannot lock queues broker=%s error=%s", name, error)
+                logger.info(
+                    "cannot lock queues for ordered consumption: broker=%s error=%s", name, error
+                )
         return held
 
     async def _take(self, name: str, owner: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
@@ -140,7 +142,11 @@ class QueueLocks:
                 for owner, queues in _grouped(given_up, self._owner).items():
                     await self._send_unlock(name, owner, queues)
             except DLedgerError as error:
-                logger.info("cannot unlock queues broker=%s error=%s", name, error)
+                logger.info(
+                    "cannot unlock queues after ordered consumption: broker=%s error=%s",
+                    name,
+                    error,
+                )
 
     async def _send_unlock(self, name: str, owner: str, queues: list[MessageQueue]) -> None:
         await self._session.call_leader(
@@ -283,7 +289,7 @@ class LockRenewer:
                     logger.warning(
                         (
                             "queue lock lost; consumption stops until the queue is locked "
-                            "again queue=%s"
+                            "again: queue=%s"
                         ),
                         window.queue,
                     )

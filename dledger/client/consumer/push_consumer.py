@@ -218,7 +218,7 @@ class AsyncPushConsumer(AsyncLifetime):
         left = self._deliveries.unacknowledged
         if left:
             logger.warning(
-                "messages that were not acknowledged will be delivered again group=%s count=%d",
+                "messages that were not acknowledged will be delivered again: group=%s count=%d",
                 self.group,
                 left,
             )

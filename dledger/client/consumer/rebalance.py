@@ -102,7 +102,7 @@ class Rebalancer:
             ready = settled = True
             for topic, result in zip(topics, shared, strict=True):
                 if isinstance(result, DLedgerError):
-                    logger.info("rebalance failed topic=%s error=%s", topic, result)
+                    logger.info("rebalance failed: topic=%s error=%s", topic, result)
                     self.last_error = result
                 done = result is True
                 if topic == self._retry_topic:
@@ -153,7 +153,8 @@ class Rebalancer:
         change = difference(assigned, wanted)
         if change.revoked or change.added:
             logger.info(
-                "rebalance group=%s topic=%s members=%d take=%s give_up=%s",
+                "rebalance changes this consumer's queues: group=%s topic=%s members=%d "
+                "added=%s revoked=%s",
                 self._group,
                 topic,
                 len(members),
@@ -207,7 +208,7 @@ class Rebalancer:
         for queue, error in zip(takeable, results, strict=True):
             if error is not None:
                 logger.info(
-                    ("cannot start pulling from an assigned queue; will retry queue=%s error=%s"),
+                    ("cannot start pulling from an assigned queue; will retry: queue=%s error=%s"),
                     queue,
                     error,
                 )
@@ -247,7 +248,9 @@ class Rebalancer:
             except BrokerResponseError as error:
                 self._session.denials.record(error)
                 logger.debug(
-                    "cannot list the consumer group's members group=%s error=%s", self._group, error
+                    "cannot list the consumer group's members: group=%s error=%s",
+                    self._group,
+                    error,
                 )
                 return []
             except DLedgerError:

@@ -118,7 +118,7 @@ class BrokerRedelivery:
                 )
             except DLedgerError as error:
                 logger.info(
-                    "cannot read the consumer group's retry limit group=%s error=%s",
+                    "cannot read the consumer group's retry limit: group=%s error=%s",
                     self._group,
                     error,
                 )
@@ -157,7 +157,7 @@ class BrokerRedelivery:
                 return await self._send_copy(message, broker_name, rejection)
             logger.warning(
                 (
-                    "cannot return a failed message to the broker for redelivery id=%s "
+                    "cannot return a failed message to the broker for redelivery: id=%s "
                     "broker=%s error=%s"
                 ),
                 message.message_id,
@@ -198,7 +198,7 @@ class BrokerRedelivery:
             )
         except DLedgerError as error:
             logger.warning(
-                "cannot send a copy of a failed message to the retry topic id=%s error=%s",
+                "cannot send a copy of a failed message to the retry topic: id=%s error=%s",
                 message.message_id,
                 error,
             )

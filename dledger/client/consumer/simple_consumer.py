@@ -407,7 +407,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 )
             except DLedgerError as error:
                 logger.debug(
-                    "cannot receive messages from a broker group source=%s error=%s", source, error
+                    "cannot receive messages from a broker group: source=%s error=%s", source, error
                 )
                 self._session.denials.record(error)
                 last = error
@@ -444,7 +444,9 @@ class AsyncSimpleConsumer(AsyncLifetime):
             await self._popper.ack(message)
         except DLedgerError as error:
             logger.debug(
-                "cannot acknowledge a filtered message id=%s error=%s", message.message_id, error
+                "cannot acknowledge a message that the subscription filtered out: id=%s error=%s",
+                message.message_id,
+                error,
             )
 
     async def _wait(self, left_s: float) -> PopSource | None:

@@ -52,7 +52,7 @@ async def prefetch_route(session: ClientSession, topic: str) -> None:
         await session.register_with_all_groups()
     except DLedgerError as error:
         logger.info(
-            "cannot fetch the route of a subscribed topic yet topic=%s error=%s", topic, error
+            "cannot fetch the route of a subscribed topic yet: topic=%s error=%s", topic, error
         )
 
 
@@ -74,7 +74,7 @@ async def check_subscription(
         except BrokerResponseError:
             raise
         except DLedgerError as error:
-            logger.info("cannot validate the subscription broker=%s error=%s", name, error)
+            logger.info("cannot validate the subscription: broker=%s error=%s", name, error)
 
 
 async def check_consistent_filters(
@@ -121,7 +121,7 @@ async def _check_with_leader(
             try:
                 await _request(session, group, subscription, name)
             except DLedgerError as error:
-                logger.info("subscription check failed broker=%s error=%s", name, error)
+                logger.info("subscription check failed: broker=%s error=%s", name, error)
                 return error
             return None
     return None

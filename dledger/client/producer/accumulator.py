@@ -320,7 +320,7 @@ def queue_of_key(queues: Sequence[MessageQueue], shard_key: str) -> MessageQueue
     if not isinstance(shard_key, str):
         kind = type(shard_key).__name__
         raise InvalidParameterError(
-            f"a shard key is text, not {kind}: pass a string such as str(order_id)"
+            f"a shard key must be a string, not {kind}: pass a string such as str(order_id)"
         )
     return queues[abs(java_hash(shard_key)) % len(queues)]
 
@@ -355,7 +355,11 @@ class PublishList:
         return self._indexes.get(queue)
 
     def by_priority(self, priority: Priority) -> tuple[MessageQueue, ...]:
-        """Return the queue for a priority in each broker group."""
+        """Return one queue per broker group for messages of this priority.
+
+        The queue id is the priority level. If a broker group lacks that queue, use its highest
+        queue below the level, or else its lowest queue.
+        """
         level = min(priority.level, max(self._by_id, default=0))
         if level not in self._by_priority:
             found: dict[str, MessageQueue] = {}
@@ -565,7 +569,10 @@ class TopicAccumulator:
         buffer.stored_at = self._stored_at = now
 
     def stored_at(self, buffer: QueueBuffer, batch: list[Pending]) -> float:
-        """Return the time of the last successful send from the buffer in which `batch` waited."""
+        """Return when a send last succeeded on a queue that `batch` could have used.
+
+        A pinned batch can use only the queue of `buffer`; others can use any queue of the topic.
+        """
         return buffer.stored_at if batch[0].pinned else self._stored_at
 
     def settled(self, buffer: QueueBuffer) -> None:

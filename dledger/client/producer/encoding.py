@@ -124,7 +124,9 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
     if any(target is not None for target in targets):
         raise InvalidParameterError("give a priority, a queue or a shard key, not two of them")
     if type(priority) is not int or not 0 <= priority < _PRIORITY_END:
-        raise InvalidParameterError(f"a priority is a whole number from 0, not {priority!r}")
+        raise InvalidParameterError(
+            f"a priority must be an integer of at least 0, not {priority!r}"
+        )
     properties = {**message.properties, Property.PRIORITY: str(priority)}
     return msgspec.structs.replace(message, properties=properties)
 
@@ -298,4 +300,4 @@ class MessageEncoder:
     def _as_bytes(body: object) -> bytes:
         if isinstance(body, (bytes, bytearray, memoryview)):
             return bytes(body)
-        raise MessageRejectedError(f"a message body is bytes, not {type(body).__name__}")
+        raise MessageRejectedError(f"a message body must be bytes, not {type(body).__name__}")

@@ -270,7 +270,7 @@ class AsyncProducer(AsyncLifetime):
         if left and self._loop is not None and self._loop.is_closed():
             text = (
                 "the event loop closed with messages in flight, which may or may not be "
-                "stored: %d group=%s"
+                "stored: messages=%d group=%s"
             )
             logger.warning(text, left, self.group)
 
@@ -769,7 +769,7 @@ class AsyncProducer(AsyncLifetime):
             )
         except (Exception, asyncio.CancelledError) as error:
             # A bug or an external cancellation must not leave the callers waiting forever.
-            logger.exception("send failed unexpectedly queue=%s", buffer.queue)
+            logger.exception("send failed unexpectedly: queue=%s", buffer.queue)
             if not isinstance(error, Exception):
                 error = SendFailedError("cancelled", attempts=1, outcome_unknown_attempts=1)
             outcome = Outcome(done=batch)

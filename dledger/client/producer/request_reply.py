@@ -73,7 +73,9 @@ def reply_topic(request: ReceivedMessage) -> str:
     """
     cluster = request.properties.get(Property.CLUSTER)
     if not cluster:
-        raise InvalidParameterError("the message does not name the cluster it came from")
+        raise InvalidParameterError(
+            "cannot reply: the message does not name the cluster it came from"
+        )
     return f"{cluster}_REPLY_TOPIC"
 
 

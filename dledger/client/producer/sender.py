@@ -362,7 +362,7 @@ class BatchSender:
             outcome = self._succeed(attempt.queue, attempt.batch, response)
         except Exception:
             # A bug must not close the connection. `deliver` will hit the same error.
-            logger.exception("failed to process a send response queue=%s", attempt.queue)
+            logger.exception("failed to process a send response: queue=%s", attempt.queue)
         ended(outcome)
 
     def _check_slow_attempts(self) -> None:

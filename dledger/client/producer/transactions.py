@@ -242,8 +242,8 @@ class AsyncTransactionProducer(AsyncLifetime):
         except DLedgerError as error:
             logger.warning(
                 (
-                    "cannot commit or roll back the transaction; the broker will check back "
-                    "id=%s error=%s"
+                    "cannot commit or roll back the transaction; the broker will check "
+                    "back: id=%s error=%s"
                 ),
                 half.message_id,
                 error,
@@ -257,8 +257,8 @@ class AsyncTransactionProducer(AsyncLifetime):
         if len(self._checks) >= CHECKS_PENDING_MAX:
             logger.warning(
                 (
-                    "ignoring a transaction check because %d are in flight; the broker will "
-                    "check again"
+                    "ignoring a transaction check because too many are in flight; the "
+                    "broker will check again: in_flight=%d"
                 ),
                 len(self._checks),
             )
@@ -276,7 +276,7 @@ class AsyncTransactionProducer(AsyncLifetime):
                 physical_offset = int(ext["commitLogOffset"])
             except (DLedgerError, KeyError, ValueError) as error:
                 logger.warning(
-                    "ignoring a malformed transaction check address=%s error=%r",
+                    "ignoring a malformed transaction check: address=%s error=%r",
                     connection.address,
                     error,
                 )
@@ -287,7 +287,7 @@ class AsyncTransactionProducer(AsyncLifetime):
                 state = await _awaited(self._checker(message))
             except Exception:
                 logger.exception(
-                    "transaction checker failed; the broker will check again id=%s",
+                    "transaction checker failed; the broker will check again: id=%s",
                     message.unique_key,
                 )
                 return
@@ -311,7 +311,10 @@ class AsyncTransactionProducer(AsyncLifetime):
                     raise response_error(response, connection.address)
             except DLedgerError as error:
                 logger.info(
-                    ("transaction check result not accepted, the broker will check again error=%s"),
+                    (
+                        "transaction check result not accepted, the broker will check again: "
+                        "error=%s"
+                    ),
                     error,
                 )
 

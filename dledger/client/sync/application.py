@@ -109,7 +109,7 @@ class Application:
                 threads.append(_thread(f"run {consumer.group}", self._work, work))
             if not self._is_stopping:
                 waiter.wait()
-            logger.info("application ends")
+            logger.info("application stopping")
         if self._errors:
             raise self._errors[0]
 

@@ -127,7 +127,10 @@ class BackgroundLoop:
             LocalProtocolError: The caller, such as a logging handler, is on that thread.
         """
         if self.is_here:
-            raise LocalProtocolError("a synchronous client was called on its own loop's thread")
+            raise LocalProtocolError(
+                "a synchronous client was called on its own event loop's thread, which would "
+                "deadlock: call it from another thread"
+            )
 
     def start(self) -> None:
         """Start the thread. Further calls do nothing."""

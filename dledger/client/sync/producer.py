@@ -66,7 +66,7 @@ class CallbackThread:
             try:
                 function()
             except Exception:
-                logger.exception("exception calling callback %r", function)
+                logger.exception("exception calling callback of a send: callback=%r", function)
 
 
 class SendFuture(concurrent.futures.Future[SendResult]):

@@ -129,7 +129,7 @@ def _topic_from_line(line: bytes) -> TopicConfig:
         name, read, write, permission, filter_type = fields[:5]
         numbers = (int(read), int(write), int(permission))
     except (ValueError, UnicodeDecodeError) as exc:
-        raise MalformedBodyError(f"registration holds a bad topic line {line!r}") from exc
+        raise MalformedBodyError(f"registration contains a malformed topic line {line!r}") from exc
     attributes = fields[5].strip() if len(fields) > 5 else ""
     return TopicConfig(
         name=name,

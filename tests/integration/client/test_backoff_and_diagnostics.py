@@ -126,8 +126,8 @@ def test_a_client_logs_nameserver_loss_and_recovery(
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
     first, second = logged_messages()
-    assert first.startswith(f"no nameserver responds, trying again addresses={HOST}:")
-    assert second.startswith("a nameserver responds again")
+    assert first.startswith(f"no nameserver responds, trying again: addresses={HOST}:")
+    assert second.startswith("a nameserver is responding again")
 
 
 def test_enum_arguments_accept_case_insensitive_names() -> None:

@@ -77,7 +77,7 @@ def test_unacked_messages_are_redelivered_to_the_next_member(caplog):
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
     assert (
-        "messages that were not acknowledged will be delivered again group=cg count=1"
+        "messages that were not acknowledged will be delivered again: group=cg count=1"
         in caplog.text
     )
 

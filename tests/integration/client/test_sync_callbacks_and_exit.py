@@ -78,7 +78,7 @@ producer._loop.call_soon(logging.getLogger("dledger.remoting").info, "hello")
 producer.send(Message(topic, b"x"))
 """,
     )
-    assert "own loop's thread" in error
+    assert "own event loop's thread" in error
 
 
 @pytest.mark.parametrize("cycle", [False, True])

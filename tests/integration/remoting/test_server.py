@@ -557,7 +557,7 @@ def test_stop_aborts_connections_after_the_grace_period(fast_loop, caplog):
         await server.stop(0.1)
 
     run(main, fast_loop=fast_loop)
-    assert "1 requests in flight" in warnings_of(caplog)[0].getMessage()
+    assert "in flight; they get no response: requests=1" in warnings_of(caplog)[0].getMessage()
 
 
 def test_unusable_port_raises_config_error():

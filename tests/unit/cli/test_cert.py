@@ -56,8 +56,8 @@ def test_repeating_create_renews_the_certificate_and_keeps_the_ca(tmp_path, caps
     [
         ([], "name at least one HOST"),
         (["a", "a"], "a is named twice"),
-        (["ca"], "cannot be the name of a file"),
-        (["../x"], "cannot be the name of a file"),
+        (["ca"], "cannot be used as the certificate's file name"),
+        (["../x"], "cannot be used as the certificate's file name"),
         ([" , "], "names no host"),
         (["not a host"], "must be an ASCII host name"),
     ],

@@ -40,6 +40,15 @@ def test_flags_are_shown_without_a_value(capsys: pytest.CaptureFixture[str]) -> 
         assert not re.search(r"<bool>|BOOLEAN", shown), words
 
 
+def test_help_shows_no_python_types_for_arguments(capsys: pytest.CaptureFixture[str]) -> None:
+    for words in COMMANDS:
+        assert run([*words, "--help"]) == 0
+        shown = capsys.readouterr().out
+        assert not re.search(r"\b(list|tuple|dict|set)\[", shown), words
+        arguments = shown.partition("─ Arguments ─")[2].partition("─ Options ─")[0]
+        assert not re.search(r"<[\w ]+>", arguments), words
+
+
 def test_group_is_an_unlisted_alias_of_broker_group(capsys: pytest.CaptureFixture[str]) -> None:
     assert ("group",) not in COMMANDS
     for name in COMMANDS["broker-group",].commands:

@@ -112,7 +112,7 @@ def test_non_string_keys_and_tags_raise_a_descriptive_error(fields: Any) -> None
 
 
 def test_a_shard_key_must_be_a_string() -> None:
-    with pytest.raises(InvalidParameterError, match="a shard key is text, not int"):
+    with pytest.raises(InvalidParameterError, match="a shard key must be a string, not int"):
         queue_of_key([MessageQueue("t", "a", 0)], 42)  # type: ignore[arg-type]
 
 
