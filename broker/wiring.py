@@ -46,7 +46,7 @@ from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopProcessor
 from broker.pop.leases import PopLeases
 from broker.pull.handler import PullProcessor
-from broker.pull.queries import QueryProcessor
+from broker.pull.message_lookup import QueryProcessor
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
 from broker.replicated.offset_resets import PendingResets

@@ -144,7 +144,7 @@ def selected_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan 
 
 
 def selected_layout(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | None:
-    """Return the layout in `data`, or None if there is none or another cluster is selected."""
+    """Return the layout of the local cluster in `data`, unless `option` selects another."""
     layout = None if option else load_layout(data)
     variable = os.environ.get(NAMESERVER_VARIABLE, "").strip()
     if layout is None or data != DEFAULT_DATA or not variable:

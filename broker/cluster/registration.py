@@ -33,7 +33,7 @@ from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies import DataVersion, RegisterBrokerBody, encode_register_broker
 from dledger.remoting.client import RemotingClient
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.nameserver_headers import (
     PutUsersHeader,
     RegisterBrokerHeader,

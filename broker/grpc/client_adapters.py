@@ -20,7 +20,7 @@ from dledger.net.addresses import split_address
 from dledger.remoting.bodies import HeartbeatData
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.connection import Body
-from dledger.remoting.errors import error_to_response
+from dledger.remoting.error_responses import error_to_response
 
 logger = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from dledger.remoting.bodies import (
 )
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import GetTopicConfigHeader
 from dledger.remoting.nameserver_headers import GetRouteHeader
 

@@ -37,7 +37,7 @@ def after_messages(digest: bytes, locations: Iterable[Buffer]) -> bytes:
 def after_entry(
     digest: bytes, index: int, term: int, result: object, effects: AppliedEffects
 ) -> bytes:
-    """Return the state digest after any entry but a fully stored MESSAGES command.
+    """Return the digest after an entry that `after_messages` does not cover.
 
     The hash includes the entry's index and term, its result, and the new end offsets of the queues
     that it wrote (`effects.runs`).

@@ -31,7 +31,7 @@ from dledger.remoting.commands import (
     encode_ext,
     encode_request,
 )
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.tls.config import client_tls
 from dledger.tls.contexts import client_context
 from dledger.tls.diagnostics import NO_CERTIFICATE_YET, TRANSIENT_CAUSES, explain

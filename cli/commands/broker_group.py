@@ -181,7 +181,7 @@ def add_replica(
             metavar="FILE",
             parser=expand_path,
             help=(
-                "The broker.toml of a new replica on this machine, outside `dledger up`. "
+                "The broker.toml of a new replica on this machine that `dledger up` does not run. "
                 "Its \\[\\[replicas]] must list the new replica and the existing ones."
             ),
         ),

@@ -86,8 +86,7 @@ def rebuild(
     if prepare:
         if config is not None:
             raise UsageError(
-                "--prepare cannot be combined with --config, which already only prepares "
-                "the data directory"
+                "omit --prepare: with --config, the command only prepares the data directory"
             )
         _prepare(cluster, replica, nameserver, json_output=json_output)
         return

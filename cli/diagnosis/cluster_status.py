@@ -20,7 +20,7 @@ from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.admin import decode_differences
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 
 TIMEOUT_S: Final = 2.0
 

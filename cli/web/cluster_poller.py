@@ -32,7 +32,7 @@ from dledger.errors import (
 )
 from dledger.remoting.bodies import decode_cluster_info
 from dledger.remoting.client import RemotingClient
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.runtime.lifecycle import start_task
 from dledger.tls.config import client_tls
 

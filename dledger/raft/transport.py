@@ -407,7 +407,7 @@ class TcpTransport:
         if hello.to_incarnation != own.incarnation:
             raise PeerRefusedError(
                 f"replica {own.replica_id} is incarnation {own.incarnation}, but the peer "
-                f"expected incarnation {hello.to_incarnation}"
+                f"expected incarnation {hello.to_incarnation}; was the replica rebuilt?"
             )
         if hello.dialled:
             self._require_receiver().on_reached(own.replica_id, hello.dialled)

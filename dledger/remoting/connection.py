@@ -47,7 +47,7 @@ from dledger.remoting.commands import (
     encode_ext,
     encode_head,
 )
-from dledger.remoting.errors import error_to_response
+from dledger.remoting.error_responses import error_to_response
 from dledger.tls.diagnostics import TRANSIENT_CAUSES, HandshakeError
 
 logger = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from dledger.codes import AUTO_CREATE_TOPIC, EXT_NO_FORWARD, PullFlag, RequestCode, ResponseCode
 from dledger.message import iter_stored
 from dledger.remoting.client import ClientConfig, RemotingClient
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import PullMessageHeader, PullMessageResponse, to_ext
 from jepsen_tests.history import Value
 from jepsen_tests.workloads.bodies import value_of

@@ -386,7 +386,7 @@ class WriteBatch:
     def record_single_sends(
         self, sends_by_key: Mapping[bytes, list[SingleSend]], limits: DeduplicationLimits
     ) -> None:
-        """Record the sends of single-message entries in bulk. See `producer_state`."""
+        """Record the producers' sequence numbers of single-message entries, for deduplication."""
         self._producers.record_singles(sends_by_key, limits)
 
     def set_applied(self, index: int, term: int) -> None:

@@ -21,7 +21,7 @@ from broker.wiring import make_context
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
 from dledger.model import Role
 from dledger.remoting.commands import Command, encode_ext
-from dledger.remoting.errors import error_to_response
+from dledger.remoting.error_responses import error_to_response
 from store.state.state_store import StateStore
 from tests.support.brokers import TestClient, config_for
 from tests.support.state_machine import LogEntry

@@ -59,7 +59,7 @@ from dledger.remoting.bodies import (
 )
 from dledger.remoting.bodies.membership import GroupConfiguration, decode_group_configuration
 from dledger.remoting.commands import Command
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import (
     AddReplicaHeader,
     DeleteGroupHeader,

@@ -22,7 +22,7 @@ from dledger.codes import RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.client import RemotingClient
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import UnregisterClientHeader, to_ext
 from dledger.runtime.lifecycle import start_task
 

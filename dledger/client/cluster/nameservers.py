@@ -16,7 +16,7 @@ from dledger.errors import (
 from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 
 logger = logging.getLogger(__name__)
 

@@ -57,7 +57,7 @@ from dledger.remoting.bodies import (
 )
 from dledger.remoting.client import ClientConfig, ClientConnection, RemotingClient
 from dledger.remoting.commands import Command, Ext
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import to_ext
 from dledger.remoting.nameserver_headers import GetRouteHeader
 from dledger.runtime import forks

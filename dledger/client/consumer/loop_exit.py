@@ -28,7 +28,7 @@ IS_SUPPORTED: Final = sys.implementation.name == "cpython" and sys.version_info 
 
 
 class LoopExit(enum.Enum):
-    """The way in which a loop released its iterator."""
+    """How a `for` loop over messages ended."""
 
     BREAK = enum.auto()
     """The loop body ended with `break` or `return`."""

@@ -31,7 +31,7 @@ from dledger.message import (
     retry_mark,
 )
 from dledger.remoting.commands import Command
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import to_ext
 from dledger.remoting.pop_headers import (
     ChangeInvisibleTimeHeader,

@@ -19,7 +19,7 @@ from dledger.errors import (
 from dledger.message import ReceivedMessage, decode_stored_batch
 from dledger.model import MessageQueue, PullStatus
 from dledger.remoting.commands import Command
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import PullMessageHeader, PullMessageResponse, to_ext
 
 _STATUS = {

@@ -114,7 +114,7 @@ async def check_access(
 async def _check_with_leader(
     session: ClientSession, group: str, subscription: Subscription
 ) -> DLedgerError | None:
-    """Check a subscription with the first known leader and return its error, if any."""
+    """Have one broker group's leader validate a subscription's filter; return any error."""
     route = session.routes.route(subscription.topic)
     for name in sorted(route.groups if route else ()):
         if session.has_leader(name):

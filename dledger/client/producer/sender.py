@@ -63,7 +63,7 @@ from dledger.message import get_property
 from dledger.model import MessageQueue, SendStatus
 from dledger.remoting.commands import Command
 from dledger.remoting.connection import PendingRequest
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 
 logger = logging.getLogger(__name__)
 

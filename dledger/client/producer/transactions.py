@@ -36,7 +36,7 @@ from dledger.message import (
 from dledger.model import MessageQueue, SendStatus
 from dledger.remoting.client import ClientConnection
 from dledger.remoting.commands import Command
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import EndTransactionHeader, to_ext
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
 from dledger.tls.config import TlsConfig

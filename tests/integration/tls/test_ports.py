@@ -15,7 +15,7 @@ from dledger.grpc.server import GrpcServer
 from dledger.raft.interfaces import Identity, PeerEndpoint
 from dledger.raft.transport import TcpTransport, TransportConfig
 from dledger.remoting.client import RemotingClient
-from dledger.remoting.errors import response_error
+from dledger.remoting.error_responses import response_error
 from dledger.remoting.server import RemotingServer
 from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsConfig, TlsSection

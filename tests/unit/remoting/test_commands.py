@@ -30,7 +30,7 @@ from dledger.remoting.commands import (
     encode_request,
     encode_response,
 )
-from dledger.remoting.errors import error_to_response, response_error
+from dledger.remoting.error_responses import error_to_response, response_error
 
 JSON_REQUEST = bytes.fromhex(
     """
