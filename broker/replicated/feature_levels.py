@@ -26,6 +26,7 @@ class Level(IntEnum):
     FIRST_RELEASE = 0
     SECOND_RELEASE = 1
     THIRD_RELEASE = 2
+    FOURTH_RELEASE = 3
 
 
 NEWEST: Final = max(Level)
