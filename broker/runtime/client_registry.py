@@ -382,6 +382,15 @@ class ClientRegistry:
             and not (sharing_only and entry.message_model == "BROADCASTING")
         )
 
+    def shared_subscriptions(self) -> list[tuple[str, str]]:
+        """Return the (consumer group, topic) pairs of all groups that do not broadcast."""
+        return [
+            (group, topic)
+            for group, entry in self._consumers.items()
+            if entry.message_model != "BROADCASTING"
+            for topic in entry.subscriptions
+        ]
+
     def statistics(self) -> RegistryStatistics:
         """Return the size of the registry."""
         return RegistryStatistics(

@@ -10,13 +10,15 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from broker.replicated.feature_levels import Level
+from dledger import retention
 from dledger.errors import InvalidParameterError
 
 COUNT_MAX: Final = 64
 LENGTH_MAX: Final = 256
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
 # Attributes for which dledger supports only one value.
-_FIXED: Final = {"cleanup.policy": "DELETE", "queue.type": "SimpleCQ", "reserve.time": "-1"}
+_FIXED: Final = {"cleanup.policy": "DELETE", "queue.type": "SimpleCQ"}
 
 
 def change_attributes(attributes: Mapping[str, str], text: str) -> dict[str, str]:
@@ -37,7 +39,30 @@ def change_attributes(attributes: Mapping[str, str], text: str) -> dict[str, str
                 f"the value is always {fixed}"
             )
         changes[name] = value
-    return alter(attributes, changes)
+    # The retention has two names. Setting one replaces the other.
+    names = {retention.RETENTION_MS, retention.RESERVE_HOURS}
+    given = {name for name in names if f"+{name}" in changes}
+    replaced = {f"-{name}": "" for name in names - given if given}
+    return alter(attributes, replaced | changes)
+
+
+def check_retention(before: Mapping[str, str], after: Mapping[str, str], level: int) -> None:
+    """Check the retention attributes that a change sets, given the broker group's feature level.
+
+    Raises:
+        InvalidParameterError: A value is invalid, or some replica would ignore it.
+    """
+    for name in retention.ATTRIBUTES:
+        text = after.get(name)
+        if text is None or text == before.get(name):
+            continue
+        value = retention.parse_attribute(name, text)
+        is_default = name == retention.RESERVE_HOURS and value <= 0
+        if level < Level.FOURTH_RELEASE and not is_default:
+            raise InvalidParameterError(
+                f"attribute {name} requires feature level {Level.FOURTH_RELEASE:d}, but the broker "
+                f"group is at level {level}: upgrade all its replicas first"
+            )
 
 
 def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, str]:

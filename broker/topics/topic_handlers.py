@@ -24,7 +24,7 @@ from broker.replicated import commands
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import parse_quotas
-from broker.topics.attributes import change_attributes
+from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.catalog import check_capacity
 from broker.topics.initial_offsets import groups_with_offsets
 from broker.topics.queue_changes import TopicChanges
@@ -281,9 +281,9 @@ class TopicProcessor:
                 f"{' or '.join(sorted(_FILTER_TYPES))}"
             )
         existing = self._context.store.topic(header.topic)
-        attributes = change_attributes(
-            {} if existing is None else existing.attributes, header.attributes
-        )
+        before = {} if existing is None else existing.attributes
+        attributes = change_attributes(before, header.attributes)
+        check_retention(before, attributes, self._context.store.level)
         parse_quotas(attributes)
         return TopicConfig(
             name=header.topic,
