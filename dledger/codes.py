@@ -136,6 +136,12 @@ class RequestCode(IntEnum):
     LIST_TIMERS = 30_092
     LIST_HALVES = 30_093
     FIND_MESSAGES = 30_094
+    GET_METADATA = 30_150
+    COPY_USERS = 30_151
+    IMPORT_USERS = 30_152
+    GET_REMAINING_MESSAGES = 30_153
+    MOVE_MESSAGES = 30_154
+    IMPORT_MESSAGES = 30_155
 
 
 class ResponseCode(IntEnum):
@@ -265,10 +271,11 @@ PROBE_GROUP = "CLIENT_INNER_PRODUCER"
 # The group under which dead-letter replay stores its offset in each dead-letter topic.
 REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
-# Namespaces in the nameserver's key-value table: order topics, and every broker group that ever
-# registered.
+# Namespaces in the nameserver's key-value table: order topics, every broker group that ever
+# registered, and the broker groups whose queues are left out of producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"
 BROKER_GROUPS_NAMESPACE = "DLEDGER_BROKER_GROUPS"
+WRITE_WIPED_NAMESPACE = "DLEDGER_WRITE_WIPED"
 # RocketMQ's default table of delay levels 1 to 18.
 DELAY_LEVELS_MS = tuple(
     1000 * seconds for seconds in (1, 5, 10, 30, *range(60, 601, 60), 1200, 1800, 3600, 7200)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger.access.policies import Kind
-from dledger.codes import BROKER_GROUPS_NAMESPACE, ORDER_TOPIC_NAMESPACE
+from dledger.codes import BROKER_GROUPS_NAMESPACE, ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE
 from dledger.errors import DLedgerError, NotFoundError
 from dledger.remoting import bodies
 from dledger.remoting import nameserver_headers as headers
@@ -15,7 +15,7 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
 from nameserver.authorizer import Authorizer
-from nameserver.kv_store import WRITE_WIPED_NAMESPACE, KeyValueFile, KeyValueTable
+from nameserver.kv_store import KeyValueFile, KeyValueTable
 from nameserver.read_access import SEE_ALL, principal_of
 
 logger = logging.getLogger(__name__)

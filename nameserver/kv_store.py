@@ -19,7 +19,6 @@ from dledger.runtime.private_files import make_private, write_atomic
 
 logger = logging.getLogger(__name__)
 
-WRITE_WIPED_NAMESPACE = "DLEDGER_WRITE_WIPED"
 ENTRIES_MAX = 100_000
 NAME_LENGTH_MAX = 1024
 VALUE_LENGTH_MAX = 64 * 1024

@@ -12,6 +12,7 @@ original principal, and the leader checks it again.
 
 from __future__ import annotations
 
+import hmac
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -158,6 +159,7 @@ class Authorizer:
         )
         self._seal = partial(secret_encryption.seal, credentials.seal_key)
         self._unseal = partial(secret_encryption.unseal, credentials.seal_key)
+        self._fingerprint_key = hmac.digest(credentials.seal_key, b"fingerprint", "sha256")
         self._rows = rows
         self._clock = clock
         self._report_only = report_only
@@ -199,6 +201,15 @@ class Authorizer:
     def is_sealed(self, name: str, secret: str, sealed: bytes) -> bool:
         """Return whether `sealed` is the encrypted form of a user's `secret`."""
         return self._unseal(name, sealed) == secret
+
+    def fingerprint(self, name: str, sealed: bytes) -> str:
+        """Return a keyed hash of a user's secret, by which broker groups can compare it.
+
+        Raises:
+            ConfigError: The secret was encrypted with a different key.
+        """
+        text = f"{name}:{self._unseal(name, sealed)}"
+        return hmac.digest(self._fingerprint_key, text.encode(), "sha256")[:6].hex()
 
     # --- authentication -----------------------------------------------------------------------
 

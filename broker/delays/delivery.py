@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from broker.append.appender import Appender
@@ -24,13 +24,14 @@ from broker.messages import delays as delay_rules
 from broker.messages.copies import queue_for
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.timer_commands import (
+    MOVED,
     TimersCancelled,
     TimersDelivered,
     deliver_prefix,
     encode_cancel,
 )
 from dledger.clock import Clock
-from dledger.errors import DLedgerError, InvariantError, NotFoundError
+from dledger.errors import DLedgerError, InvariantError, NotFoundError, NotLeaderError
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 from store.state.timer_table import Timer
@@ -145,6 +146,38 @@ class TimerDelivery:
         except DLedgerError:
             self._record_outcome(term, timer_keys)
             raise
+
+    def is_in_flight(self, timer: Timer) -> bool:
+        """Return whether a timer is being delivered, recalled or moved."""
+        return timer.key in self._in_flight
+
+    async def move(self, timers: Sequence[Timer], copy: Callable[[], Awaitable[None]]) -> None:
+        """Remove timers once `copy` has stored them in another broker group.
+
+        The timers are neither delivered nor recalled in the meantime.
+
+        Args:
+            timers: Timers just read from the store, none of which is in flight.
+            copy: Stores the timers' messages durably elsewhere.
+
+        Raises:
+            DLedgerError: The copy or the removal failed. The timers may be in both broker groups.
+        """
+        timer_keys = [timer.key for timer in timers]
+        term = self._mark_in_flight(timer_keys)
+        unconfirmed: DLedgerError | None = None
+        try:
+            await copy()
+            if term != self._term:  # the timers are no longer marked as in flight
+                raise NotLeaderError(self._raft.leader_id, self._raft.term)
+            try:
+                await self._raft.submit(encode_cancel(timer_keys, MOVED))
+            except DLedgerError as error:
+                unconfirmed = error
+                raise
+        finally:
+            self._record_outcome(term, timer_keys, unconfirmed)
+            self._soon()
 
     # --- delivering -------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from broker.delays.delivery import TimerDelivery
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.recalls import was_recalled
-from dledger.codes import LANGUAGE
+from dledger.codes import LANGUAGE, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -159,6 +159,7 @@ class RecallProcessor:
         # Check the key index too: an earlier leader with a faster clock may have delivered it.
         elif (
             is_rocketmq_client
+            and topic.permission & Permission.WRITE  # otherwise the message may have been moved
             and handle.deliver_ms > self._context.clock.wall_ms()
             and not store.find_by_key(topic.topic_id, handle.unique_key, unique=True, limit=1)
         ):

@@ -83,6 +83,11 @@ def apply_settings(rows: RowChanges, command: PutSettings) -> int:
     return changed
 
 
+def stored_settings(rows: RowReader) -> dict[str, str]:
+    """Return the broker group's settings that were changed at run time."""
+    return {key.decode(): value.decode() for key, value in rows.scan(SETTINGS, b"")}
+
+
 class LiveSettings:
     """The effective settings: the file, overridden by replicated and then by local changes."""
 
@@ -94,8 +99,7 @@ class LiveSettings:
     def current(self) -> BrokerConfig:
         """Return the effective configuration."""
         config = self._base
-        stored = {key.decode(): value.decode() for key, value in self._rows.scan(SETTINGS, b"")}
-        for name, value in {**stored, **self._local}.items():
+        for name, value in {**stored_settings(self._rows), **self._local}.items():
             try:
                 config = change_config(config, {name: value})
             except ConfigError as error:

@@ -8,6 +8,7 @@ Row in `pop`: "m", topic id u32, group name preceded by its length (u8) -> msgpa
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -67,6 +68,13 @@ def request_mode(rows: RowReader, group: str, topic_id: int) -> ModeRow:
     """Return a consumer group's mode for a topic."""
     raw = rows.get(POP, _key(group, topic_id))
     return ModeRow() if raw is None else _decode(raw)
+
+
+def request_modes(rows: RowReader) -> Iterator[tuple[str, int, ModeRow]]:
+    """Yield every stored mode with its consumer group and topic ID."""
+    for key, raw in rows.scan(POP, b"m"):
+        (topic_id,) = TOPIC_ID.unpack_from(key, 1)
+        yield key[2 + TOPIC_ID.size :].decode(), topic_id, _decode(raw)
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:

@@ -6,11 +6,12 @@ RocketMQ, the tag hash of its ConsumeQueue unit holds the delivery time in ms. E
 timer for that time. The leader proposes the other two commands. All integers are big-endian:
 
     DELIVER_TIMERS   0x20 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys | MESSAGES
-    CANCEL_TIMERS    0x21 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys
+    CANCEL_TIMERS    0x21 u8 | version 1 u8 | flags u16 | count N u32 | 16*N timer keys
 
 DELIVER_TIMERS removes its timers and stores their messages in the target queues. If any of its
 timers is gone, it does nothing, so a timer is delivered once however often it is proposed.
-CANCEL_TIMERS removes those of its timers that still exist.
+CANCEL_TIMERS removes those of its timers that still exist, and records them as recalled. The flag
+`MOVED` (from `Level.FOURTH_RELEASE`) omits that record, since another broker group delivers them.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from store.state.write_batch import WriteBatch
 
 VERSION: Final = 1
 HEAD: Final = Struct(">BBHI")
+MOVED: Final = 1
 TIMERS_PER_COMMAND_MAX: Final = 4096
 _UNIQUE_KEY: Final = b"UNIQ_KEY"
 _REAL_TOPIC: Final = b"REAL_TOPIC"
@@ -57,16 +59,16 @@ def deliver_prefix(timer_keys: Sequence[bytes]) -> bytes:
     return _encode(CommandType.DELIVER_TIMERS, timer_keys)
 
 
-def encode_cancel(timer_keys: Sequence[bytes]) -> bytes:
+def encode_cancel(timer_keys: Sequence[bytes], flags: int = 0) -> bytes:
     """Encode a CANCEL_TIMERS command."""
-    return _encode(CommandType.CANCEL_TIMERS, timer_keys)
+    return _encode(CommandType.CANCEL_TIMERS, timer_keys, flags)
 
 
-def _encode(type_: CommandType, timer_keys: Sequence[bytes]) -> bytes:
+def _encode(type_: CommandType, timer_keys: Sequence[bytes], flags: int = 0) -> bytes:
     invariant(
         0 < len(timer_keys) <= TIMERS_PER_COMMAND_MAX, "invalid timer count", n=len(timer_keys)
     )
-    return HEAD.pack(type_, VERSION, 0, len(timer_keys)) + b"".join(timer_keys)
+    return HEAD.pack(type_, VERSION, flags, len(timer_keys)) + b"".join(timer_keys)
 
 
 def is_timer_command(type_: int) -> bool:
@@ -109,7 +111,9 @@ def apply(
     view = memoryview(body)
     type_, timer_keys, rest = _decode(view)
     if type_ == CommandType.CANCEL_TIMERS:
-        return TimersCancelled(tuple(key for key in timer_keys if _recall(batch, key)))
+        is_moved = HEAD.unpack_from(view)[2] & MOVED and batch.level >= Level.FOURTH_RELEASE
+        remove = _remove if is_moved else _recall
+        return TimersCancelled(tuple(key for key in timer_keys if remove(batch, key)))
     if not all(batch.timers.exists(key) for key in timer_keys):
         return TimersDelivered(None)
     for key in timer_keys:
