@@ -26,6 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks import machine
 from benchmarks.growth_experiments import dimensions
 from benchmarks.growth_experiments import report as page
+from benchmarks.growth_experiments.churn import churn
 from benchmarks.growth_experiments.log_length import log_length
 from benchmarks.growth_experiments.results import Experiment, Outcome, Setup, as_json, from_json
 from benchmarks.growth_experiments.retention import retention
@@ -63,6 +64,12 @@ EXPERIMENTS = {
             about="segment deletion under load: stalls, disk usage, readers",
             minutes=2,
             run=retention,
+        ),
+        Experiment(
+            name="churn",
+            about="memory while clients, groups and topics come and go",
+            minutes=2,
+            run=churn,
         ),
     )
 }

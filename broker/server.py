@@ -545,6 +545,8 @@ class Broker:
             self._settings_changed(services)
         if effects.resets or effects.topics or effects.groups:
             services.pulls.queues_reset(effects.resets)
+        if effects.topics or effects.groups:
+            services.deletions.changed(effects.topics, effects.groups)
         if effects.topics:
             services.registrar.topics_changed(effects.topics)
             services.pulls.topics_changed()

@@ -60,6 +60,7 @@ from broker.send.reply import ReplyProcessor
 from broker.send.send_back import SendBackProcessor
 from broker.tasks import Tasks
 from broker.topics.catalog import Catalog
+from broker.topics.deletion_cleanup import DeletionCleanup
 from broker.topics.group_handlers import GroupProcessor
 from broker.topics.queue_changes import TopicChanges
 from broker.topics.topic_handlers import TopicProcessor
@@ -97,6 +98,7 @@ class Services:
     commits: OffsetCommits
     encoder: MessageEncoder
     timers: TimerDelivery
+    deletions: DeletionCleanup
     transactions: TransactionService
     lock_clock: LockClock
     registrar: Registrar
@@ -305,6 +307,7 @@ def make_services(
         commits=commits,
         encoder=encoder,
         timers=timers,
+        deletions=DeletionCleanup(context),
         transactions=transactions,
         lock_clock=lock_clock,
         registrar=Registrar(context, catalog, client, config.nameservers, shared_address),

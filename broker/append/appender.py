@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import starmap
@@ -480,6 +480,11 @@ class Appender:
         self._next_offsets.clear()
         self._fail_waiting()
         self._in_flight.clear()
+
+    def forget_deleted_topics(self, live_topic_ids: Container[int]) -> None:
+        """Drop the next offsets of deleted topics. A topic ID is never reused."""
+        for queue in [queue for queue in self._next_offsets if queue[0] not in live_topic_ids]:
+            del self._next_offsets[queue]
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Do nothing: the appender reacts only to `on_serving` and `on_stopped_serving`."""

@@ -609,6 +609,7 @@ class PopProcessor:
 
     def topics_changed(self) -> None:
         """Fail the long-polling pops whose topic was deleted."""
+        self._full = set(filter(self._context.store.topic_by_id, self._full))
         for topic_id in self._polls.topic_ids():
             if self._context.store.topic_by_id(topic_id) is not None:
                 continue

@@ -7,7 +7,7 @@ evict their oldest entries.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Container, Hashable
 from typing import Final, NamedTuple, TypeVar
 
 from broker.replicated.pop_table import RunKey
@@ -56,6 +56,13 @@ class Activity:
     def moved_ms(self, queue: GroupQueue) -> int:
         """Return when a consumer group's offset in a queue last changed, or 0 if not seen."""
         return self._moves.get(queue, (0, 0))[1]
+
+    def forget(self, topics: Container[str], groups: Container[str]) -> None:
+        """Drop the records of deleted topics and consumer groups."""
+        for pop in [pop for pop in self._pops if pop[0].topic in topics or pop[0].group in groups]:
+            del self._pops[pop]
+        for queue in [key for key in self._moves if key.topic in topics or key.group in groups]:
+            del self._moves[queue]
 
 
 def _put(table: dict[Key, Value], key: Key, value: Value, limit: int) -> None:

@@ -11,7 +11,7 @@ rejected forever.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from dledger.codes import ResponseCode
@@ -126,11 +126,17 @@ class Quotas:
         if group is not None and group.attributes:
             self._pair("group", group, now_s).take(count, size_bytes)
 
+    def forget(self, topics: Iterable[str], groups: Iterable[str]) -> None:
+        """Drop the quota usage of deleted topics and consumer groups."""
+        for kind, names in (("topic", topics), ("group", groups)):
+            for name in names:
+                self._pairs.pop((kind, name), None)
+
     def _pair(self, kind: str, config: TopicConfig | GroupConfig, now_s: float) -> _Pair:
         pair = self._pairs.get((kind, config.name))
         if pair is None or pair.config is not config:
             if len(self._pairs) >= _TRACKED_MAX:
-                # Most entries are probably of deleted topics and groups. The rest restart full.
+                # Every bucket restarts full.
                 self._pairs.clear()
             pair = self._pairs[kind, config.name] = _Pair(config, now_s)
         return pair

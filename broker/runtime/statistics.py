@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
@@ -215,6 +215,12 @@ class Counters:
     clocks_ahead_s: dict[str, float] = field(default_factory=dict)
     nameservers: dict[str, bool] = field(default_factory=dict)
 
+    def forget(self, topics: Container[str], groups: Container[str]) -> None:
+        """Drop the counts of deleted topics and consumer groups."""
+        for topic, group in list(self.unread_deleted):
+            if topic in topics or group in groups:
+                del self.unread_deleted[topic, group]
+
 
 class Statistics:
     """The send and delivery statistics of one replica."""
@@ -276,6 +282,18 @@ class Statistics:
         flow = self._returns.get(key) or self._admit(self._returns, key)
         if flow is not None:
             flow.add(1, 0)
+
+    def forget(
+        self, topics: Container[str], groups: Container[str], live_topic_ids: Container[int]
+    ) -> None:
+        """Drop the statistics of deleted topics and consumer groups."""
+        self._topics = {name: flow for name, flow in self._topics.items() if name not in topics}
+        for flows in (self._groups, self._returns):
+            for key in [key for key in flows if key[0] in groups or key[1] in topics]:
+                del flows[key]
+        offsets = self._pull_offsets
+        for queue in [key for key in offsets if key[0] in groups or key[1] not in live_topic_ids]:
+            del offsets[queue]
 
     # --- queries ----------------------------------------------------------------------------
 

@@ -1,7 +1,8 @@
 """A client's cache of topic routes and broker group leaders. No I/O; the session updates it.
 
 A cached route stays in use when the nameserver stops listing the topic, for example after a
-nameserver restart or during an election. Only the brokers decide whether a topic exists.
+nameserver restart or during an election. Only the brokers decide whether a topic exists. The route
+expires once it has been both unlisted and unused for some time.
 
 There are three sources for a broker group's leader, and each can be stale: the nameserver's address
 for broker id 0, the hint in a "not leader" response, and this client's own successes and failures.
@@ -185,6 +186,7 @@ class RouteCache:
 
     def __init__(self) -> None:
         self._routes: dict[str, TopicRoute] = {}
+        self._unlisted_ms: dict[str, int] = {}  # since when a route is unlisted and unused
         self._leader_states: dict[str, LeaderState] = {}
 
     def __repr__(self) -> str:
@@ -205,8 +207,12 @@ class RouteCache:
             self.record_broker_group(name, addresses, now_ms)
         before = self._routes.pop(route.topic, None)
         if len(self._routes) >= self.TOPICS_MAX:
-            del self._routes[next(iter(self._routes))]
+            self.forget(next(iter(self._routes)))
         self._routes[route.topic] = route
+        if route.guessed:
+            self.record_unlisted(route.topic, now_ms)
+        else:
+            self._unlisted_ms.pop(route.topic, None)
         return before != route
 
     def record_broker_group(self, broker_name: str, addresses: dict[int, str], now_ms: int) -> None:
@@ -219,6 +225,21 @@ class RouteCache:
     def forget(self, topic: str) -> None:
         """Drop a topic's route, for example after the topic was deleted."""
         self._routes.pop(topic, None)
+        self._unlisted_ms.pop(topic, None)
+
+    def record_unlisted(self, topic: str, now_ms: int) -> None:
+        """Record that a nameserver does not list a topic."""
+        if topic in self._routes:
+            self._unlisted_ms.setdefault(topic, now_ms)
+
+    def record_use(self, topic: str) -> None:
+        """Postpone the expiry of a topic's route."""
+        self._unlisted_ms.pop(topic, None)
+
+    def expire(self, before_ms: int) -> None:
+        """Drop the routes that have been unlisted and unused since before the given time."""
+        for topic in [topic for topic, since in self._unlisted_ms.items() if since < before_ms]:
+            self.forget(topic)
 
     def leader_state(self, broker_name: str) -> LeaderState:
         """Return the leader state of a broker group, creating it if necessary."""

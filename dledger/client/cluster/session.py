@@ -69,6 +69,7 @@ logger = logging.getLogger(__name__)
 _ATTEMPT_MIN_S = 0.2
 SILENCE_S = 0.5  # time without a response before the other replicas are probed
 _DISCOVERY_INTERVAL_MS = 5000  # minimum interval between checks for new broker groups
+_UNLISTED_POLLS = 10  # poll intervals after which an unlisted and unused route expires
 _GUESS_REFRESH_S = 1.0  # refresh interval of a guessed route
 
 
@@ -124,6 +125,7 @@ class ClientSession:
         # Handlers for requests from brokers, by code. The client's parts register them.
         self.request_handlers: dict[int, Callable[[ClientConnection, Command], None]] = {}
         self._route_listeners: list[Callable[[str], None]] = []
+        self._poll_listeners: list[Callable[[], None]] = []
         self._groups_discovered_ms: int | None = None
         self._loop_end: LoopEnd | None = None
         self._started = False
@@ -206,9 +208,14 @@ class ClientSession:
             ConnectFailedError, RequestTimeoutError: No nameserver responds and no route is cached.
         """
         self.check_open()
+        self.routes.record_use(topic)
         known = self.routes.route(topic)
         if known is not None and not refresh and not (known.guessed and not guess_queues):
             return known
+        return await self._join_fetch(topic, guess_queues)
+
+    async def _join_fetch(self, topic: str, guess_queues: int) -> TopicRoute:
+        """Fetch a topic's route, or wait for the fetch that is in flight."""
         task = self._fetching.get(topic)
         if task is None:
             task = start_task(self._fetch_route(topic, guess_queues), f"route {topic}")
@@ -226,6 +233,10 @@ class ClientSession:
     def on_route_change(self, callback: Callable[[str], None]) -> None:
         """Register a callback that gets a topic's name when its queues or addresses change."""
         self._route_listeners.append(callback)
+
+    def on_routes_polled(self, callback: Callable[[], None]) -> None:
+        """Register a callback that runs after each periodic refresh and expiry of the routes."""
+        self._poll_listeners.append(callback)
 
     async def request_nameserver(
         self, code: RequestCode, ext: Ext = None, body: bytes = b""
@@ -556,6 +567,7 @@ class ClientSession:
         except BrokerResponseError as error:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 raise
+            self.routes.record_unlisted(topic, self.now_ms())
             if known is not None and not known.guessed:
                 return known  # keep the cached route; see `routes`
             if not guess_queues:
@@ -596,7 +608,8 @@ class ClientSession:
 
     async def _refresh_quietly(self, topic: str, guess_queues: int = 0) -> None:
         try:
-            await self.route(topic, guess_queues=guess_queues, refresh=True)
+            self.check_open()
+            await self._join_fetch(topic, guess_queues)
         except DLedgerError as error:
             logger.debug("cannot refresh a topic's route: topic=%s error=%s", topic, error)
 
@@ -619,6 +632,11 @@ class ClientSession:
                 if route is not None and (due or route.guessed):
                     guess = len(route.publish_queues) if route.guessed else 0
                     await self._refresh_quietly(topic, guess)
+            if due:
+                unlisted_ms = int(_UNLISTED_POLLS * self.config.route_poll_s * 1000)
+                self.routes.expire(self.now_ms() - unlisted_ms)
+                for listener in self._poll_listeners:
+                    listener()
 
     async def _probe(self, address: str) -> Command:
         """Test whether a replica is the leader, with a request that needs no permission.

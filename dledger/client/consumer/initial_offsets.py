@@ -66,6 +66,12 @@ class InitialOffsets:
         self._subscribed[topic] = self._now()
         await self.record_end_offsets(offsets, [topic])
 
+    def unsubscribed(self, topic: str) -> None:
+        """Forget a topic. A later subscription starts like a first one."""
+        self._subscribed.pop(topic, None)
+        self._ends = {queue: end for queue, end in self._ends.items() if queue.topic != topic}
+        self._begun = {queue for queue in self._begun if queue.topic != topic}
+
     def _now(self) -> _Moment:
         return _Moment(asyncio.get_running_loop().time(), self._session.wall_ms())
 

@@ -197,6 +197,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
     async def unsubscribe(self, topic: str) -> None:
         """Stop receiving from a topic. Messages already received can still be acknowledged."""
         self._subscriptions.pop(topic, None)
+        self._initial_offsets.unsubscribed(topic)
         await self._send_subscriptions()
 
     # --- receiving ------------------------------------------------------------------------------

@@ -443,6 +443,12 @@ class TopicAccumulator:
         """Whether messages are waiting to be dispatched."""
         return bool(self.shared or self._ready or self._unplaced)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no message is waiting or in flight, and no route is being fetched."""
+        is_sending = any(buffer.busy or buffer.waiting for buffer in self._buffers.values())
+        return not (is_sending or self.has_more or self.resolving)
+
     def use(self, route: TopicRoute) -> None:
         """Switch to a new route. Buffers of removed queues still send their messages."""
         self.route = route

@@ -232,6 +232,7 @@ class AsyncProducer(AsyncLifetime):
             self._start_index = int(self._sender.producer_id, 16)
             forks.register_fork_handler(self)
             _started.add(self)
+            self._session.on_routes_polled(self._forget_topics)
             await self._session.start(self._loop_ends)
             if self._tracer is not None:
                 self._tracer.start()
@@ -613,6 +614,19 @@ class AsyncProducer(AsyncLifetime):
             topic = self._topics[name] = TopicAccumulator(name, self._start_index)
         return topic
 
+    def _forget_topics(self) -> None:
+        """Drop the state of idle topics that have no route, such as deleted topics."""
+        waiting = {*self._dirty, *(topic.name for topic, *_ in self._overflow)}
+        unused = {
+            name
+            for name, topic in self._topics.items()
+            if self._session.routes.route(name) is None and name not in waiting and topic.is_idle
+        }
+        for name in unused:
+            del self._topics[name]
+            self._held_back.pop(name, None)
+        self._sender.forget(unused)
+
     def _accept(self, name: str, pending: Pending, queue: Target, shard_key: str | None) -> None:
         topic = self._topics.get(name) or self._topic(name)
         if queue is not None and shard_key is not None:
@@ -658,7 +672,9 @@ class AsyncProducer(AsyncLifetime):
 
     def _dispatch(self, topic: TopicAccumulator) -> None:
         """Start a batch on every idle queue of the topic for which messages are waiting."""
-        route = self._session.routes.route(topic.name)
+        routes = self._session.routes
+        routes.record_use(topic.name)
+        route = routes.route(topic.name)
         if route is not None and route is not topic.route:
             topic.use(route)
         if topic.needs_route and not topic.resolving:

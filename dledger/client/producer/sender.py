@@ -30,7 +30,7 @@ import hashlib
 import logging
 import operator
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Any
@@ -292,6 +292,7 @@ class BatchSender:
         self._session = session
         self.producer_id = ""  # set when the producer starts
         self._sequences: dict[MessageQueue, int] = {}
+        self._first_sequence = 0  # of a queue that is not in `_sequences`
         self._isolation = Isolation()
         self._versions = BrokerVersions(session)
         self._without_deduplication: set[str] = set()  # broker groups that do not deduplicate
@@ -539,8 +540,17 @@ class BatchSender:
         except (DLedgerError, TimeoutError):
             return False  # version unknown: assume a broker that supports delays
 
+    def forget(self, topics: Container[str]) -> None:
+        """Drop the sequence numbers of topics that have no batch in flight.
+
+        A broker may still remember them, and would take a reused number for a duplicate. Queues
+        therefore start above every number that was dropped.
+        """
+        for queue in [queue for queue in self._sequences if queue.topic in topics]:
+            self._first_sequence = max(self._first_sequence, self._sequences.pop(queue))
+
     def _take_sequence(self, queue: MessageQueue, count: int) -> int:
-        first = self._sequences.get(queue, 0)
+        first = self._sequences.get(queue, self._first_sequence)
         self._sequences[queue] = first + count
         return first
 
