@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 
+from broker.admin.retention_schedule import RetentionSchedule
 from broker.append.write_gate import transfer_leadership_when_full
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
@@ -34,6 +35,7 @@ from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.runtime.statistics import Counters
 from broker.tasks import Tasks
+from broker.time_skipping import TimeSkipper
 from broker.topics.catalog import Catalog
 from broker.wiring import (
     BrokerNotReadyError,
@@ -118,6 +120,7 @@ class Broker:
         self._services: Services | None = None
         self._dispatcher: Dispatcher | None = None
         self._grpc: GrpcListener | None = None
+        self._retention: RetentionSchedule | None = None
         self._metrics = MetricsServer(tuple)  # replaced in `_connect` if metrics are enabled
         self._failure: BaseException | None = None
         self._failed = asyncio.Event()
@@ -177,6 +180,13 @@ class Broker:
     def counters(self) -> Counters:
         """Event counters other than traffic statistics."""
         return self._require().context.counters
+
+    @property
+    def time_skipper(self) -> TimeSkipper:
+        """The means by which a test cluster skips time."""
+        services = self._require()
+        assert self._retention is not None
+        return TimeSkipper(services, self._retention.run_once)
 
     @property
     def failure(self) -> BaseException | None:
@@ -605,4 +615,5 @@ class Broker:
             self._fs,
             PeerStatusClient(services.client, services.context.address_of).wall_clocks,
         )
-        self._tasks.spawn(retention.run(self.config.timing.retention_check_s), "retention")
+        self._retention = RetentionSchedule(retention)
+        self._tasks.spawn(self._retention.run(self.config.timing.retention_check_s), "retention")

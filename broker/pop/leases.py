@@ -232,11 +232,11 @@ class PopLeases:
     def _arm(self, wait_ms: int) -> None:
         if self._timer is None and self._context.raft.is_serving:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(wait_ms / 1000, self._expire_leases)
+            self._timer = loop.call_later(wait_ms / 1000, self.expire)
 
-    def _expire_leases(self) -> None:
+    def expire(self) -> None:
         """End the leases of consumers that have been silent for too long."""
-        self._timer = None
+        self.close()
         now_ms = self._context.group_clock.now_ms()
         holds = all_leases(self._context.store.rows)
         over = [EndedLease(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]

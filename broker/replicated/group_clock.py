@@ -165,6 +165,10 @@ class GroupClock:
         """Return the time to put in commands, or 0 if the broker group's clock is not in use."""
         return self.now_ms() if self.runs else 0
 
+    def skip_to(self, now_ms: int) -> None:
+        """Move the leader's reading forward to `now_ms`. For tests that skip time."""
+        self._set_reading(max(now_ms, self.now_ms()))
+
     def applied(self, now_ms: int) -> None:
         """Adopt the value set by an applied entry, unless this replica is the leader."""
         if not self._serves:

@@ -104,6 +104,18 @@ class AsyncLocalCluster(AsyncLifetime):
         """Undo all faults and wait until the cluster serves."""
         await self._run(self.cluster.mend)
 
+    def time(self) -> float:
+        """Return the brokers' time in seconds since the epoch, including the skipped time."""
+        return self.cluster.time()
+
+    async def advance(
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
+    ) -> None:
+        """Skip time in all brokers, firing delays, retries, leases and retention."""
+        await self._run(
+            self.cluster.advance, days=days, hours=hours, minutes=minutes, seconds=seconds
+        )
+
     async def create_topic(
         self, name: str, *, queue_count: int | None = None, groups: Sequence[str] | None = None
     ) -> None:

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import datetime
 import logging
 import string
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -40,6 +42,7 @@ from dledger.testing.resources import (
 )
 from dledger.testing.server_loader import BrokerConfig, NameserverConfig
 from dledger.testing.server_threads import NameserverHost, ReplicaHost, ReplicaState
+from dledger.testing.skipping_clock import SkippingClock
 
 T = TypeVar("T")
 
@@ -129,6 +132,7 @@ class LocalCluster(Lifetime):
         self._settings = _merged(_SETTINGS, settings or {})
         self._ports = Ports()
         self._links = Links()
+        self._clock = SkippingClock()
         self._home: TemporaryDataDirectory | None = None
         self._nameserver: NameserverHost | None = None
         self._nameserver_address = ""
@@ -345,6 +349,51 @@ class LocalCluster(Lifetime):
         self.restart()
         self.wait_until_serving()
 
+    # --- time ---------------------------------------------------------------------------------
+
+    def time(self) -> float:
+        """Return the brokers' time in seconds since the epoch, including the skipped time."""
+        return self._clock.wall_ms() / 1000
+
+    def advance(
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
+    ) -> None:
+        """Skip time in all brokers.
+
+        On return, the delayed messages and retries that became due are in their queues, expired
+        leases have ended, and retention has run. Raft, queue locks and clients keep real time, so
+        compute `deliver_at` from `time`.
+
+        Raises:
+            InvalidParameterError: The duration is negative.
+            TimeoutError: A broker group has no leader.
+        """
+        skipped = datetime.timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+        skipped_ms = round(skipped.total_seconds() * 1000)
+        if skipped_ms < 0:
+            raise InvalidParameterError(
+                f"cannot advance by {skipped_ms} ms: time only goes forward"
+            )
+        self._running()
+        marks = {group: self._at_leader(group, ReplicaHost.mark_time) for group in self._groups}
+        self._clock.skipped_ms += skipped_ms
+        for group, marked_ms in marks.items():
+            self._at_leader(group, partial(ReplicaHost.skip_to, group_ms=marked_ms + skipped_ms))
+
+    def _at_leader(self, group: str, action: Callable[[ReplicaHost], T]) -> T:
+        """Run an action at a broker group's leader, repeating it if it fails there."""
+        failure = ""
+
+        def attempt() -> tuple[T] | None:
+            nonlocal failure
+            try:
+                return (action(self._hosts[self.leader(group)]),)
+            except DLedgerError as error:
+                failure = f"{group}: {error}"
+                return None
+
+        return self._wait(attempt, READY_TIMEOUT_S, lambda: failure)[0]
+
     # --- topics and broker groups -------------------------------------------------------------
 
     def create_topic(
@@ -418,7 +467,7 @@ class LocalCluster(Lifetime):
                 "grpc_port": self._ports.take(),
             }
             config = build_config(BrokerConfig, values)
-            self._hosts[entry["id"]] = ReplicaHost(config, self._links)
+            self._hosts[entry["id"]] = ReplicaHost(config, self._links, self._clock)
         self._groups[name] = [entry["id"] for entry in entries]
         return name
 

@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Any, TypeVar
 
 from dledger.client.sync.background_loop import BackgroundLoop
+from dledger.clock import Clock
 from dledger.errors import DLedgerError
 from dledger.testing.partitions import Links, transport_with
 from dledger.testing.server_loader import Broker, BrokerConfig, NameserverConfig, NameserverServer
@@ -75,8 +76,9 @@ class NameserverHost:
 class ReplicaHost:
     """Runner of one replica in a thread. It can be stopped and restarted. Not thread-safe."""
 
-    def __init__(self, config: BrokerConfig, links: Links) -> None:
+    def __init__(self, config: BrokerConfig, links: Links, clock: Clock) -> None:
         self.config = config
+        self._clock = clock
         self._transport_class = transport_with(links)
         self._loop: BackgroundLoop | None = None
         self._broker: Broker | None = None
@@ -161,12 +163,22 @@ class ReplicaHost:
         self._is_paused = False
         self._resumed.set()
 
+    def mark_time(self) -> int:
+        """As the leader, date the stored messages and return the time on the group clock."""
+        assert self._loop is not None and self._broker is not None
+        return self._loop.run(self._broker.time_skipper.mark())
+
+    def skip_to(self, group_ms: int) -> None:
+        """As the leader, move the group clock forward and do all work that becomes due."""
+        assert self._loop is not None and self._broker is not None
+        self._loop.run(self._broker.time_skipper.skip_to(group_ms))
+
     def _block_until_resumed(self, stands_still: threading.Event) -> None:
         stands_still.set()
         self._resumed.wait()
 
     async def _make(self) -> Broker:
-        broker = Broker(self.config, transport_class=self._transport_class)
+        broker = Broker(self.config, clock=self._clock, transport_class=self._transport_class)
         await broker.start()
         self._watch = asyncio.create_task(self._end_when_failed(broker))
         return broker
