@@ -6,8 +6,8 @@ failure, acknowledged entries can be above it. As in recovery, the mark only dis
 corruption (below it) from a torn tail (above it).
 
 New files are staged and verified before they are moved into the backup, so a failed attempt leaves
-the previous backup intact. Unchanged segments are not copied again. If retention removes a file
-during the copy, the copy starts again.
+the previous backup intact. Unchanged segments and snapshots are not read again. If retention
+removes a file during the copy, the copy starts again. `thinning` chooses the snapshots that stay.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from broker.backup.manifest import NAME, Manifest, SourceFile, read_manifest, write_manifest
+from broker.backup.thinning import snapshots_to_keep
 from broker.config import BrokerConfig
 from dledger.errors import CorruptRecordError, StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
@@ -32,7 +33,7 @@ from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
 from store.log.record import HEADER, HEADER_BYTES
 from store.log.segment import parse_segment_name, segment_name
-from store.state.lmdb_env import store_errors
+from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
 
 ATTEMPTS_MAX: Final = 10
@@ -111,6 +112,15 @@ def take_backup(
                 f"{target} holds entries up to {previous.last_index}, but {config.replica_id} "
                 f"only up to {log.last_index}: back up into another folder"
             )
+        kept = [] if snapshot is None else [snapshot.applied_index]
+        with store_errors(target):
+            if previous is not None and _continues(target, log, previous):
+                kept = snapshots_to_keep(
+                    {*_held_snapshots(target, previous), *kept}, log.first_index
+                )
+                log = _extended(log, target, previous, min(kept, default=log.first_index))
+            else:
+                _discard_history(target, snapshot)
         manifest = Manifest(
             cluster_name=config.cluster_name,
             broker_name=config.broker_name,
@@ -124,7 +134,7 @@ def take_backup(
             segments=log.segments,
         )
         with store_errors(target):
-            _publish(target, manifest, snapshot, previous)
+            _publish(target, manifest, kept)
         return manifest
     finally:
         shutil.rmtree(staging, ignore_errors=True)
@@ -220,11 +230,23 @@ def _stage_snapshot(source: Path, target: Path) -> SnapshotInfo | None:
         return None
     held = target / "snapshots" / source.name / MANIFEST
     is_held = held.exists() and held.read_bytes() == manifest
-    if is_held and Snapshots(target / "snapshots").verify(info.applied_index):
+    if is_held and (
+        _is_unchanged(held.with_name(DATA_FILE), info.size_bytes, target)
+        or Snapshots(target / "snapshots").verify(info.applied_index)
+    ):
         return info
     staged = target / STAGING / "snapshots"
     copy_snapshot(source, staged / source.name)
     return info if Snapshots(staged).verify(info.applied_index) else None
+
+
+def _is_unchanged(path: Path, size_bytes: int, target: Path) -> bool:
+    """Return whether a file of the backup was last written before the previous backup ended."""
+    try:
+        status, ended_ns = path.stat(), (target / NAME).stat().st_mtime_ns
+    except FileNotFoundError:
+        return False
+    return status.st_size == size_bytes and status.st_mtime_ns < ended_ns
 
 
 def _stage_log(
@@ -251,7 +273,7 @@ def _stage_log(
         size = status.st_size if following is None else following - base
         held = target / "log" / name
         is_sealed = following is not None and following < (mark or 0)
-        is_held = before.get(name) == files[name] and held.exists() and held.stat().st_size == size
+        is_held = before.get(name) == files[name] and _has_size(held, size)
         if is_sealed and is_held and not wanted:
             unchanged.append(held)
         else:
@@ -304,16 +326,42 @@ def _first_index(segment: Path) -> int:
         return int(HEADER.unpack(file.read(HEADER_BYTES))[5])
 
 
-def _publish(
-    target: Path, manifest: Manifest, snapshot: SnapshotInfo | None, previous: Manifest | None
-) -> None:
+def _held_snapshots(target: Path, previous: Manifest) -> list[int]:
+    """Return the applied indexes of the readable snapshots within the previous backup's log."""
+    paths = (path for path in target.glob(f"snapshots/*/{MANIFEST}") if path.parent.name.isdigit())
+    return [
+        info.applied_index
+        for path in paths
+        if (info := decode_manifest(path.read_bytes())) is not None
+        and previous.first_index <= info.applied_index <= previous.last_index
+    ]
+
+
+def _extended(log: _LogCopy, target: Path, previous: Manifest, index: int) -> _LogCopy:
+    """Prepend segments that only the backup still has, until the log includes an entry."""
+    start = min(log.segments)
+    for name in sorted((name for name in previous.segments if name < start), reverse=True):
+        path = target / "log" / name
+        if log.first_index <= index or not _has_size(path, int(min(log.segments)) - int(name)):
+            break
+        segments = {name: previous.segments[name], **log.segments}
+        log = replace(log, segments=segments, first_index=_first_index(path))
+    return log
+
+
+def _has_size(path: Path, size_bytes: int) -> bool:
+    return path.exists() and path.stat().st_size == size_bytes
+
+
+def _discard_history(target: Path, snapshot: SnapshotInfo | None) -> None:
+    """Remove the old manifest and snapshots, which may describe a different history."""
+    (target / NAME).unlink(missing_ok=True)
+    sync_directory(target)
+    Snapshots(target / "snapshots").keep_only(lambda info: info == snapshot)
+
+
+def _publish(target: Path, manifest: Manifest, snapshot_indexes: list[int]) -> None:
     """Move the staged files into the backup, write the manifest, and remove obsolete files."""
-    snapshots = Snapshots(target / "snapshots")
-    if previous is None or not _continues(target, manifest, previous):
-        # The old manifest and snapshots may describe a different history.
-        (target / NAME).unlink(missing_ok=True)
-        sync_directory(target)
-        snapshots.keep_only(lambda info: info == snapshot)
     for kind in ("log", "snapshots"):
         for path in (target / STAGING / kind).iterdir():
             if path.is_dir():
@@ -321,18 +369,19 @@ def _publish(
             path.replace(target / kind / path.name)
         sync_directory(target / kind)
     write_manifest(target, manifest)
-    snapshots.keep_only(
-        lambda info: manifest.first_index <= info.applied_index <= manifest.last_index
-    )
+    kept = {index for index in snapshot_indexes if index >= manifest.first_index}
+    for path in (target / "snapshots").iterdir():
+        if path.name.isdigit() and int(path.name) not in kept:
+            shutil.rmtree(path)
     for path in (target / "log").iterdir():
         if path.name not in manifest.segments:
             path.unlink()
 
 
-def _continues(target: Path, manifest: Manifest, previous: Manifest) -> bool:
+def _continues(target: Path, log: _LogCopy, previous: Manifest) -> bool:
     """Return whether the new log contains the newest segment of the previous backup."""
     name = max(previous.segments, default=None)
-    if name is None or name not in manifest.segments or not (target / "log" / name).exists():
+    if name is None or name not in log.segments or not (target / "log" / name).exists():
         return False
     staged = target / STAGING / "log" / name
     if not staged.exists():

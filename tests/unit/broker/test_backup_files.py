@@ -10,6 +10,7 @@ from broker.backup import restore
 from broker.backup.create import BackupError, take_backup
 from broker.backup.manifest import Manifest, read_manifest
 from broker.backup.restore import restore_replica
+from broker.backup.thinning import SNAPSHOTS_MAX
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.filesystem import OsFileSystem
@@ -229,6 +230,43 @@ def test_a_snapshot_damaged_in_the_backup_is_copied_again(replica: Replica, targ
     flip(target / snapshot.relative_to(replica.directory), 100)
     replica.back_up(target)
     assert restored_last_index(target) == 40
+
+
+def test_repeated_backups_stay_bounded_and_reach_back_over_the_whole_log(
+    replica: Replica, target: Path
+) -> None:
+    retained, entries = 16, 13  # segments, and the entries that fill one
+    for number in range(1, 31):
+        replica.append(entries)
+        replica.snapshot(entries * number)
+        for path in segments(replica.log)[:-retained]:
+            path.unlink()
+            path.with_suffix(".index").unlink(missing_ok=True)
+        manifest = replica.back_up(target)
+        indexes = snapshot_indexes(target)
+        assert len(indexes) == min(number, SNAPSHOTS_MAX) or number > retained
+        assert len(indexes) <= SNAPSHOTS_MAX
+        assert len(segments(target / "log")) <= retained * 1.25
+        first_retained = entries * max(1, number - retained) + 1
+        assert manifest.first_index <= indexes[0] <= first_retained
+        assert indexes[-1] == entries * number
+    assert manifest.first_index > 1
+    # The oldest snapshot alone suffices, as for a restore to the earliest time.
+    for path in sorted((target / "snapshots").iterdir())[1:]:
+        shutil.rmtree(path)
+    assert restored_last_index(target) == 30 * entries
+
+
+def test_an_unchanged_snapshot_is_not_read_again(
+    replica: Replica, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica.append(3)
+    held = target / replica.snapshot(2).relative_to(replica.directory)
+    replica.back_up(target)
+    os.utime(held, (0, 0))  # file times are too coarse to order the writes of a quick backup
+    monkeypatch.delattr(Snapshots, "verify")
+    replica.back_up(target)
+    assert (snapshot_indexes(target), held.stat().st_mtime) == ([2], 0)
 
 
 def test_the_backup_restarts_if_retention_deletes_its_segments(
