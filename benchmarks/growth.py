@@ -30,6 +30,7 @@ from benchmarks.growth_experiments.churn import churn
 from benchmarks.growth_experiments.log_length import log_length
 from benchmarks.growth_experiments.results import Experiment, Outcome, Setup, as_json, from_json
 from benchmarks.growth_experiments.retention import retention
+from benchmarks.growth_experiments.timers import timers
 
 EXPERIMENTS = {
     experiment.name: experiment
@@ -70,6 +71,12 @@ EXPERIMENTS = {
             about="memory while clients, groups and topics come and go",
             minutes=2,
             run=churn,
+        ),
+        Experiment(
+            name="timers",
+            about="10,000 and 1,000,000 delayed messages: cost, a burst, deleting their topic",
+            minutes=8,
+            run=timers,
         ),
     )
 }

@@ -2,7 +2,7 @@
 
 A timer fires every few milliseconds and measures three values: its delay, its delay excluding time
 on the run queue, and the thread's CPU time. The maxima of each second are appended as a JSON line
-to `pauses.jsonl` in the data directory.
+to `pauses.jsonl` in the data directory. The file `wall-clock` there offsets the broker's clock.
 """
 
 from __future__ import annotations
@@ -14,10 +14,13 @@ import time
 from pathlib import Path
 
 from broker.__main__ import main
+from broker.config import BrokerConfig
 from broker.server import Broker
+from jepsen_tests.hosts.skewed_clock import SkewedClock
 
 INTERVAL_S = 0.002
 FILE = "pauses.jsonl"
+CLOCK_FILE = "wall-clock"
 
 
 def queued_s() -> float:
@@ -68,6 +71,9 @@ class StallMonitor:
 
 class WatchedBroker(Broker):
     """The standard broker with a stall monitor."""
+
+    def __init__(self, config: BrokerConfig) -> None:
+        super().__init__(config, clock=SkewedClock(config.data_directory / CLOCK_FILE))
 
     async def start(self) -> None:
         """Start the broker and the monitor."""
