@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import InvalidParameterError
 
 RETENTION_MS: Final = "retention.ms"  # Kafka's name; -1 means forever
@@ -16,9 +17,13 @@ BACKLOG_MESSAGES_MAX: Final = "backlog.messages.max"
 BACKLOG_BYTES_MAX: Final = "backlog.bytes.max"
 TTL_MS: Final = "message.ttl.ms"
 DEAD_LETTER_EXPIRED: Final = "message.ttl.dead.letter"
+# A message's own time to live. RocketMQ's property TTL is the timeout of a request.
+TTL_PROPERTY: Final = "DL_TTL_MS"
 
 HOUR_MS: Final = 3_600_000
 FOREVER_MS: Final = 100 * 365 * 24 * HOUR_MS
+DEAD_LETTERS_MAX: Final = 100_000
+DEAD_LETTER_BYTES_MAX: Final = 1 << 30
 _NUMBER_MAX: Final = (1 << 63) - 1
 _BOOLEANS: Final = {"true": True, "false": False}
 _SWITCHES: Final = (KEEP_UNTIL_CONSUMED, DEAD_LETTER_EXPIRED)
@@ -58,6 +63,27 @@ class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     def has_backlog_limit(self) -> bool:
         """Whether the backlog is limited in messages or bytes."""
         return self.backlog_messages_max is not None or self.backlog_bytes_max is not None
+
+
+_ORDINARY: Final = RetentionPolicy()
+_RETRIES: Final = RetentionPolicy(keep_until_consumed=True)
+_DEAD_LETTERS: Final = RetentionPolicy(
+    keep_until_consumed=True,
+    backlog_messages_max=DEAD_LETTERS_MAX,
+    backlog_bytes_max=DEAD_LETTER_BYTES_MAX,
+)
+
+
+def default_policy(topic: str) -> RetentionPolicy:
+    """Return the policy of a topic without attributes.
+
+    Dead letters stay until they are replayed or deleted, up to a limit per queue. Every retry topic
+    is kept until consumed, because it mixes the retries of all topics of its consumer group. It
+    grows only while that group runs, and is deleted with the group.
+    """
+    if topic.startswith(RETRY_PREFIX):
+        return _RETRIES
+    return _DEAD_LETTERS if topic.startswith(DEAD_LETTER_PREFIX) else _ORDINARY
 
 
 def parse_attribute(name: str, text: str) -> int:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from broker.messages.delays import is_delayed
+from broker.messages.expiry import TTL_NAME, has_ttl
 from broker.replicated.messages_command import EncodedMessage, Messages
 from broker.replicated.uniform_messages import UNIQUE_KEY_BYTES_MAX, UniformMessages
 from dledger.codes import MESSAGE_BODY_BYTES_MAX, PROPERTIES_BYTES_MAX, MessageFlag
@@ -40,8 +41,8 @@ STORED_BYTES_MAX = 5 * 1024 * 1024
 
 _TRANSACTION_BITS = int(MessageFlag.TRANSACTION_ROLLBACK)
 _PREPARED = int(MessageFlag.TRANSACTION_PREPARED)
-# Properties that can make a message delayed or transactional.
-_NOT_PLAIN = (b"DELAY", b"TIMER_DELIVER", b"TRAN_MSG")
+# Properties that can make a message delayed or transactional, or let it expire.
+_NOT_PLAIN = (b"DELAY", b"TIMER_DELIVER", b"TRAN_MSG", TTL_NAME)
 _TAGS, _KEYS, _UNIQUE_KEY = b"TAGS", b"KEYS", b"UNIQ_KEY"
 _TAG_HASHES_MAX = 4096
 _PLAIN_MAX = 4096
@@ -90,10 +91,19 @@ class EncodedRequest(NamedTuple):
     Attributes:
         messages: The messages, in request order.
         unique_key: The unique key of a single message; empty for a batch.
+        has_ttl: Whether any of the messages has its own time to live.
     """
 
     messages: Messages
     unique_key: str
+    has_ttl: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        """The total stored size of the messages."""
+        if isinstance(self.messages, UniformMessages):
+            return self.messages.stored_bytes
+        return sum(len(message.stored) for message in self.messages)
 
     @property
     def single(self) -> EncodedMessage:
@@ -177,7 +187,9 @@ class MessageEncoder:
                 body = add_to_batch(body, shared)
             born_ms = header.born_timestamp_ms
             run = self._encode_run(template, born_ms, born_host, queue_id, body)
-            return EncodedRequest(run or self._encode_batch(template, born, queue_id, body), "")
+            if run is not None:
+                return EncodedRequest(run, "")
+            return self._encode_batch(template, born, queue_id, body)
         try:
             raw = header.properties.encode()
         except UnicodeEncodeError as error:
@@ -186,7 +198,7 @@ class MessageEncoder:
             ) from error
         message = self._encode_one(template, born, queue_id, header.flag, body, raw)
         _check_stored((message,))
-        return EncodedRequest([message], str(message.unique_key, "utf-8", "replace"))
+        return EncodedRequest([message], str(message.unique_key, "utf-8", "replace"), has_ttl(raw))
 
     def plain(
         self, template: StoredTemplate, born_host: bytes, header: QueueSendFields, body: bytes
@@ -282,7 +294,7 @@ class MessageEncoder:
 
     def _encode_batch(
         self, template: StoredTemplate, born: bytes, queue_id: int, body: bytes
-    ) -> list[EncodedMessage]:
+    ) -> EncodedRequest:
         """Encode any batch, validating all of its messages before any is stored.
 
         Most messages of a producer differ only in body and unique key, so the rest of their
@@ -294,6 +306,7 @@ class MessageEncoder:
                 f"batch of {len(body)} bytes exceeds the limit of {STORED_BYTES_MAX}"
             )
         stored: list[EncodedMessage] = []
+        any_has_ttl = False
         add, encode, plain, suffix = stored.append, template.encode, self._plain, self._suffix
         for flag, piece, raw in iter_batch(body):
             if len(stored) == BATCH_COUNT_MAX:
@@ -315,15 +328,17 @@ class MessageEncoder:
                 raise MessageRejectedError("delayed messages in a batch are not supported")
             message = self._encode_one(template, born, queue_id, flag, piece, raw)
             add(message)
+            if has_ttl(raw):
+                any_has_ttl = True
             # Cacheable: the properties were kept as sent, and there are no KEYS to index.
-            if key.isalnum() and message.stored.endswith(raw + suffix) and not message.keys:
+            elif key.isalnum() and message.stored.endswith(raw + suffix) and not message.keys:
                 if len(plain) >= _PLAIN_MAX:
                     plain.clear()
                 plain[others] = message.tag_hash
         if not stored:
             raise MessageRejectedError("a batch without messages is invalid")
         _check_stored(stored)
-        return stored
+        return EncodedRequest(stored, "", any_has_ttl)
 
     def _encode_one(
         self,

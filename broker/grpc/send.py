@@ -38,6 +38,7 @@ from dledger.message import decode_handle, parse_offset_message_id
 from dledger.model import TopicConfig
 from dledger.remoting.headers import EndTransactionHeader, RecallMessageHeader
 from dledger.remoting.server import Connection
+from dledger.retention import TTL_PROPERTY
 
 # Protobuf field tags: field number and wire type.
 _STATUS, _MESSAGE_ID, _OFFSET, _ENTRIES = b"\x0a", b"\x12", b"\x20", b"\x12"
@@ -197,6 +198,7 @@ class SendHandlers:
                 checked.type_ in _ORDINARY
                 and topic is not None
                 and allows_fast_path(topic, context.config.broker_name)
+                and TTL_PROPERTY not in checked.message.properties
                 and context.raft.is_serving
             ):
                 call.check(*needs_to_send(name))

@@ -57,6 +57,8 @@ class QueueScan:
 
     def __init__(self) -> None:
         self.found: list[tuple[int, Choice]] = []  # queue ID, and a choice that has a `part`
+        # Physical offset and size of the expired messages to dead-letter before proposing.
+        self.expired_letters: list[tuple[int, int]] = []
         self.count = 0
         self.rest = 0
         self.visible_ms: int | None = None
@@ -75,6 +77,7 @@ def is_worth_proposing(choice: Choice) -> bool:
         part.seen_cursor < 0
         or bool(part.dropped)
         or choice.is_unfinished
+        or choice.expired > 0
         or choice.skipped >= SKIPPED_PER_ENTRY_MIN
     )
 

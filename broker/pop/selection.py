@@ -14,6 +14,7 @@ from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
 from broker.filters.tags import TagCodes
+from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Part, Pick
 from broker.replicated.pop_table import (
@@ -129,6 +130,7 @@ class Choice:
         rest: The number of messages after the scanned range.
         visible_ms: When the next unacked message becomes visible, or None.
         skipped: The number of scanned messages that the filter rejected.
+        expired: The number of those that were rejected because their TTL is over.
         is_full: Too many earlier pops are unacked to deliver new messages.
         is_unfinished: The scan stopped early without finding a message.
     """
@@ -139,6 +141,7 @@ class Choice:
     rest: int = 0
     visible_ms: int | None = None
     skipped: int = 0
+    expired: int = 0
     is_full: bool = False
     is_unfinished: bool = False
 
@@ -207,14 +210,19 @@ class QueueView:
         self._begin = begin if self._seen < 0 else 0
         self.cursor = begin if self._seen < 0 else self._seen
 
-    def choose(self, now_ms: int, *, count_max: int, bytes_max: int) -> Choice:
-        """Select up to `count_max` messages. Only the first may exceed `bytes_max`."""
+    def choose(
+        self, now_ms: int, *, count_max: int, bytes_max: int, expiry: ExpiryFilter | None = None
+    ) -> Choice:
+        """Select up to `count_max` messages. Only the first may exceed `bytes_max`.
+
+        `expiry`, a new filter, applies to the messages that were never delivered.
+        """
         choice, builder = Choice(), _RunBuilder(count_max, bytes_max)
         stop = self.cursor
         if self._seen < 0 or self._take_redeliveries(choice, builder, now_ms):
             choice.is_full = self._run_count >= RUNS_MAX
             if not choice.is_full and builder.reaches(self.cursor):
-                stop = self._take_new(choice, builder)
+                stop = self._take_new(choice, builder, expiry)
         choice.messages = sorted(builder.messages)
         choice.rest = max(0, self.offset_max - stop)
         if choice.messages or builder.dropped or stop > self.cursor or self._seen < 0:
@@ -305,23 +313,28 @@ class QueueView:
 
     # --- first deliveries -----------------------------------------------------------------------
 
-    def _take_new(self, choice: Choice, builder: _RunBuilder) -> int:
+    def _take_new(self, choice: Choice, builder: _RunBuilder, expiry: ExpiryFilter | None) -> int:
         """Select messages that were never delivered. Return the offset where the scan ended."""
-        filtered = self._criteria.codes is not None or self._criteria.test is not None
-        scan_max = UNITS_SCANNED_MAX if self._criteria.test is None else MESSAGES_TESTED_MAX
+        reads_messages = self._criteria.test is not None or expiry is not None
+        filtered = self._criteria.codes is not None or reads_messages
+        scan_max = MESSAGES_TESTED_MAX if reads_messages else UNITS_SCANNED_MAX
+        step = 256 if expiry is None else UNITS_PER_CHECK
         start = offset = max(self.cursor, self._min)
         stop = min(self.offset_max, offset + (scan_max if filtered else builder.count_left))
         found = len(builder.messages)
-        while offset < stop and builder.count_left:
-            count = min(stop - offset, 256 if filtered else builder.count_left)
+        while offset < stop and builder.count_left and not (expiry and expiry.is_full):
+            count = min(stop - offset, step if filtered else builder.count_left)
             units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, offset, count)
             for at, size, code in _UNIT.iter_unpack(units):
-                if self._passes(at, size, code) and not builder.put(
-                    SelectedMessage(offset, at, size)
+                if (
+                    self._passes(at, size, code)
+                    and (expiry is None or expiry.passes(at, size))
+                    and not builder.put(SelectedMessage(offset, at, size))
                 ):
                     break
                 offset += 1
         choice.skipped = offset - start - (len(builder.messages) - found)
+        choice.expired = 0 if expiry is None else len(expiry.expired)
         return max(offset, self.cursor)
 
     def _passes(self, at: int, size: int, code: int) -> bool:

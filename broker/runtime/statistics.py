@@ -205,6 +205,8 @@ class Counters:
         forwarded: Requests forwarded to the leader.
         deduplicated: Messages recognized as duplicates and not stored again.
         unread_deleted: Messages deleted before being consumed, by topic and consumer group.
+        expired: Messages skipped or dead-lettered after their TTL, by topic and consumer group.
+        backlog_refusals: Sends refused because of a topic's backlog, by topic.
         clocks_ahead_s: The clock skew that the leader last measured, by replica ID.
         nameservers: Whether this replica is registered, by nameserver address.
     """
@@ -212,14 +214,20 @@ class Counters:
     forwarded: int = 0
     deduplicated: int = 0
     unread_deleted: dict[tuple[str, str], int] = field(default_factory=dict)
+    expired: dict[tuple[str, str], int] = field(default_factory=dict)
+    backlog_refusals: dict[str, int] = field(default_factory=dict)
     clocks_ahead_s: dict[str, float] = field(default_factory=dict)
     nameservers: dict[str, bool] = field(default_factory=dict)
 
     def forget(self, topics: Container[str], groups: Container[str]) -> None:
         """Drop the counts of deleted topics and consumer groups."""
-        for topic, group in list(self.unread_deleted):
-            if topic in topics or group in groups:
-                del self.unread_deleted[topic, group]
+        for counts in (self.unread_deleted, self.expired):
+            for topic, group in list(counts):
+                if topic in topics or group in groups:
+                    del counts[topic, group]
+        for topic in list(self.backlog_refusals):
+            if topic in topics:
+                del self.backlog_refusals[topic]
 
 
 class Statistics:

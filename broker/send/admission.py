@@ -8,6 +8,7 @@ handler.
 from __future__ import annotations
 
 from broker.messages.priorities import has_priorities
+from broker.messages.retention_policy import policy_of
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
 from dledger.errors import PermissionDeniedError
@@ -36,12 +37,17 @@ def topic_rejection(
 def allows_fast_path(topic: TopicConfig, broker_name: str) -> bool:
     """Return whether a topic accepts sends and needs no routing by the general handler.
 
-    The general handler may divert a message from a retry topic to the dead-letter topic, and it
-    chooses the queue in a topic with priorities.
+    The general handler may divert a message from a retry topic to the dead-letter topic. It also
+    chooses the queue in a topic with priorities, and applies `BacklogLimits`.
     """
     name = topic.name
     return (
         topic_rejection(name, topic, broker_name) is None
         and not name.startswith(_CONSUMER_GROUP_PREFIXES)
-        and not (topic.attributes and has_priorities(topic))
+        and not (topic.attributes and (has_priorities(topic) or _guards_backlog(topic)))
     )
+
+
+def _guards_backlog(topic: TopicConfig) -> bool:
+    policy = policy_of(topic)
+    return policy.keep_until_consumed or policy.has_backlog_limit

@@ -19,6 +19,7 @@ from broker.append.validation import REGION, MessageEncoder
 from broker.context import BrokerContext
 from broker.messages.half_messages import TRANSACTION_BITS
 from broker.replicated.messages_command import SingleMessages
+from broker.runtime import quotas
 from broker.send.admission import allows_fast_path
 from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
 from dledger.errors import (
@@ -184,7 +185,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
             topic is None
             or not allows_fast_path(topic, self._context.config.broker_name)
             or sys_flag & TRANSACTION_BITS
-            or topic.attributes  # quotas are charged per request
+            or not topic.attributes.keys().isdisjoint(quotas.NAMES)  # charged per request
         ):
             return None
         try:

@@ -17,12 +17,12 @@ from broker.access.permissions import (
     checks,
     on_group,
 )
-from broker.context import BrokerContext
+from broker.context import FATAL_ERRORS, BrokerContext
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.messages.priorities import check_factor
 from broker.replicated import commands
-from broker.runtime.bulk_changes import change_each
+from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.runtime.client_registry import GUARD, REFUSE, WARN
 from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import alter
@@ -30,7 +30,7 @@ from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
-from dledger.errors import GroupNotFoundError, InvalidParameterError
+from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
 from dledger.message import validate_group
 from dledger.model import GroupConfig
 from dledger.remoting.bodies import (
@@ -92,7 +92,10 @@ class GroupProcessor:
         requires=[on_group(DELETE, "groupName")],
     )
     async def delete(self, connection: Connection, command: Command) -> None:
-        """Delete a consumer group, if it exists. With `cleanOffset`, also delete its offsets."""
+        """Delete a consumer group and its retry topic. With `cleanOffset`, also delete its offsets.
+
+        Its dead letters stay. Succeed if the group does not exist.
+        """
         header = command.header(DeleteGroupHeader)
         _check_deletable(header.group)
         await self._delete(header.group, with_offsets=header.clean_offset)
@@ -118,6 +121,16 @@ class GroupProcessor:
         await self._context.raft.submit(
             commands.encode_delete_group(name, delete_offsets=with_offsets)
         )
+        retries = system_topics.retry_topic(name)
+        if self._context.store.topic(retries) is not None:
+            try:
+                await self._context.raft.submit(commands.encode_delete_topic(retries))
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                raise PartlyDoneError(
+                    f"consumer group {name} was deleted, but not its retry topic: {error}"
+                ) from error
         logger.info("consumer group deleted: group=%s", name)
 
     @handles(

@@ -92,6 +92,14 @@ class BacklogHeader(Struct, kw_only=True):
     group: str
 
 
+class DeleteDeadLettersHeader(Struct, kw_only=True, rename="camel"):
+    """Header of DELETE_DEAD_LETTERS (dledger extension). `offset` is the first one to keep."""
+
+    group: str
+    queue_id: int
+    offset: int
+
+
 class ListTimersHeader(Struct, kw_only=True):
     """LIST_TIMERS (dledger extension).
 

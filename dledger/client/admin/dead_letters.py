@@ -1,12 +1,13 @@
-"""Reading and replaying the dead letters of consumer groups.
+"""Reading, replaying and deleting the dead letters of consumer groups.
 
 A dead letter is replayed either to its consumer group's retry topic or to its original topic.
 Replaying does not remove it from the dead-letter queue; replay progress is stored as an offset.
+Dead letters below that offset are left to retention, and the others stay until they are deleted.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from enum import Enum
 from typing import Final
 
@@ -22,6 +23,7 @@ from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, Reques
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.message import Property, ReceivedMessage, encode_properties, validate_group
 from dledger.model import MessageQueue, PullStatus
+from dledger.remoting.admin_headers import DeleteDeadLettersHeader
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 
 _REASON: Final = "DL_RETRY_REASON"
@@ -186,19 +188,7 @@ class DeadLetters:
             topic, extra = letter.original_topic, {}
             dropped |= _RETRY_PROPERTIES
         kept = {name: value for name, value in message.properties.items() if name not in dropped}
-        header = SendMessageHeaderV2(
-            producer_group=REPLAY_GROUP,
-            topic=topic,
-            queue_id=-1,
-            sys_flag=message.sys_flag,
-            born_timestamp_ms=message.born_timestamp_ms,
-            flag=message.flag,
-            properties=encode_properties({**kept, **extra}).decode(),
-        )
-        ext = {**to_ext(header), **Operation.REPLAY.fields(message.offset_message_id)}
-        await self._session.call_leader(
-            message.broker_name, RequestCode.SEND_MESSAGE_V2, ext, message.body
-        )
+        await self._send(message, topic, {**kept, **extra}, reconsume_times=0)
 
     async def note_replayed(self, queue: DeadLetterQueue, offset: int) -> None:
         """Record that the dead letters before `offset` have been replayed.
@@ -207,6 +197,50 @@ class DeadLetters:
             On return, a majority has committed the offset.
         """
         await self._offsets.commit(REPLAY_GROUP, queue.queue, offset)
+
+    async def requeue(self, letter: DeadLetter) -> None:
+        """Copy a dead letter to the end of its queue, so that a replay can pass the original.
+
+        Durability:
+            As for `replay`.
+        """
+        message = letter.message
+        await self._send(
+            message, message.topic, message.properties, reconsume_times=message.reconsume_times
+        )
+
+    async def delete(self, queue: DeadLetterQueue, offset: int) -> None:
+        """Delete the dead letters before `offset`, whether or not they were replayed.
+
+        Durability:
+            On return, a majority has committed the deletion.
+        """
+        _, broker_name, queue_id = queue.queue
+        header = DeleteDeadLettersHeader(group=queue.group, queue_id=queue_id, offset=offset)
+        await self._session.call_leader(broker_name, RequestCode.DELETE_DEAD_LETTERS, header)
+
+    async def _send(
+        self,
+        message: ReceivedMessage,
+        topic: str,
+        properties: Mapping[str, str],
+        *,
+        reconsume_times: int,
+    ) -> None:
+        header = SendMessageHeaderV2(
+            producer_group=REPLAY_GROUP,
+            topic=topic,
+            queue_id=-1,
+            sys_flag=message.sys_flag,
+            born_timestamp_ms=message.born_timestamp_ms,
+            flag=message.flag,
+            properties=encode_properties(properties).decode(),
+            reconsume_times=reconsume_times,
+        )
+        ext = {**to_ext(header), **Operation.REPLAY.fields(message.offset_message_id)}
+        await self._session.call_leader(
+            message.broker_name, RequestCode.SEND_MESSAGE_V2, ext, message.body
+        )
 
 
 def dead_letter(group: str, message: ReceivedMessage) -> DeadLetter:

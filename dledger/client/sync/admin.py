@@ -101,6 +101,8 @@ class SyncDeadLetters:
 
     replay = blocking(DeadLetters.replay)
     note_replayed = blocking(DeadLetters.note_replayed)
+    requeue = blocking(DeadLetters.requeue)
+    delete = blocking(DeadLetters.delete)
 
 
 class SyncUsers:

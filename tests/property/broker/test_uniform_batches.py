@@ -81,7 +81,9 @@ def test_encoding_by_column_equals_encoding_by_message(bodies, others, key, flag
     for _ in range(2):  # the second pass uses the cached properties
         one_by_one: list[EncodedMessage] | None
         try:
-            one_by_one = taken._encode_batch(template, template.born(born_ms, host), 7, body)
+            one_by_one = taken._encode_batch(
+                template, template.born(born_ms, host), 7, body
+            ).messages
         except MessageRejectedError:
             one_by_one = None
         run = taken._encode_run(template, born_ms, host, 7, body)

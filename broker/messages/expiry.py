@@ -1,0 +1,102 @@
+"""Rules for the time to live (TTL) of messages. No I/O.
+
+A message's TTL is its property DL_TTL_MS or else its topic's default. It counts from the store time
+in the topic, so for a delayed message from its due time. It limits only the wait for the first
+delivery: retries and dead letters never expire.
+
+Checking a message means reading it, which an ordinary pull avoids. So only topics with a default
+TTL or the attribute `HAS_MESSAGE_TTL` are checked. The leader sets that attribute at the first send
+with a TTL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from broker.messages.retention_policy import policy_of
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.errors import MessageRejectedError
+from dledger.message import get_property, stored_properties, stored_store_timestamp
+from dledger.model import TopicConfig
+from dledger.retention import TTL_PROPERTY
+
+HAS_MESSAGE_TTL: Final = "message.ttl.used"
+TTL_NAME: Final = TTL_PROPERTY.encode()
+# A scan stops after it has collected about this much for the dead-letter queue.
+DEAD_LETTER_BYTES_MAX: Final = 1024 * 1024
+UNITS_PER_CHECK: Final = 8  # between checks of that limit
+_DIGITS_MAX: Final = 18
+
+
+def has_ttl(properties: bytes) -> bool:
+    """Return whether encoded properties give a message its own TTL.
+
+    Raises:
+        MessageRejectedError: The TTL is not a positive whole number.
+    """
+    text = get_property(properties, TTL_NAME) if TTL_NAME in properties else None
+    if text is not None and not _milliseconds(text):
+        raise MessageRejectedError(
+            f"{TTL_PROPERTY} = {text[:32].decode(errors='replace')!r} must be a positive whole "
+            "number of milliseconds"
+        )
+    return text is not None
+
+
+def may_expire(topic: TopicConfig) -> bool:
+    """Return whether a TTL has any effect in a topic."""
+    return not topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+
+
+def is_checked(topic: TopicConfig) -> bool:
+    """Return whether a topic may contain messages that expire."""
+    return may_expire(topic) and (
+        HAS_MESSAGE_TTL in topic.attributes or policy_of(topic).ttl_ms is not None
+    )
+
+
+class ExpiryFilter:
+    """The filter of one scan, which rejects expired messages and records them.
+
+    Attributes:
+        expired: The physical offset and size of each rejected message.
+        dead_letters: Whether these must be dead-lettered before the consumer group passes them.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[int, int], memoryview],
+        *,
+        now_ms: int,
+        default_ttl_ms: int | None,
+        dead_letters: bool,
+    ) -> None:
+        """`read` returns the stored message with a physical offset and size."""
+        self._read = read
+        self._now_ms = now_ms
+        self._default_ttl_ms = default_ttl_ms
+        self._expired_bytes = 0
+        self.dead_letters = dead_letters
+        self.expired: list[tuple[int, int]] = []
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the scan must stop, so that its dead letters can be stored quickly."""
+        return self.dead_letters and self._expired_bytes >= DEAD_LETTER_BYTES_MAX
+
+    def passes(self, physical_offset: int, size_bytes: int) -> bool:
+        """Return whether a message is still to be delivered. If not, record it as expired."""
+        stored = self._read(physical_offset, size_bytes)
+        own = get_property(stored_properties(stored), TTL_NAME)
+        ttl_ms = (own and _milliseconds(own)) or self._default_ttl_ms
+        if ttl_ms is None or self._now_ms < stored_store_timestamp(stored) + ttl_ms:
+            return True
+        self.expired.append((physical_offset, size_bytes))
+        self._expired_bytes += size_bytes
+        return False
+
+
+def _milliseconds(text: bytes) -> int:
+    """Return the value of a TTL property, or 0 if it is invalid."""
+    return int(text) if text.isdigit() and len(text) <= _DIGITS_MAX else 0

@@ -1,0 +1,98 @@
+"""Handler for GET_RETENTION_RISKS (dledger extension): warnings before retention loses messages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from broker import system_topics
+from broker.access.permissions import GET, on_cluster
+from broker.context import BrokerContext
+from broker.handler_registry import HandledBy, handles
+from broker.messages.retention_policy import policy_of
+from broker.runtime.message_reader import MessageReader
+from broker.topics.consumption import Consumption
+from dledger.codes import RequestCode as Code
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.retention import PendingLoss, RetentionRisks, encode_retention_risks
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+from dledger.retention import HOUR_MS
+
+SHOWN_MAX: Final = 20
+STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
+
+
+def retention_ms(context: BrokerContext, topic: TopicConfig) -> int:
+    """Return the age at which a topic's messages may be deleted."""
+    return policy_of(topic).retention_ms or int(context.config.store.retention_hours * HOUR_MS)
+
+
+class RetentionRiskProcessor:
+    """Handler that reports which consumer groups will lose messages, and when."""
+
+    def __init__(
+        self, context: BrokerContext, reader: MessageReader, refusals: Callable[[], list[str]]
+    ) -> None:
+        """`refusals` returns the errors of the topics that currently refuse sends."""
+        self._context = context
+        self._reader = reader
+        self._refusals = refusals
+
+    @handles(Code.GET_RETENTION_RISKS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
+    async def risks(self, connection: Connection, command: Command) -> None:
+        """Report pending losses and the topics that refuse sends."""
+        clock = self._context.clock
+        consumption = await Consumption.load(self._context)
+        losses: list[PendingLoss] = []
+        began_s = clock.monotonic()
+        for topic in list(self._context.store.topics.values()):
+            for group in consumption.groups_of(topic.name):
+                loss = self._loss(consumption, topic, group)
+                if loss is not None and loss.left_ms < loss.age_ms:
+                    losses.append(loss)
+                if clock.monotonic() - began_s > STEP_S:
+                    await asyncio.sleep(0)
+                    began_s = clock.monotonic()
+        losses.sort(key=lambda loss: (loss.left_ms, loss.topic, loss.group))
+        risks = RetentionRisks(
+            losses=losses[:SHOWN_MAX], loss_count=len(losses), refusals=self._refusals()[:SHOWN_MAX]
+        )
+        connection.reply(command, body=encode_retention_risks(risks))
+
+    def _loss(self, consumption: Consumption, topic: TopicConfig, group: str) -> PendingLoss | None:
+        """Return a group's unconsumed messages that are not kept for it, or None."""
+        is_kept = policy_of(topic).keep_until_consumed
+        if is_kept and not system_topics.is_dead_letter_topic(topic.name):
+            return None
+        count, times = 0, []
+        for queue_id in range(topic.read_queue_count):
+            start = consumption.position(group, topic, queue_id)
+            stop = self._context.store.queue_bounds(topic.topic_id, queue_id)[1]
+            if is_kept:  # only the dead letters beyond the limit are at risk
+                stop = consumption.first_unconsumed(topic, queue_id).offset
+            if start < stop:
+                count += stop - start
+                times.append(self._times(topic, queue_id, start))
+        if not times:
+            return None
+        left_ms, age_ms = min(times)
+        return PendingLoss(
+            topic=topic.name, group=group, count=count, age_ms=age_ms, left_ms=left_ms
+        )
+
+    def _times(self, topic: TopicConfig, queue_id: int, offset: int) -> tuple[int, int]:
+        """Return a message's remaining time and its age.
+
+        Under `store.retention_bytes`, assume that the log keeps growing as it has since then.
+        """
+        context = self._context
+        stored_ms = self._reader.store_timestamp(topic.topic_id, queue_id, offset) or 0
+        age_ms = max(1, context.clock.wall_ms() - stored_ms)
+        life_ms = retention_ms(context, topic)
+        if bytes_max := context.config.store.retention_bytes:
+            [unit] = context.store.read_units(topic.topic_id, queue_id, offset, 1)
+            grown_bytes = context.log.offset_end - unit.physical_offset
+            life_ms = min(life_ms, age_ms * bytes_max // grown_bytes)
+        return max(0, life_ms - age_ms), age_ms

@@ -1,0 +1,123 @@
+"""Counting and dead-lettering of the expired messages that pulls and pops skip.
+
+Dead letters are committed before the consumer group moves past their originals. A scan that is
+repeated, for example after a fail-over, stores them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from broker import system_topics
+from broker.context import BrokerContext
+from broker.messages import dead_letters
+from broker.messages.copies import copy_of
+from broker.messages.expiry import ExpiryFilter, is_checked
+from broker.messages.retention_policy import policy_of
+from broker.replicated.messages_command import EncodedMessage
+from broker.topics.catalog import Catalog, definite_failure
+from dledger.errors import DLedgerError
+from dledger.message import decode_stored, encode_properties
+from dledger.model import GroupConfig, MessageModel, TopicConfig
+
+REASON: Final = "expired"
+COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
+
+
+class ExpiredMessages:
+    """Source of expiry filters for scans, and handler of the messages that they reject."""
+
+    def __init__(self, context: BrokerContext, catalog: Catalog, *, store_host: bytes) -> None:
+        """`store_host` is the packed broker address used in message IDs."""
+        self._context = context
+        self._catalog = catalog
+        self._store_host = store_host
+
+    def filter_for(self, group: str, topic: TopicConfig | None) -> ExpiryFilter | None:
+        """Return a filter for one scan, or None if nothing in the topic expires for the group.
+
+        The tools' built-in groups see all messages. Broadcasting groups have no dead letters.
+        """
+        if topic is None or not topic.attributes or not is_checked(topic):
+            return None
+        if system_topics.is_system_group(group):
+            return None
+        context, policy = self._context, policy_of(topic)
+        online = context.clients.consumer_group(group)
+        broadcasts = online is not None and online.message_model == MessageModel.BROADCASTING.value
+        return ExpiryFilter(
+            context.log.read,
+            now_ms=context.clock.wall_ms(),
+            default_ttl_ms=policy.ttl_ms,
+            dead_letters=policy.dead_letter_expired and not broadcasts,
+        )
+
+    def count(self, group: str, topic: str, count: int) -> None:
+        """Count expired messages that a consumer group has passed."""
+        totals, key = self._context.counters.expired, (topic, group)
+        if count and (key in totals or len(totals) < COUNTED_MAX):
+            totals[key] = totals.get(key, 0) + count
+
+    async def dead_letter(self, group: str, expired: Sequence[tuple[int, int]]) -> None:
+        """Copy messages, given by physical offset and size, to a group's dead-letter queue.
+
+        Raises:
+            DLedgerError: Some may not be stored, so the group must not pass any of them. The error
+                is definite, because the consumer group's position is unchanged.
+
+        Durability: committed on a majority on return.
+        """
+        self._context.gate.check()
+        letters = await self._topic_of(group)
+        outcomes = []
+        for physical_offset, size_bytes in expired:
+            outcomes.append(self._append(letters, self._copy(group, physical_offset, size_bytes)))
+        for error in await asyncio.gather(*outcomes):
+            if error is not None:
+                raise definite_failure(error, "the dead letter of an expired message")
+
+    async def _topic_of(self, group: str) -> TopicConfig:
+        created: asyncio.Future[tuple[TopicConfig | None, DLedgerError | None]] = asyncio.Future()
+        self._catalog.ensure_topic(
+            system_topics.dead_letter_topic_config(group),
+            lambda topic, error: None if created.done() else created.set_result((topic, error)),
+        )
+        topic, error = await created
+        if topic is None:
+            raise definite_failure(error, "the dead-letter topic")
+        return topic
+
+    def _append(
+        self, letters: TopicConfig, copy: EncodedMessage
+    ) -> asyncio.Future[DLedgerError | None]:
+        outcome: asyncio.Future[DLedgerError | None] = asyncio.Future()
+
+        def appended(_first: int, _offsets: list[int], error: DLedgerError | None) -> None:
+            if not outcome.done():
+                outcome.set_result(error)
+
+        self._context.appender.append(letters, 0, [copy], appended)
+        return outcome
+
+    def _copy(self, group: str, physical_offset: int, size_bytes: int) -> EncodedMessage:
+        stored = bytes(self._context.log.read(physical_offset, size_bytes))
+        message = decode_stored(stored, decompress=False)
+        back = dead_letters.send_back(
+            message,
+            GroupConfig(name=group),
+            delay_level=-1,
+            reconsume_max=None,
+            reason=REASON,
+            now_ms=self._context.clock.wall_ms(),
+        )
+        return copy_of(
+            message,
+            topic=back.topic,
+            queue_id=0,
+            reconsume_times=message.reconsume_times,
+            properties=back.properties,
+            raw=encode_properties(back.properties),
+            store_host=self._store_host,
+        )

@@ -1,0 +1,43 @@
+"""Marking of the topics that receive messages with their own TTL; see `broker.messages.expiry`."""
+
+from __future__ import annotations
+
+from broker.context import BrokerContext
+from broker.messages.expiry import HAS_MESSAGE_TTL, may_expire
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.metadata_commands import AddTopicAttribute
+from dledger.errors import MessageRejectedError
+from dledger.model import TopicConfig
+from dledger.retention import TTL_PROPERTY
+
+
+class TtlTopics:
+    """Proposer of the attribute that makes pulls and pops check a topic's messages for expiry."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+        self._in_flight: set[int] = set()  # topic IDs
+
+    def mark(self, topic: TopicConfig) -> None:
+        """Mark a topic. Call before appending the message, so that the mark precedes it in the log.
+
+        Raises:
+            MessageRejectedError: Some replica would ignore the TTL.
+            DLedgerError: As for `RaftNode.propose`.
+        """
+        topic_id, context = topic.topic_id, self._context
+        if HAS_MESSAGE_TTL in topic.attributes or topic_id in self._in_flight:
+            return
+        if not may_expire(topic):
+            return
+        if context.store.level < Level.FOURTH_RELEASE:
+            raise MessageRejectedError(
+                f"property {TTL_PROPERTY} requires feature level {Level.FOURTH_RELEASE:d}, but the "
+                f"broker group is at level {context.store.level}: upgrade all its replicas first"
+            )
+        command = AddTopicAttribute(topic_id, topic.name, HAS_MESSAGE_TTL, "true")
+        context.raft.propose(
+            encode_entry(command), lambda _result, _error: self._in_flight.discard(topic_id)
+        )
+        self._in_flight.add(topic_id)

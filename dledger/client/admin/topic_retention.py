@@ -1,0 +1,124 @@
+"""Reading and changing the retention policies of topics."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from dledger import retention
+from dledger.client.cluster.fan_out import fan_out
+from dledger.client.cluster.session import ClientSession
+from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
+from dledger.remoting.admin_headers import topic_header
+from dledger.retention import RetentionPolicy
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+
+
+class TopicRetention:
+    """Interface to the retention policies of topics, from `AsyncAdmin.retention`.
+
+    Methods raise the same errors as `AsyncAdmin`, and `TopicNotFoundError` for an unknown topic.
+    """
+
+    def __init__(self, session: ClientSession, admin: AsyncAdmin) -> None:
+        self._session = session
+        self._admin = admin
+
+    async def get(self, topic: str) -> dict[str, RetentionPolicy]:
+        """Return the policy in effect for a topic, by broker group."""
+        default = retention.default_policy(topic)
+        configs = await self._admin.topic(topic)
+        return {
+            name: retention.parse_policy(config.attributes, default)
+            for name, config in configs.items()
+        }
+
+    async def set(
+        self,
+        topic: str,
+        *,
+        retention_s: float | None = None,
+        keep_until_consumed: bool | None = None,
+        backlog_messages_max: int | None = None,
+        backlog_bytes_max: int | None = None,
+        ttl_s: float | None = None,
+        dead_letter_expired: bool | None = None,
+        broker_names: Sequence[str] | None = None,
+    ) -> None:
+        """Change the given settings of a topic. A number of 0 restores the default.
+
+        Args:
+            topic: The topic's name.
+            retention_s: The age at which messages are deleted; `math.inf` means never. Lowering it
+                also deletes existing messages.
+            keep_until_consumed: Keep older messages until every consumer group has acknowledged
+                them, and while the topic has no consumer group.
+            backlog_messages_max, backlog_bytes_max: Refuse sends that would take the unconsumed
+                messages in a broker group beyond this limit.
+            ttl_s: The time to live of messages that have none of their own.
+            dead_letter_expired: Dead-letter expired messages instead of skipping them.
+            broker_names: The broker groups to change. Defaults to all that have the topic.
+
+        Raises:
+            InvalidParameterError: A value is invalid, or a broker would ignore it. Nothing took
+                effect.
+
+        Durability:
+            On return, a majority of each broker group has committed the change.
+        """
+        values = {
+            retention.RETENTION_MS: -1 if retention_s == math.inf else _milliseconds(retention_s),
+            retention.KEEP_UNTIL_CONSUMED: keep_until_consumed,
+            retention.BACKLOG_MESSAGES_MAX: backlog_messages_max,
+            retention.BACKLOG_BYTES_MAX: backlog_bytes_max,
+            retention.TTL_MS: _milliseconds(ttl_s),
+            retention.DEAD_LETTER_EXPIRED: dead_letter_expired,
+        }
+        changes = [_change(name, value) for name, value in values.items() if value is not None]
+        if retention_s == 0:
+            changes.append(f"-{retention.RESERVE_HOURS}")
+        configs = await self._admin.topic(topic)
+        names = list(configs if broker_names is None else broker_names)
+        if missing := [name for name in names if name not in configs]:
+            raise TopicNotFoundError(f"broker group {missing[0]} has no topic {topic}")
+        if not changes:
+            return
+        for name in names:
+            await self._check_support(name)
+
+        async def change(name: str) -> None:
+            header = topic_header(configs[name], ",".join(changes))
+            await self._session.call_leader(name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+
+        await fan_out(names, change)
+
+    async def _check_support(self, broker_name: str) -> None:
+        """Reject a broker that would store the attributes but ignore them."""
+        try:
+            await self._session.call_leader(broker_name, RequestCode.GET_RETENTION_RISKS)
+        except BrokerResponseError as error:
+            if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise InvalidParameterError(
+                    f"broker group {broker_name} has no retention per topic: upgrade it first"
+                ) from error
+            if error.code != ResponseCode.NO_PERMISSION:  # a denial shows that it knows the request
+                raise
+
+
+def _milliseconds(seconds: float | None) -> int | None:
+    if seconds is not None and not 0 <= seconds < math.inf:
+        raise InvalidParameterError(f"invalid duration {seconds} s: expected a number of 0 or more")
+    return None if seconds is None else math.ceil(round(seconds * 1000, 3))
+
+
+def _change(name: str, value: int) -> str:
+    """Return the validated attribute change that stores a boolean or a number."""
+    if value == 0 and not isinstance(value, bool):
+        return f"-{name}"
+    text = str(value).lower()
+    retention.parse_attribute(name, text)
+    return f"+{name}={text}"
