@@ -273,6 +273,8 @@ PROBE_GROUP = "CLIENT_INNER_PRODUCER"
 # The group under which dead-letter replay stores its offset in each dead-letter topic.
 REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
+# A message's own time to live. RocketMQ's property TTL is the timeout of a request.
+TTL_PROPERTY = "DL_TTL_MS"
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
 # registered, and the broker groups whose queues are left out of producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"

@@ -17,8 +17,6 @@ BACKLOG_MESSAGES_MAX: Final = "backlog.messages.max"
 BACKLOG_BYTES_MAX: Final = "backlog.bytes.max"
 TTL_MS: Final = "message.ttl.ms"
 DEAD_LETTER_EXPIRED: Final = "message.ttl.dead.letter"
-# A message's own time to live. RocketMQ's property TTL is the timeout of a request.
-TTL_PROPERTY: Final = "DL_TTL_MS"
 
 HOUR_MS: Final = 3_600_000
 FOREVER_MS: Final = 100 * 365 * 24 * HOUR_MS

@@ -24,7 +24,7 @@ from broker.send.admission import allows_fast_path
 from broker.send.grpc_fast_path import GrpcFastPath
 from broker.send.remoting_fast_path import peer_host
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
-from dledger.codes import MessageFlag, RequestCode, ResponseCode
+from dledger.codes import TTL_PROPERTY, MessageFlag, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     DLedgerError,
@@ -38,7 +38,6 @@ from dledger.message import decode_handle, parse_offset_message_id
 from dledger.model import TopicConfig
 from dledger.remoting.headers import EndTransactionHeader, RecallMessageHeader
 from dledger.remoting.server import Connection
-from dledger.retention import TTL_PROPERTY
 
 # Protobuf field tags: field number and wire type.
 _STATUS, _MESSAGE_ID, _OFFSET, _ENTRIES = b"\x0a", b"\x12", b"\x20", b"\x12"

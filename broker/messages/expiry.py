@@ -15,11 +15,10 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.messages.retention_policy import policy_of
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.message import get_property, stored_properties, stored_store_timestamp
 from dledger.model import TopicConfig
-from dledger.retention import TTL_PROPERTY
 
 HAS_MESSAGE_TTL: Final = "message.ttl.used"
 TTL_NAME: Final = TTL_PROPERTY.encode()

@@ -7,9 +7,9 @@ from broker.messages.expiry import HAS_MESSAGE_TTL, may_expire
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.metadata_commands import AddTopicAttribute
+from dledger.codes import TTL_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.model import TopicConfig
-from dledger.retention import TTL_PROPERTY
 
 
 class TtlTopics:
