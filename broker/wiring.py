@@ -32,6 +32,12 @@ from broker.delays.recall import RecallProcessor
 from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
+from broker.migration.export import ExportProcessor
+from broker.migration.imports import ImportProcessor
+from broker.migration.metadata import MetadataProcessor
+from broker.migration.other_groups import OtherGroups
+from broker.migration.remaining import RemainingMessagesProcessor
+from broker.migration.users import UserCopyProcessor
 from broker.monitoring.consume_stats import StatisticsProcessor
 from broker.monitoring.consumer_status import ConsumerStatusProcessor
 from broker.monitoring.inspection import InspectionProcessor
@@ -251,6 +257,7 @@ def make_services(
     )
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
+    other_groups = OtherGroups(context, client)
     sends = SendProcessor(
         context,
         catalog,
@@ -290,6 +297,11 @@ def make_services(
         ConnectionLists(context, others),
         SettingsProcessor(context, live),
         AccessProcessor(context),
+        MetadataProcessor(context),
+        UserCopyProcessor(context, other_groups),
+        RemainingMessagesProcessor(context),
+        ExportProcessor(context, timers, other_groups),
+        ImportProcessor(context, catalog, delays, store_host=store_host),
         pops,
         pop_acks,
         holds,

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from broker.access.authorizer import principal_of
-from broker.access.permissions import CREATE, DELETE, GET, UPDATE, checks, of_user, on_user
+from broker.access.authorizer import Authorizer, principal_of
+from broker.access.permissions import CREATE, DELETE, GET, SERVERS, UPDATE, checks, of_user, on_user
 from broker.access.users import (
     USERS_MAX,
     Secret,
@@ -43,6 +43,7 @@ from dledger.remoting.bodies.access import (
     decode_user,
     encode_access,
 )
+from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
@@ -195,6 +196,33 @@ class AccessProcessor:
         ]
         connection.reply(command, body=encode_access(found))
 
+    @handles(Code.IMPORT_USERS, at=HandledBy.LEADER, requires=[SERVERS])
+    async def import_users(self, connection: Connection, command: Command) -> None:
+        """Create the missing ones of another broker group's users, and respond with their names.
+
+        Raises:
+            InvalidParameterError: The secrets were encrypted with another key.
+        """
+        offered = decode_body(command.body, list[tuple[str, User, tuple[Rule, ...]]])
+        for name, user, _ in offered:
+            self._check_secrets(name, user)
+        async with self._lock:
+            await self._context.raft.read_barrier()  # as in `create_user`
+            users = read_users(self._context.store.rows)
+            new = {name: (user, rules) for name, user, rules in offered if name not in users}
+            if len(users) + len(new) > USERS_MAX:
+                raise FlowControlError(f"the limit of {USERS_MAX} users would be exceeded")
+            if new:
+                await self._put(
+                    row
+                    for name, (user, rules) in new.items()
+                    for row in (user_row(name, user), rules_row(name, rules))
+                )
+            for name in new:
+                self._audit(command, f"copied user {name} from another broker group")
+        await self._context.raft.apply_barrier()
+        connection.reply(command, body=encode_body(list(new)))
+
     # --- rules --------------------------------------------------------------------------------
 
     @handles(
@@ -337,18 +365,36 @@ class AccessProcessor:
     def _is_own(self, name: str) -> bool:
         return self._authorizer is not None and self._authorizer.is_own(name)
 
-    def _sealed(self, name: str, secret: str) -> Secret:
+    def _required_authorizer(self) -> Authorizer:
         if self._authorizer is None:
             raise PermissionDeniedError(
                 "access control is off, so this cluster has no users: set "
                 "access.credentials in every broker.toml first (docs/security.md)"
             )
+        return self._authorizer
+
+    def _check_secrets(self, name: str, user: User) -> None:
+        """Check that a user's secrets can be decrypted. Storing others would stop every replica."""
+        authorizer = self._required_authorizer()
+        if not user.secrets:
+            raise InvalidParameterError(f"user {name[:80]} has no secret")
+        try:
+            check_name(name)
+            for secret in user.secrets:
+                authorizer.fingerprint(name, secret.sealed)
+        except (ConfigError, ValueError) as error:
+            raise InvalidParameterError(
+                f"{error}; give all broker groups the same access.credentials"
+            ) from error
+
+    def _sealed(self, name: str, secret: str) -> Secret:
+        authorizer = self._required_authorizer()
         try:
             check_name(name)
             check_secret(secret)
         except ConfigError as error:
             raise InvalidParameterError(str(error)) from error
-        return Secret(self._authorizer.seal(name, secret))
+        return Secret(authorizer.seal(name, secret))
 
     def _outgoing(self, name: str, user: User, secret: str, command: Command) -> Iterable[Secret]:
         """Return a user's previous secrets that stay valid for a grace period, newest first.

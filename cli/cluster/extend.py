@@ -1,27 +1,93 @@
-"""Creation of existing topics and consumer groups in a newly added broker group."""
+"""Copying of a cluster's users, settings, topics and consumer groups to one broker group.
+
+Only missing things are created, so every step can be repeated. `dledger doctor` reports those that
+exist with different values.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from broker.system_topics import is_system_group, is_system_topic
-from cli.errors import UsageError
+from cli.diagnosis.agreement import compare_groups
+from cli.diagnosis.checks import Level
+from cli.errors import CommandError, UsageError
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
+from dledger.errors import BrokerResponseError
+from dledger.model import GroupConfig, TopicConfig
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
-    from dledger.model import TopicConfig
 
-_MADE_BY_BROKERS = ("%RETRY%", "%DLQ%")  # created with the first member or dead letter
+Report = Callable[[str], None]
+
+MADE_BY_BROKERS: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)  # with the first member or dead letter
+_TOPICS_PER_REPORT: Final = 500
 
 
-async def extend(admin: AsyncAdmin, broker_name: str, names: Collection[str] = ()) -> list[str]:
+async def copy_users(admin: AsyncAdmin, target: str, report: Report) -> None:
+    """Copy the users of all other broker groups. The caller need not be a user of `target` yet."""
+    for source in await _other_groups(admin, target):
+        with _optional(f"the users of {source} were not copied", report):
+            if names := await admin.migration().copy_users(source, target):
+                report(f"{target}: copied {len(names):,} users with their rules from {source}")
+
+
+async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) -> list[str]:
+    """Put a broker group into service after `copy_users`, also one that was being retired.
+
+    Returns:
+        The sorted names of the topics created.
+
+    Raises:
+        CommandError: Only some of the broker groups have access control.
+    """
+    migration = admin.migration()
+    with _optional("settings were not copied", report):
+        await _copy_settings(admin, target, report)
+    created = await extend(admin, target, report=report) if topics else []
+    if target in await migration.unrouted():
+        await _reopen_topics(admin, target)
+        await migration.set_routed(target, True)
+        report(f"{target}: accepts sends again")
+    await _report_differences(admin, report)
+    return created
+
+
+async def extend_topics(
+    admin: AsyncAdmin, target: str, names: Collection[str], report: Report
+) -> list[str]:
+    """Extend topics as `extend` does. A broker group without topics first gets users and settings.
+
+    Steps that the caller lacks the permission for are skipped with a warning.
+    """
+    await _other_groups(admin, target)
+    if not await _user_topics(admin, target):
+        with _optional("users and settings were not copied", report, ResponseCode.NO_PERMISSION):
+            await copy_users(admin, target, report)
+            await _copy_settings(admin, target, report)
+    created = await extend(admin, target, names, report)
+    await _report_differences(admin, report)
+    return created
+
+
+async def extend(
+    admin: AsyncAdmin,
+    broker_name: str,
+    names: Collection[str] = (),
+    report: Report = lambda _text: None,
+) -> list[str]:
     """Create the topics and consumer groups of the other broker groups in `broker_name`.
 
     Args:
         admin: A started client.
         broker_name: The new broker group.
         names: The topics to extend. Default: all user topics.
+        report: Receives progress lines.
 
     Returns:
         The sorted names of the topics created.
@@ -29,30 +95,140 @@ async def extend(admin: AsyncAdmin, broker_name: str, names: Collection[str] = (
     Raises:
         UsageError: The broker group or a topic does not exist.
     """
-    brokers = (await admin.cluster()).brokers
-    if broker_name not in brokers:
-        raise UsageError(f"there is no broker group {broker_name}; known: {sorted(brokers)}")
-    topology = admin.topology()
-    found: dict[str, TopicConfig] = {}
-    for other in sorted(brokers):
-        if other != broker_name:
-            for name, config in (await topology.topics(other)).items():
-                found.setdefault(name, config)
-    unknown = sorted(set(names) - set(found))
-    if unknown:
+    sources = await _other_groups(admin, broker_name)
+    found = await _model_topics(admin, sources)
+    if unknown := sorted(set(names) - set(found)):
         raise UsageError(
             f"cannot extend {', '.join(unknown)}: no other broker group has such a topic"
         )
-    cluster = brokers[broker_name].cluster
-    chosen = names or [
-        name
-        for name in found
-        if not name.startswith(_MADE_BY_BROKERS)
-        and not any(
-            is_system_topic(name, cluster_name=cluster, broker_name=other) for other in brokers
-        )
-    ]
+    chosen = names or [name for name in found if not name.startswith(MADE_BY_BROKERS)]
     # Create consumer groups first: consumers may connect as soon as a topic exists.
-    groups = [group for group in await admin.groups() if not is_system_group(group.name)]
-    await topology.extend_groups(broker_name, groups)
-    return sorted(await topology.extend(broker_name, [found[name] for name in chosen]))
+    await copy_consumer_groups(admin, sources, broker_name, report)
+    return await copy_topics(admin, sources, broker_name, [found[n] for n in chosen], report)
+
+
+async def copy_consumer_groups(
+    admin: AsyncAdmin, sources: Iterable[str], target: str, report: Report
+) -> None:
+    """Copy the consumer groups that `target` lacks or has only with default settings."""
+    topology = admin.topology()
+    there = await topology.groups(target)
+    wanted: dict[str, GroupConfig] = {}
+    for source in sources:
+        for name, config in (await topology.groups(source)).items():
+            known = wanted.get(name) or there.get(name)
+            is_news = known is None or config != known == GroupConfig(name=name)
+            if is_news and not is_system_group(name):
+                wanted[name] = config
+    if wanted:
+        report(f"{target}: copying {len(wanted):,} consumer groups")
+        await topology.extend_groups(target, wanted.values())
+
+
+async def copy_topics(
+    admin: AsyncAdmin,
+    sources: Iterable[str],
+    target: str,
+    configs: Sequence[TopicConfig],
+    report: Report,
+) -> list[str]:
+    """Create topics with their request modes, and return the sorted names of the new ones."""
+    topology, migration = admin.topology(), admin.migration()
+    created: list[str] = []
+    for start in range(0, len(configs), _TOPICS_PER_REPORT):
+        if start:
+            report(f"{target}: has {start:,} of {len(configs):,} topics")
+        created += await topology.extend(target, configs[start : start + _TOPICS_PER_REPORT])
+    with _optional("request modes were not copied", report, ResponseCode.NO_PERMISSION):
+        there = await migration.metadata(target)
+        known = {(mode.group, mode.topic) for mode in there.request_modes}
+        for source in sources:
+            for mode in (await migration.metadata(source)).request_modes:
+                if mode.topic in there.topics and (mode.group, mode.topic) not in known:
+                    await migration.set_request_mode(target, mode)
+                    known.add((mode.group, mode.topic))
+    return sorted(created)
+
+
+def is_writable(topic: TopicConfig) -> bool:
+    """Return whether a topic accepts sends."""
+    return bool(topic.permission & Permission.WRITE)
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+async def _other_groups(admin: AsyncAdmin, name: str) -> list[str]:
+    brokers = (await admin.cluster()).brokers
+    if name not in brokers:
+        raise UsageError(f"there is no broker group {name}; known: {sorted(brokers)}")
+    return sorted(brokers.keys() - {name})
+
+
+async def _user_topics(admin: AsyncAdmin, group: str) -> dict[str, TopicConfig]:
+    cluster = (await admin.cluster()).brokers[group].cluster
+    return {
+        name: config
+        for name, config in (await admin.topology().topics(group)).items()
+        if not is_system_topic(name, cluster_name=cluster, broker_name=group)
+    }
+
+
+async def _model_topics(admin: AsyncAdmin, sources: Iterable[str]) -> dict[str, TopicConfig]:
+    """Return each topic's settings, preferably from a broker group in which it is writable."""
+    found: dict[str, TopicConfig] = {}
+    for source in sources:
+        for name, config in (await _user_topics(admin, source)).items():
+            if name not in found or is_writable(config) > is_writable(found[name]):
+                found[name] = config
+    return found
+
+
+async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None:
+    migration = admin.migration()
+    there = await migration.metadata(target)
+    missing: dict[str, str] = {}
+    for source in await _other_groups(admin, target):
+        found = await migration.metadata(source)
+        ours, theirs = (each.settings["access.credentials"] for each in (there, found))
+        if ours != theirs:
+            raise CommandError(
+                f"access.credentials is {ours} in {target} but {theirs} in {source}: make it the "
+                "same, restart the replicas and run this command again"
+            )
+        missing = {**found.live_settings, **missing}
+    if missing := {name: text for name, text in missing.items() if name not in there.live_settings}:
+        await migration.set_settings(target, missing)
+        report(f"{target}: copied the settings {', '.join(sorted(missing))}")
+
+
+async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:
+    """Make the topics writable again that are writable in another broker group."""
+    models = await _model_topics(admin, await _other_groups(admin, target))
+    for name, config in (await _user_topics(admin, target)).items():
+        if name in models and is_writable(models[name]) and not is_writable(config):
+            permission = config.permission | Permission.WRITE.value
+            await admin.topology().update(target, replace(config, permission=permission))
+
+
+async def _report_differences(admin: AsyncAdmin, report: Report) -> None:
+    with _optional("the broker groups were not compared", report, ResponseCode.NO_PERMISSION):
+        names = sorted((await admin.cluster()).brokers)
+        found = {name: await admin.migration().metadata(name) for name in names}
+        for finding in compare_groups(found):
+            if finding.level is not Level.GOOD:
+                report(f"warning: {finding.text}")
+
+
+@contextmanager
+def _optional(consequence: str, report: Report, *tolerated: ResponseCode) -> Iterator[None]:
+    """Turn the rejection by an older broker, or one with a tolerated code, into a warning."""
+    try:
+        yield
+    except BrokerResponseError as error:
+        if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            report(f"warning: {consequence}: {error.address} runs an older version")
+        elif error.code in tolerated:
+            report(f"warning: {consequence}: {error.remark}")
+        else:
+            raise

@@ -124,9 +124,17 @@ class Layout:
 
 @dataclass(frozen=True, kw_only=True)
 class LocalLayout(Layout):
-    """The layout of a local cluster, with the `ClusterSpec` it was created from."""
+    """The layout of a local cluster, with the `ClusterSpec` it was created from.
+
+    Attributes:
+        joining: The broker group whose `dledger broker-group add` has not finished.
+        retired: Former broker groups. Their names and ports are not reused, since running clients
+            may still associate them with the old offsets.
+    """
 
     spec: ClusterSpec
+    joining: str | None = None
+    retired: tuple[GroupLayout, ...] = ()
 
     @property
     def grpc_endpoints(self) -> str:
@@ -209,8 +217,23 @@ def with_group(layout: LocalLayout, replicas: int) -> LocalLayout:
     spec = replace(layout.spec, groups=layout.spec.groups + 1)
     check_counts(groups=spec.groups, replicas=replicas)
     port = next_port(layout, 3 * replicas)
-    group = _local_group(len(layout.groups), replicas, port, port + 2 * replicas)
-    return replace(layout, spec=spec, groups=(*layout.groups, group))
+    number = len(layout.groups) + len(layout.retired)
+    if number >= GROUPS_MAX:
+        raise UsageError(f"all {GROUPS_MAX} names for broker groups were used in this cluster")
+    group = _local_group(number, replicas, port, port + 2 * replicas)
+    return replace(layout, spec=spec, groups=(*layout.groups, group), joining=group.name)
+
+
+def without_group(layout: LocalLayout, name: str) -> LocalLayout:
+    """Return the layout with a broker group retired."""
+    group = find_group(layout, name)
+    return replace(
+        layout,
+        spec=replace(layout.spec, groups=len(layout.groups) - 1),
+        groups=tuple(other for other in layout.groups if other is not group),
+        joining=None if layout.joining == name else layout.joining,
+        retired=(*layout.retired, group),
+    )
 
 
 def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, ReplicaLayout]:
@@ -268,9 +291,10 @@ def next_port(layout: LocalLayout, count_: int) -> int:
         UsageError: Too few ports are left.
     """
     used = [entry.address for entry in layout.nameservers]
-    used += [address for _, r in layout.replicas() for address in (r.address, r.raft_address)]
+    replicas = [r for group in (*layout.groups, *layout.retired) for r in group.replicas]
+    used += [address for r in replicas for address in (r.address, r.raft_address)]
     ports = [int(address.rpartition(":")[2]) for address in used]
-    port = 1 + max(ports + [r.grpc_port for _, r in layout.replicas() if r.grpc_port])
+    port = 1 + max(ports + [r.grpc_port for r in replicas if r.grpc_port])
     if port + count_ > 65_536:
         raise UsageError(
             f"cannot assign {count_} ports starting at {port}: the highest port is 65535"

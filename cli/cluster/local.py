@@ -16,6 +16,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
@@ -26,6 +27,7 @@ from cli.cluster.layout import (
     plan,
     with_group,
     with_replica,
+    without_group,
     without_replica,
 )
 from cli.cluster.local_files import (
@@ -208,6 +210,21 @@ class LocalCluster:
                 raise
         self.start()
         return self.layout.groups[-1].name
+
+    def mark_joined(self, name: str) -> None:
+        """Record that a broker group from `add_group` has received the cluster's state."""
+        with locked(self.directory, self._clock):
+            self._follow()
+            if self.layout.joining == name:
+                self.layout = replace(self.layout, joining=None)
+                save_layout(self.directory, self.layout, new_replicas=[])
+
+    def drop_group(self, name: str) -> None:
+        """Remove a stopped broker group from the layout. Its directories are kept."""
+        with locked(self.directory, self._clock):
+            self._follow()
+            self.layout = without_group(self.layout, name)
+            save_layout(self.directory, self.layout, new_replicas=[])
 
     def plan_replica(self, group: str) -> ReplicaLayout:
         """Add a replica to the layout and write its configuration, without starting it.

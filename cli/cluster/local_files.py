@@ -27,10 +27,24 @@ from cli.cluster.layout import (
     without_nones,
 )
 from cli.errors import CommandError, UsageError
-from dledger.config import render_toml
+from dledger.config import read_toml, render_toml
 from dledger.runtime.private_files import make_folder, write_atomic
 
 FORMAT_VERSION = 1
+# The keys of broker.toml that a new replica does not take from an existing one.
+_OWN_SETTINGS = frozenset(
+    {
+        "broker_name",
+        "replica_id",
+        "replicas",
+        "data_directory",
+        "listen_port",
+        "grpc_port",
+        "grpc_advertised_address",
+        "metrics_port",
+        "shared_address",
+    }
+)
 
 
 def layout_path(directory: Path) -> Path:
@@ -69,7 +83,8 @@ def save_layout(
             home = directory / replica.id
             make_folder(home)
             shared = _shared_address(directory, group, new_replicas)
-            text = render_toml(broker_settings(layout, group, replica, home, shared))
+            own = broker_settings(layout, group, replica, home, shared)
+            text = render_toml({**own, **_inherited(directory, layout, group, new_replicas)})
             write_atomic(home / "broker.toml", text.encode())
         content = {
             "version": FORMAT_VERSION,
@@ -190,13 +205,9 @@ def load_layout(directory: Path) -> LocalLayout | None:
             cluster_name=content["cluster_name"],
             spec=ClusterSpec(**content["spec"]),
             nameservers=tuple(NameserverLayout(**entry) for entry in content["nameservers"]),
-            groups=tuple(
-                GroupLayout(
-                    name=group["name"],
-                    replicas=tuple(ReplicaLayout(**entry) for entry in group["replicas"]),
-                )
-                for group in content["groups"]
-            ),
+            groups=tuple(map(_group_layout, content["groups"])),
+            joining=content.get("joining"),
+            retired=tuple(map(_group_layout, content.get("retired", ()))),
         )
     except FileNotFoundError:
         return None
@@ -204,6 +215,11 @@ def load_layout(directory: Path) -> LocalLayout | None:
         raise CommandError(f"cannot read {path}: {error.strerror or error}") from error
     except (ValueError, KeyError, TypeError) as error:
         raise CommandError(f"{path} is not a cluster plan: {error}") from error
+
+
+def _group_layout(content: Mapping[str, Any]) -> GroupLayout:
+    replicas = tuple(ReplicaLayout(**entry) for entry in content["replicas"])
+    return GroupLayout(name=content["name"], replicas=replicas)
 
 
 def broker_settings(
@@ -248,6 +264,21 @@ def _variables(prefix: str, settings: Mapping[str, Any]) -> Iterator[str]:
             yield from _variables(variable, value)
         else:
             yield variable
+
+
+def _inherited(
+    directory: Path, layout: LocalLayout, group: GroupLayout, new_replicas: Collection[str]
+) -> dict[str, Any]:
+    """Return an existing replica's settings for a new replica of `group`.
+
+    The user may have edited them, for example to turn on TLS and access control.
+    """
+    for other, replica in sorted(layout.replicas(), key=lambda pair: pair[0] is not group):
+        path = directory / replica.id / "broker.toml"
+        if replica.id not in new_replicas and path.exists():
+            left_out = _OWN_SETTINGS if other is group else _OWN_SETTINGS | {"preferred_leader"}
+            return {name: value for name, value in read_toml(path).items() if name not in left_out}
+    return {}
 
 
 def _shared_address(

@@ -1,21 +1,25 @@
-"""`dledger broker-group add|forget|add-replica|remove-replica|transfer-leader`."""
+"""`dledger broker-group add|retire|forget|add-replica|remove-replica|transfer-leader`."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from cli.cluster import START_TIMEOUT_S, LocalCluster
-from cli.cluster.extend import extend
+from cli.cluster.extend import copy_users, join
+from cli.cluster.layout import find_group
 from cli.cluster.local_files import load_layout
+from cli.cluster.retire import GRACE_S, Moved, Retirement
 from cli.cluster.status import discover, query_cluster
 from cli.commands.cluster import PlanOption, load
 from cli.commands.replica import CatchUp, rejoin
-from cli.errors import UsageError
+from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
     DataOption,
@@ -28,6 +32,7 @@ from cli.options import (
 )
 from cli.output import print_json, print_line, print_notice
 from cli.runner import run_admin
+from cli.shell_quoting import command_line
 from dledger.config import expand_path
 from dledger.errors import DLedgerError
 
@@ -36,6 +41,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.partial_cluster import PartialAdmin
 
 TRANSFER_TIMEOUT_S, TRANSFER_RETRY_S = 10.0, 0.5
+REGISTRATION_POLL_S = 0.2
 
 app = typer.Typer(
     help="Manage broker groups and their replicas. Alias: `dledger group`.", no_args_is_help=True
@@ -53,9 +59,20 @@ def _group() -> None:
 
 @app.command("add")
 def add(
+    group: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="BROKER_GROUP",
+            help=(
+                "A broker group that is already running. Default: start a new one in the cluster "
+                "of `dledger up`."
+            ),
+        ),
+    ] = None,
     replicas: Annotated[
-        int, typer.Option("--replicas", help="Replicas in the new broker group: 1, 3 or 5.")
-    ] = 3,
+        int | None,
+        typer.Option("--replicas", help="Replicas in the new broker group: 1, 3 (default) or 5."),
+    ] = None,
     topics: Annotated[
         bool,
         typer.Option(
@@ -67,23 +84,164 @@ def add(
     timeout: Annotated[
         float, typer.Option("--timeout", help="Seconds to wait for the new broker group's leader.")
     ] = START_TIMEOUT_S,
+    nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Add a broker group to a running cluster started with `dledger up`.
+    """Add a broker group, with the cluster's users, settings, topics and consumer groups.
 
     Producers and consumers start using it within 30 seconds. Shard keys of extended topics then map
     to different queues, except in order topics: see `dledger topic order`.
+
+    Run it again to finish after an interruption. With the name of a broker group, it also creates
+    what is missing there and cancels an unfinished `retire`.
     """
-    cluster = LocalCluster(check_data(data))
-    name = cluster.add_group(replicas)
-    cluster.wait_serving(timeout)
-    extended: list[str] = []
-    if topics:
-        extended = run_admin(cluster.nameserver, lambda admin: extend(admin, name), changes=True)
+    if group is None and nameserver is not None:
+        raise UsageError("with --nameserver, start the new broker group yourself and name it")
+    if group is not None and replicas is not None:
+        raise UsageError("give --replicas only without a name: a running broker group has its own")
+    if group is None:
+        cluster = LocalCluster(check_data(data))
+        name, addresses = _start_group(cluster, replicas, timeout), cluster.nameserver
+    else:
+        name, addresses = group, nameservers(nameserver, data)
+        if not asyncio.run(_wait_for_leader(addresses, name, timeout)):
+            raise CommandError(
+                f"no leader of {name} has registered within {timeout:g} s: check the name, and "
+                "that its replicas run and list this cluster's nameservers"
+            )
+        asyncio.run(_copy_users(addresses, name))
+
+    async def operation(admin: PartialAdmin) -> tuple[list[str], bool]:
+        created = await join(admin, name, print_notice, topics=topics)
+        return created, not await admin.find_unavailable()
+
+    extended, is_complete = run_admin(addresses, operation, changes=True)
+    if is_complete and (local := _local_cluster(name, nameserver, data)):
+        local.mark_joined(name)
     if json_output:
         print_json({"group": name, "topics": extended})
     else:
         print_line(f"{name} is ready; {len(extended)} existing topics were created in it")
+
+
+def _start_group(cluster: LocalCluster, replicas: int | None, timeout_s: float) -> str:
+    """Start a new local broker group, or the one whose addition was interrupted, with its users."""
+    name = cluster.layout.joining
+    if name is None:
+        name = cluster.add_group(3 if replicas is None else replicas)
+    else:
+        print_notice(f"{name}: continuing the unfinished addition of this broker group")
+        cluster.start()
+    # The broker group may not admit this user before it has the users, so ask the nameservers.
+    if not asyncio.run(_wait_for_leader(cluster.nameserver, name, timeout_s)):
+        cluster.wait_serving(0)  # raises the cause
+    asyncio.run(_copy_users(cluster.nameserver, name))
+    cluster.wait_serving(timeout_s)
+    return name
+
+
+async def _wait_for_leader(addresses: str, name: str, timeout_s: float) -> bool:
+    """Return whether a broker group's leader registers in time."""
+    from dledger.client.admin.client import AsyncAdmin
+
+    print_notice(f"{name}: waiting for its leader")
+    deadline = time.monotonic() + timeout_s
+    async with AsyncAdmin(nameserver=addresses) as admin:
+        while (found := (await admin.cluster()).brokers.get(name)) is None or (
+            0 not in found.addresses
+        ):
+            if time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(REGISTRATION_POLL_S)
+    return True
+
+
+async def _copy_users(addresses: str, name: str) -> None:
+    from dledger.client.admin.client import AsyncAdmin
+
+    async with AsyncAdmin(nameserver=addresses) as admin:
+        await copy_users(admin, name, print_notice)
+
+
+@app.command("retire")
+def retire(
+    group: Group,
+    to: Annotated[
+        str | None,
+        typer.Option(
+            "--to",
+            metavar="BROKER_GROUP",
+            help="The broker group that receives what is moved. Default: the first other one.",
+        ),
+    ] = None,
+    grace: Annotated[
+        float,
+        typer.Option(
+            "--grace",
+            min=0.0,
+            help="Seconds for producers to refresh their routes and go elsewhere.",
+        ),
+    ] = GRACE_S,
+    timeout: Annotated[
+        float,
+        typer.Option(
+            "--timeout", min=0.0, help="Seconds to wait for consumers and open transactions."
+        ),
+    ] = 600.0,
+    data: DataOption = DEFAULT_DATA,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Take a broker group out of a running cluster without losing a message.
+
+    Producers switch to the other broker groups. Delayed messages, retries, dead letters and
+    messages that no consumer group reads are moved. The command then waits until consumers have
+    read the rest and open transactions have ended. Messages that were consumed are not moved.
+
+    In a cluster started with `dledger up`, the replicas are then stopped. Elsewhere, stop them
+    yourself and run `forget`. Exit code 3: not finished; run it again.
+    """
+    from dledger.client.admin.partial_cluster import PartialAdmin
+
+    addresses = nameservers(nameserver, data)
+    local = _local_cluster(group, nameserver, data)
+    replicas = [] if local is None else [r.id for r in find_group(local.layout, group).replicas]
+    if local is not None and not all(
+        map(local.pid, replicas)
+    ):  # an earlier run may have ended here
+        for replica in replicas:
+            local.start_one(replica)
+        local.wait_serving()
+
+    async def drain() -> Moved:
+        async with PartialAdmin(nameserver=addresses) as admin:
+            retirement = Retirement(admin, group, print_notice, successor=to)
+            return await retirement.run(grace_s=grace, timeout_s=timeout)
+
+    moved = asyncio.run(drain())
+    if local is not None:
+        for replica in replicas:
+            local.stop_one(replica)
+        run_admin(addresses, lambda admin: admin.forget(group), changes=True, needs=())
+        local.drop_group(group)
+    if json_output:
+        print_json({"group": group, "moved": asdict(moved), "stopped": local is not None})
+        return
+    print_line(
+        f"{group} is retired; moved {moved.delayed:,} delayed messages and retries, and "
+        f"{moved.unread:,} dead letters and unread messages"
+    )
+    if local is None:
+        print_line(f"stop its replicas, then run: {command_line('broker-group forget', group)}")
+    else:
+        print_line(f"you can delete {', '.join(replicas)} in {local.directory}")
+
+
+def _local_cluster(group: str, nameserver: str | None, data: Path) -> LocalCluster | None:
+    """Return the selected cluster of `dledger up` if it runs the broker group."""
+    layout = selected_layout(nameserver, data)
+    is_local = layout is not None and any(each.name == group for each in layout.groups)
+    return LocalCluster(data) if is_local else None
 
 
 @app.command("forget")
@@ -92,13 +250,21 @@ def forget(
 ) -> None:
     """Make the nameservers forget a broker group that was shut down permanently.
 
-    Until it is forgotten, cluster-wide commands fail because they cannot reach it.
+    Until it is forgotten, cluster-wide commands fail because they cannot reach it. Run `retire`
+    before you stop it, or the messages that wait in it are lost.
     """
 
-    async def operation(admin: PartialAdmin) -> None:
+    async def operation(admin: PartialAdmin) -> bool:
+        was_closed = group in await admin.migration().unrouted()
         await admin.forget(group)
+        return was_closed
 
-    run_admin(nameserver, operation, changes=True, needs=())
+    if not run_admin(nameserver, operation, changes=True, needs=()):
+        print_notice(
+            f"warning: {group} was not retired, so its delayed messages, retries, dead letters and "
+            "open transactions are only on its disks; to get them, start it and run: "
+            + command_line("broker-group retire", group)
+        )
     if json_output:
         print_json({"group": group, "forgotten": True})
     else:

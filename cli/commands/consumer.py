@@ -119,9 +119,7 @@ To = Annotated[
 ]
 BrokerGroup = Annotated[
     str | None,
-    typer.Option(
-        "--broker-group", help=("With --queue: the queue's broker group, if the topic has several.")
-    ),
+    typer.Option("--broker-group", help=("Reset only this broker group's queues.")),
 ]
 
 
@@ -158,7 +156,15 @@ def reset(
             await admin.move_offset(group, chosen, target.value)
             return {chosen: target.value}
         where: ConsumeFrom | int = 0 if isinstance(target, Offset) else target
-        return await admin.reset_offsets(group, topic, where, queue=chosen)
+        if chosen is not None or broker_group is None:
+            return await admin.reset_offsets(group, topic, where, queue=chosen)
+        queues = [each for each in await admin.queues(topic) if each.broker_name == broker_group]
+        if not queues:
+            raise InvalidParameterError(f"{topic} has no queues in broker group {broker_group}")
+        offsets: dict[MessageQueue, int] = {}
+        for each in queues:
+            offsets |= await admin.reset_offsets(group, topic, where, queue=each)
+        return offsets
 
     needs = None if broker_group is None else [broker_group]
     moved = run_admin(nameserver, operation, changes=True, needs=needs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import typer
@@ -31,7 +32,7 @@ def doctor(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Check nameservers, leaders, replicas, disks, clocks, versions, settings and subscriptions.
+    """Check nameservers, leaders, replicas, disks, clocks, versions, settings, users and consumers.
 
     Exit code 0: healthy; 4: a problem was found; 1: no nameserver responds, or your user may not
     inspect any replica.
@@ -75,13 +76,14 @@ def _verdict(findings: Sequence[Finding]) -> str:
 
 
 async def _run_checks(nameservers: Sequence[str], planned: Mapping[str, str]) -> ClusterStatus:
-    from cli.diagnosis.cluster_status import collect_status
+    from cli.diagnosis.cluster_status import check_agreement, collect_status
     from dledger.client.credentials import client_credentials
     from dledger.remoting.client import RemotingClient
     from dledger.tls.config import client_tls
 
     remoting = RemotingClient(tls=client_tls(), credentials=client_credentials())
     try:
-        return await collect_status(remoting, nameservers, planned)
+        status = await collect_status(remoting, nameservers, planned)
+        return replace(status, agreement=await check_agreement(remoting, status))
     finally:
         await remoting.close()

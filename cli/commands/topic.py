@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from broker.system_topics import is_system_topic
-from cli.cluster.extend import extend
+from cli.cluster.extend import extend_topics
+from cli.cluster.retire import move_delayed
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
@@ -66,7 +67,11 @@ def create(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Create a topic, or change the given settings of an existing one."""
+    """Create a topic, or change the given settings of an existing one.
+
+    If the topic becomes read-only in some broker groups only, its delayed messages move from there
+    to one of the others.
+    """
     if permission is not None and permission not in PERMISSIONS:
         raise UsageError(f"--permission must be rw, r or w, not {permission}")
     if priorities is not None and queues is not None:
@@ -81,7 +86,10 @@ def create(
         )
         if priorities is not None:
             await admin.inspector().change_topic(name, {"message.type": "PRIORITY"})
-        return await admin.topic(name)
+        configs = await admin.topic(name)
+        if groups and permission == "r":
+            await move_delayed(admin, name, configs, groups, print_notice)
+        return configs
 
     found = run_admin(nameserver, operation, changes=True, needs=groups)
     if json_output:
@@ -231,9 +239,14 @@ def extend_(
 ) -> None:
     """Create existing topics in a newly added broker group.
 
-    A topic's shard keys then map to different queues, unless it is an order topic.
+    A topic's shard keys then map to different queues, unless it is an order topic. A broker group
+    without topics also gets the cluster's users and settings, as with `dledger broker-group add`.
     """
-    created = run_admin(nameserver, lambda admin: extend(admin, group, names or ()), changes=True)
+    created = run_admin(
+        nameserver,
+        lambda admin: extend_topics(admin, group, names or (), print_notice),
+        changes=True,
+    )
     if json_output:
         print_json({"group": group, "topics": created})
     else:

@@ -63,6 +63,13 @@ CHECKS: Final[Mapping[str, Check]] = {
         "replicas of a broker group differ in a setting that must match",
         "the settings of a replica could not be read",
     ),
+    "agreement": Check(
+        "broker groups differ in a user or in access control",
+        (
+            "broker groups differ in a setting, a topic's attributes or a consumer group; a "
+            "broker group is being retired or could not be compared"
+        ),
+    ),
     "subscriptions": Check(
         "members of a consumer group have different subscriptions",
         "not all consumer groups could be checked",

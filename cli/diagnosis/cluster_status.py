@@ -13,11 +13,14 @@ from typing import Final
 
 from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
-from cli.diagnosis.checks import Finding, Members, Observation, Routes, diagnose
-from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode, ResponseCode
+from cli.diagnosis.agreement import CHECK, compare_groups
+from cli.diagnosis.checks import Finding, Level, Members, Observation, Routes, diagnose
+from cli.shell_quoting import command_line
+from dledger.codes import BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
 from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.admin import decode_differences
+from dledger.remoting.bodies.migration import Metadata, decode_body
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
@@ -36,6 +39,7 @@ class ClusterStatus:
         remembered: Broker groups that have registered in the past.
         subscription_errors: Errors that prevented checking some consumer groups.
         auth_errors: Authentication and authorization errors, by nameserver address.
+        agreement: The findings of `check_agreement`, if it was run.
     """
 
     nameservers: Mapping[str, Routes | None]
@@ -44,6 +48,7 @@ class ClusterStatus:
     remembered: frozenset[str] = frozenset()
     subscription_errors: Sequence[str] = ()
     auth_errors: Mapping[str, str] = field(default_factory=dict)
+    agreement: Sequence[Finding] = ()
 
     @property
     def has_routes(self) -> bool:
@@ -64,7 +69,7 @@ class ClusterStatus:
 
     def findings(self) -> list[Finding]:
         """Run all checks and return their findings, including the passed checks."""
-        return diagnose(
+        found = diagnose(
             self.nameservers,
             self.replicas,
             self.differences,
@@ -72,6 +77,7 @@ class ClusterStatus:
             self.subscription_errors,
             auth_errors=self.auth_errors,
         )
+        return [*found, *self.agreement]
 
 
 async def collect_status(
@@ -95,7 +101,7 @@ async def collect_status(
     replicas = await _observe_all(remoting, _replica_groups(known, planned))
     (differences, subscription_errors), remembered = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
-        _remembered(remoting, [each for each, routes in known.items() if routes is not None]),
+        _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE),
     )
     return ClusterStatus(
         nameservers=known,
@@ -105,6 +111,34 @@ async def collect_status(
         subscription_errors=subscription_errors,
         auth_errors=auth_errors,
     )
+
+
+async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> list[Finding]:
+    """Compare the broker groups' metadata. It can be large, so `collect_status` leaves it out."""
+    names = sorted({each.group for each in status.replicas})
+    unrouted = await _keys(remoting, _responding(status.nameservers), WRITE_WIPED_NAMESPACE)
+    warnings = [
+        f"{name} gets no sends; finish with `{command_line('broker-group retire', name)}` or "
+        f"undo with `{command_line('broker-group add', name)}`"
+        for name in names
+        if name in unrouted
+    ]
+    leaders = {each.group: each.address for each in status.replicas if each.serves}
+    found: dict[str, Metadata] = {}
+    for name in names if len(names) > 1 else ():
+        if name not in leaders:
+            warnings.append(f"{name} was not compared: its leader is unknown")
+            continue
+        response = await _request(remoting, leaders[name], RequestCode.GET_METADATA)
+        if isinstance(response, Command):
+            found[name] = decode_body(response.body, Metadata)
+        else:
+            why = response or "its leader does not respond or runs an older version"
+            warnings.append(f"{name} was not compared: {why}")
+    return [
+        *compare_groups(found),
+        *(Finding(check=CHECK, level=Level.WARNING, text=text) for text in warnings),
+    ]
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -227,8 +261,15 @@ async def _differences(
     return found, subscription_errors
 
 
-async def _remembered(remoting: RemotingClient, nameservers: Sequence[str]) -> frozenset[str]:
-    ext = {"namespace": BROKER_GROUPS_NAMESPACE}
+def _responding(nameservers: Mapping[str, Routes | None]) -> list[str]:
+    return [address for address, routes in nameservers.items() if routes is not None]
+
+
+async def _keys(
+    remoting: RemotingClient, nameservers: Sequence[str], namespace: str
+) -> frozenset[str]:
+    """Return the keys that any nameserver has in a namespace of its key-value table."""
+    ext = {"namespace": namespace}
     code = RequestCode.GET_KVLIST_BY_NAMESPACE
     names: set[str] = set()
     for response in await asyncio.gather(

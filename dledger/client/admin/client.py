@@ -13,6 +13,7 @@ from dledger.client.admin.dead_letters import DeadLetters
 from dledger.client.admin.group_config import group_config
 from dledger.client.admin.inspector import Inspector
 from dledger.client.admin.message_actions import Interventions
+from dledger.client.admin.migration import Migration
 from dledger.client.admin.offset_resets import OffsetResets
 from dledger.client.admin.topology import Topology
 from dledger.client.admin.users import Users
@@ -147,6 +148,10 @@ class AsyncAdmin(AsyncLifetime):
     def topology(self) -> Topology:
         """Return the interface that fixes a topic's queues or extends it to a broker group."""
         return Topology(self._session)
+
+    def migration(self) -> Migration:
+        """Return the interface for the steps of adding and retiring broker groups."""
+        return Migration(self._session)
 
     def inspector(self) -> Inspector:
         """Return the interface for tracing a message and for changing attributes."""

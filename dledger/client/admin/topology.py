@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import ORDER_TOPIC_NAMESPACE, RequestCode, ResponseCode
@@ -11,7 +13,7 @@ from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.message import validate_topic
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.admin_headers import topic_header
-from dledger.remoting.bodies import decode_topic_table, encode_group_config
+from dledger.remoting.bodies import decode_group_table, decode_topic_table, encode_group_config
 from dledger.remoting.nameserver_headers import (
     DeleteKvConfigHeader,
     GetKvConfigHeader,
@@ -36,8 +38,21 @@ class Topology:
         response = await self._session.call_leader(broker_name, RequestCode.GET_ALL_TOPIC_CONFIG)
         return dict(decode_topic_table(response.body).topics)
 
+    async def groups(self, broker_name: str) -> dict[str, GroupConfig]:
+        """Return the consumer groups of one broker group by name."""
+        code = RequestCode.GET_ALL_SUBSCRIPTION_GROUP_CONFIG
+        response = await self._session.call_leader(broker_name, code)
+        return dict(decode_group_table(response.body).groups)
+
+    async def update(self, broker_name: str, config: TopicConfig) -> None:
+        """Create or change a topic in one broker group. Its other attributes are kept."""
+        # Older versions stored the sign with an attribute's name.
+        added = (f"+{name.lstrip('+')}={value}" for name, value in config.attributes.items())
+        header = topic_header(config, ",".join(added))
+        await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+
     async def extend(self, broker_name: str, configs: Iterable[TopicConfig]) -> list[str]:
-        """Create the given topics in a broker group, leaving existing topics unchanged.
+        """Create topics with their attributes in a broker group, leaving existing ones unchanged.
 
         Running clients see the new queues at their next route refresh, within 30 s by default.
         Unless the topic is an order topic, keys then map to different queues, so a message sent
@@ -54,10 +69,8 @@ class Topology:
         for config in configs:
             if config.name in there:
                 continue
-            header = topic_header(config)
-            await self._session.call_leader(
-                broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header
-            )
+            count = config.read_queue_goal or config.read_queue_count
+            await self.update(broker_name, replace(config, read_queue_count=count))
             created.append(config.name)
         return created
 

@@ -1,0 +1,138 @@
+"""Handler for MOVE_MESSAGES, which moves a batch of messages to another broker group.
+
+The target commits its copies before this broker group gives up the originals, so a failure in
+between leaves duplicates and loses nothing. A moved timer is removed. For stored messages, the
+offset of `REPLAY_GROUP` records the progress, as it does when dead letters are replayed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection
+from functools import partial
+from typing import Final
+
+from broker.access.permissions import UPDATE, on_cluster
+from broker.context import BrokerContext
+from broker.delays.delivery import TimerDelivery
+from broker.handler_registry import HandledBy, handles
+from broker.migration.other_groups import OtherGroups
+from broker.migration.remaining import holds_user_messages, pending
+from broker.replicated.commands import encode_commit_offsets
+from broker.replicated.feature_levels import Level
+from broker.replicated.transaction_table import GIVEN_UP_TOPIC
+from broker.runtime.message_reader import real_topic
+from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
+from dledger.codes import RequestCode as Code
+from dledger.errors import RequestError
+from dledger.message import stored_topic
+from dledger.remoting.bodies.migration import (
+    ImportMessages,
+    MoveMessages,
+    decode_body,
+    encode_body,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+from store.state.timer_table import Timer
+
+BATCH_COUNT_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 512 * 1024
+SKIPPED_TIMERS_MAX: Final = 10_000  # bounds the search for one topic's timers
+_ALL: Final = 1 << 62
+
+
+class ExportProcessor:
+    """Handler that moves delayed messages, and messages that no consumer group reads."""
+
+    def __init__(self, context: BrokerContext, timers: TimerDelivery, others: OtherGroups) -> None:
+        self._context = context
+        self._timers = timers
+        self._others = others
+        self._lock = asyncio.Lock()  # a retried request must not copy the same batch
+
+    @handles(Code.MOVE_MESSAGES, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def move(self, connection: Connection, command: Command) -> None:
+        """Move the next batch, and respond with the number of its messages: 0 if none is left.
+
+        Durability: committed on a majority of both broker groups before the response.
+        """
+        request = decode_body(command.body, MoveMessages)
+        if self._context.store.level < Level.FOURTH_RELEASE:
+            raise RequestError(
+                "messages can be moved only when all replicas of "
+                f"{self._context.config.broker_name} run this version: upgrade them first"
+            )
+        async with self._lock:
+            await self._context.raft.read_barrier()
+            move = self._move_unread if request.unread else self._move_timers
+            count = await move(request)
+        connection.reply(command, body=encode_body(count))
+
+    async def _move_timers(self, request: MoveMessages) -> int:
+        by_target: dict[str, list[Timer]] = defaultdict(list)
+        for timer in await self._next_timers(request.topic):
+            topic = real_topic(timer.stored)
+            by_target[request.topic_targets.get(topic, request.target)].append(timer)
+        count = 0
+        for target, chosen in by_target.items():
+            # Timers may have become due while the earlier ones were moved.
+            timers = [timer for timer in chosen if self._is_waiting(timer)]
+            if timers:
+                messages = [(timer.stored, timer.deliver_ms) for timer in timers]
+                await self._timers.move(timers, partial(self._send, target, messages))
+                count += len(timers)
+        return count
+
+    async def _next_timers(self, topic: str) -> list[Timer]:
+        """Return a batch of the earliest timers for a topic, or for any topic if it is empty."""
+        skipped: set[bytes] = set()
+        while len(skipped) < SKIPPED_TIMERS_MAX and (
+            timers := self._context.store.timers.due(
+                _ALL, count_max=BATCH_COUNT_MAX, bytes_max=BATCH_BYTES_MAX, skip=skipped
+            )
+        ):
+            wanted = (timer for timer in timers if topic in ("", real_topic(timer.stored)))
+            if found := [timer for timer in wanted if self._is_waiting(timer)]:
+                return found
+            skipped.update(timer.key for timer in timers)
+            await asyncio.sleep(0)
+        return []
+
+    def _is_waiting(self, timer: Timer) -> bool:
+        return self._context.store.timers.exists(timer.key) and not self._timers.is_in_flight(timer)
+
+    async def _move_unread(self, request: MoveMessages) -> int:
+        context, store = self._context, self._context.store
+        topic = store.topic(request.topic)
+        if topic is None or not holds_user_messages(context, topic.name):
+            return 0
+        for queue_id in sorted(queue for of, queue in store.queues if of == topic.topic_id):
+            if offsets := pending(store, REPLAY_GROUP, topic, queue_id)[:BATCH_COUNT_MAX]:
+                messages = [(stored, 0) for stored in self._read(topic.topic_id, queue_id, offsets)]
+                await self._send(request.topic_targets.get(topic.name, request.target), messages)
+                progress = (REPLAY_GROUP, topic.name, queue_id, offsets.start + len(messages))
+                await context.raft.submit(encode_commit_offsets([progress]))
+                return len(messages)
+        return 0
+
+    def _read(self, topic_id: int, queue_id: int, offsets: range) -> list[bytes]:
+        """Return the first of the messages at `offsets` that fit into a batch, at least one."""
+        messages: list[bytes] = []
+        size = 0
+        for unit in self._context.store.read_units(topic_id, queue_id, offsets.start, len(offsets)):
+            size += unit.size_bytes
+            if messages and size > BATCH_BYTES_MAX:
+                break
+            messages.append(bytes(self._context.log.read(unit.physical_offset, unit.size_bytes)))
+        return messages
+
+    async def _send(self, target: str, messages: Collection[tuple[bytes, int]]) -> None:
+        names = {
+            real_topic(stored) if due_ms else stored_topic(stored) for stored, due_ms in messages
+        }
+        on_demand = (RETRY_PREFIX, DEAD_LETTER_PREFIX, GIVEN_UP_TOPIC)
+        topics = (self._context.store.topic(name) for name in names if name.startswith(on_demand))
+        body = ImportMessages(topics=list(filter(None, topics)), messages=list(messages))
+        await self._others.call(target, Code.IMPORT_MESSAGES, body)

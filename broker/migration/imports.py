@@ -1,0 +1,131 @@
+"""Handler for IMPORT_MESSAGES, which stores the messages that another broker group gives up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+
+from broker.access.permissions import SERVERS
+from broker.context import BrokerContext
+from broker.delays.admission import Delays
+from broker.handler_registry import HandledBy, handles
+from broker.messages.copies import copy_of, queue_for
+from broker.migration.remaining import holds_user_messages
+from broker.replicated.messages_command import EncodedMessage
+from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
+from broker.topics.catalog import Catalog, definite_failure
+from dledger.codes import RequestCode as Code
+from dledger.errors import DLedgerError, InvalidParameterError, TopicNotFoundError
+from dledger.message import (
+    ReceivedMessage,
+    decode_properties,
+    decode_stored,
+    stored_properties,
+    validate_topic,
+)
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.migration import ImportMessages, decode_body
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+
+
+class ImportProcessor:
+    """Handler that appends moved messages, keeping their ids, properties and due times."""
+
+    def __init__(
+        self, context: BrokerContext, catalog: Catalog, delays: Delays, *, store_host: bytes
+    ) -> None:
+        """Create the handler. `store_host` is the packed address used in offset message IDs."""
+        self._context = context
+        self._catalog = catalog
+        self._delays = delays
+        self._store_host = store_host
+        self._lock = asyncio.Lock()  # a retried request must see the timers of the first attempt
+
+    @handles(Code.IMPORT_MESSAGES, at=HandledBy.LEADER, requires=[SERVERS])
+    async def import_messages(self, connection: Connection, command: Command) -> None:
+        """Store the messages. A delayed message that already waits here is skipped.
+
+        Durability: committed on a majority before the response.
+        """
+        request = decode_body(command.body, ImportMessages)
+        async with self._lock:
+            for topic in request.topics:
+                await self._ensure_topic(topic)
+            self._context.gate.check()
+            queues: dict[tuple[str, int], list[EncodedMessage]] = defaultdict(list)
+            for stored, due_ms in request.messages:
+                message = decode_stored(stored, decompress=False)
+                queue_id = queue_for(self._topic(message.topic, due_ms), message.queue_id)
+                if not (due_ms and self._is_waiting(message, stored, due_ms)):
+                    copy = self._copy(message, stored, queue_id, due_ms)
+                    queues[message.topic, queue_id].append(copy)
+            if any(due_ms for _, due_ms in request.messages):
+                self._delays.check_capacity()
+            await asyncio.gather(*(self._append(*queue, each) for queue, each in queues.items()))
+        connection.reply(command)
+
+    def _topic(self, name: str, due_ms: int) -> TopicConfig:
+        """Return the topic of an imported message, if such a message may be stored in it."""
+        if due_ms:
+            is_valid = due_ms > 0 and name in (SCHEDULE_TOPIC, TIMER_TOPIC)
+        else:
+            is_valid = holds_user_messages(self._context, name)
+        if not is_valid:
+            raise InvalidParameterError(f"this message does not belong in topic {name}")
+        return self._existing(name)
+
+    def _existing(self, name: str) -> TopicConfig:
+        topic = self._context.store.topic(name)
+        if topic is None:
+            raise TopicNotFoundError(f"topic {name} does not exist: create it here first")
+        return topic
+
+    def _is_waiting(self, message: ReceivedMessage, stored: bytes, due_ms: int) -> bool:
+        return any(
+            timer.deliver_ms == due_ms
+            and stored_properties(timer.stored) == stored_properties(stored)
+            and decode_stored(timer.stored, decompress=False).body == message.body
+            for timer in self._context.store.timers.find(message.unique_key.encode())
+        )
+
+    def _copy(
+        self, message: ReceivedMessage, stored: bytes, queue_id: int, due_ms: int
+    ) -> EncodedMessage:
+        copy = copy_of(
+            message,
+            topic=message.topic,
+            queue_id=queue_id,
+            reconsume_times=message.reconsume_times,
+            properties=decode_properties(stored_properties(stored)),
+            raw=bytes(stored_properties(stored)),
+            store_host=self._store_host,
+        )
+        # A waiting message has its due time in place of the tag hash, and no indexed keys.
+        return EncodedMessage(copy.stored, tag_hash=due_ms) if due_ms else copy
+
+    async def _append(self, topic: str, queue_id: int, messages: list[EncodedMessage]) -> None:
+        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
+        self._context.appender.append(
+            self._existing(topic),
+            queue_id,
+            messages,
+            lambda _first, _offsets, error: outcome.set_result(error),
+        )
+        if (error := await asyncio.shield(outcome)) is not None:
+            raise error
+
+    async def _ensure_topic(self, config: TopicConfig) -> None:
+        validate_topic(config.name)
+        limit = self._context.config.limits.queue_count_max
+        counts = config.read_queue_count, config.write_queue_count
+        if not holds_user_messages(self._context, config.name) or not all(
+            0 < count <= limit for count in counts
+        ):
+            raise InvalidParameterError(
+                f"topic {config.name} must not be reserved and must have 1 to {limit} queues"
+            )
+        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
+        self._catalog.ensure_topic(config, lambda _topic, error: outcome.set_result(error))
+        if (error := await asyncio.shield(outcome)) is not None:
+            raise definite_failure(error, f"topic {config.name}")

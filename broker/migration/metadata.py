@@ -1,0 +1,114 @@
+"""Handler for GET_METADATA, by which tools copy and compare the state of broker groups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Final
+
+from broker.access.permissions import GET, checks, of_user, on_cluster
+from broker.access.users import read_rules, read_users
+from broker.context import BrokerContext
+from broker.handler_registry import HandledBy, handles
+from broker.replicated.live_settings import stored_settings
+from broker.replicated.request_modes import request_modes
+from broker.system_topics import is_system_group, is_system_topic
+from dledger.codes import RequestCode as Code
+from dledger.config import flatten_config
+from dledger.remoting.bodies.migration import Metadata, encode_body
+from dledger.remoting.bodies.pop import RequestMode
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+from store.state.state_store import StateStore
+
+# Settings that clients would notice if they depended on the broker group that a message goes to.
+CLUSTER_SETTINGS: Final = frozenset(
+    {
+        "cluster_name",
+        "auto_create_topics",
+        "auto_create_groups",
+        "default_queue_count",
+        "store.retention_hours",
+        "timers.delay_levels",
+        "timers.delay_max_s",
+        "timers.recall_enable",
+        "transactions.check_max",
+        "access.report_only",
+    }
+)
+STEP: Final = 100  # consumer groups or users read per loop iteration
+
+
+class MetadataProcessor:
+    """Handler that reports a broker group's topics, consumer groups, settings and users."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+
+    @handles(
+        Code.GET_METADATA,
+        at=HandledBy.LEADER,
+        requires=[on_cluster(GET), checks("lists the users that the user may see")],
+    )
+    async def metadata(self, connection: Connection, command: Command) -> None:
+        """Respond with the metadata, including every change acknowledged before the request."""
+        await self._context.raft.read_barrier()
+        store, config = self._context.store, self._context.config
+        consumers, users = await consumers_by_topic(store), await self._users(command)
+        settings = {name: text for name, text in flatten_config(config) if name in CLUSTER_SETTINGS}
+        settings["access.credentials"] = "not set" if self._context.authorizer is None else "set"
+        body = Metadata(
+            topics={
+                name: topic
+                for name, topic in store.topics.items()
+                if not is_system_topic(
+                    name, cluster_name=config.cluster_name, broker_name=config.broker_name
+                )
+            },
+            groups={name: g for name, g in store.groups.items() if not is_system_group(name)},
+            consumers={topic: sorted(groups) for topic, groups in consumers.items()},
+            request_modes=[
+                RequestMode(
+                    group=group,
+                    topic=topic.name,
+                    mode=row.mode,
+                    share_queue_count=row.share_queue_count,
+                )
+                for group, topic_id, row in request_modes(store.rows)
+                if (topic := store.topic_by_id(topic_id)) is not None
+            ],
+            settings=settings,
+            live_settings=stored_settings(store.rows),
+            users=users,
+        )
+        connection.reply(command, body=encode_body(body))
+
+    async def _users(self, command: Command) -> dict[str, dict[str, str]]:
+        authorizer, rows = self._context.authorizer, self._context.store.rows
+        if authorizer is None:
+            return {}
+        rules = read_rules(rows)
+        described = {}
+        for number, (name, user) in enumerate(read_users(rows).items(), 1):
+            if self._context.may(command, of_user(name, GET)):
+                described[name] = {
+                    "secret": authorizer.fingerprint(name, user.secrets[0].sealed),
+                    "type": "super" if user.is_super else "normal",
+                    "status": "enabled" if user.is_enabled else "disabled",
+                    "rules": ", ".join(sorted(map(str, rules.get(name, ())))) or "none",
+                }
+            if number % STEP == 0:
+                await asyncio.sleep(0)
+        return described
+
+
+async def consumers_by_topic(store: StateStore) -> dict[str, set[str]]:
+    """Return the consumer groups that have offsets in each topic, without the built-in ones."""
+    found: dict[str, set[str]] = defaultdict(set)
+    for number, group in enumerate(list(store.groups_with_offsets()), 1):
+        if not is_system_group(group):
+            for topic, _ in store.consumer_offsets(group):
+                found[topic].add(group)
+        if number % STEP == 0:
+            await asyncio.sleep(0)
+    return dict(found)

@@ -1,0 +1,325 @@
+"""Draining of a broker group, so that it can be stopped without losing a message.
+
+1. Users, consumer groups and topics that only this broker group has are copied to the others.
+2. The nameservers leave it out of producers' routes. It still accepts sends while these spread.
+3. Its topics become read-only.
+4. Delayed messages, scheduled retries and messages that no consumer group reads are moved. Consumer
+   groups read the rest, and open transactions end.
+
+All progress is in the cluster's own state, so an interrupted run continues when it is repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from cli.cluster.extend import (
+    MADE_BY_BROKERS,
+    Report,
+    copy_consumer_groups,
+    copy_topics,
+    is_writable,
+)
+from cli.errors import CommandError, ExitCode, UsageError
+from cli.shell_quoting import command_line
+from dledger.codes import Permission, ResponseCode
+from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.migration import Metadata, MoveMessages, Remaining
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.admin.partial_cluster import PartialAdmin
+
+GRACE_S: Final = 35.0  # clients refresh their routes every 30 s
+POLL_S: Final = 1.0
+REPORT_S: Final = 5.0
+_CONCLUSIVE_CHECKS: Final = 2  # see GET_REMAINING_MESSAGES
+_NAMED_MAX: Final = 5
+
+
+@dataclass
+class Moved:
+    """The numbers of messages that one run has moved.
+
+    Attributes:
+        delayed: Delayed messages and scheduled retries.
+        unread: Dead letters and other messages that no consumer group reads.
+    """
+
+    delayed: int = 0
+    unread: int = 0
+
+
+@dataclass(frozen=True)
+class Succession:
+    """The metadata of a retiring broker group and of those that stay. No I/O.
+
+    Attributes:
+        own: The retiring broker group's metadata.
+        staying: The metadata of the others by name, the preferred successor first.
+    """
+
+    own: Metadata
+    staying: Mapping[str, Metadata]
+
+    @property
+    def successor(self) -> str:
+        """The broker group that takes over unless another one is better suited."""
+        return next(iter(self.staying))
+
+    def open_topics(self) -> list[TopicConfig]:
+        """Return the retiring broker group's topics that still accept producers' sends."""
+        return [topic for topic in self._topics() if is_writable(topic)]
+
+    def sole_topics(self) -> list[TopicConfig]:
+        """Return the topics that no other broker group has."""
+        return [topic for topic in self._topics() if not self._holders(topic.name)]
+
+    def stranded_topics(self) -> list[str]:
+        """Return the topics that other broker groups have, but only as read-only."""
+        return [
+            topic.name
+            for topic in self.open_topics()
+            if (holders := self._holders(topic.name)) and not any(holders.values())
+        ]
+
+    def consumers(self) -> dict[str, list[str]]:
+        """Return each topic's consumer groups in the broker groups that stay."""
+        found: dict[str, set[str]] = defaultdict(set)
+        for metadata in self.staying.values():
+            for topic, groups in metadata.consumers.items():
+                found[topic].update(groups)
+        return {topic: sorted(groups) for topic, groups in found.items()}
+
+    def move_request(self) -> MoveMessages:
+        """Return the request that moves each topic's messages to a broker group with the topic."""
+        targets = {
+            topic.name: max(holders, key=holders.__getitem__)
+            for topic in self._topics()
+            if (holders := self._holders(topic.name))
+        }
+        exceptions = {topic: name for topic, name in targets.items() if name != self.successor}
+        return MoveMessages(target=self.successor, topic_targets=exceptions)
+
+    def _topics(self) -> list[TopicConfig]:
+        return [t for t in self.own.topics.values() if not t.name.startswith(MADE_BY_BROKERS)]
+
+    def _holders(self, topic: str) -> dict[str, bool]:
+        """Return the staying broker groups that have a topic, and whether it is writable there."""
+        return {
+            name: is_writable(metadata.topics[topic])
+            for name, metadata in self.staying.items()
+            if topic in metadata.topics
+        }
+
+
+class Retirement:
+    """One run of draining a broker group."""
+
+    def __init__(
+        self, admin: PartialAdmin, name: str, report: Report, *, successor: str | None = None
+    ) -> None:
+        self._admin = admin
+        self._migration = admin.migration()
+        self._name = name
+        self._report = report
+        self._successor = successor
+        self._moved = Moved()
+        self._reported_s = -REPORT_S
+
+    async def run(self, *, grace_s: float, timeout_s: float) -> Moved:
+        """Drain the broker group. On return, it holds nothing that would be missed.
+
+        Args:
+            grace_s: How long sends are still accepted after the routes have changed.
+            timeout_s: How long to wait for consumers and transactions without any message to move.
+
+        Raises:
+            CommandError: The broker group cannot be retired, or is not drained yet.
+        """
+        succession = await self._check()
+        try:
+            await self._hand_over(succession)
+            await self._migration.set_routed(self._name, False)
+            if succession.open_topics():
+                self._report(f"{self._name}: waiting {grace_s:g} s for producers to stop sending")
+                await asyncio.sleep(grace_s)
+            await self._drain(timeout_s)
+            await self._hand_over(await self._succession())
+        except DLedgerError as error:
+            again = command_line("broker-group retire", self._name)
+            undo = command_line("broker-group add", self._name)
+            raise CommandError(
+                f"{self._name} is not retired and must keep running: {error}. Continue with "
+                f"`{again}`, or put it back into service with `{undo}`",
+                ExitCode.UNKNOWN,
+            ) from error
+        return self._moved
+
+    async def _check(self) -> Succession:
+        """Refuse a retirement that would make sends fail, before anything is changed."""
+        if missing := await self._admin.find_unavailable():
+            reasons = "; ".join(f"{name}: {why}" for name, why in missing.items())
+            raise CommandError(f"all broker groups must be available to retire one; {reasons}")
+        succession = await self._succession()
+        order_topics = await self._migration.order_topics()
+        if pinned := [topic for topic, counts in order_topics.items() if self._name in counts]:
+            raise CommandError(
+                f"the keys of the order topics {_some(pinned)} are pinned to {self._name}: "
+                "pin them to other queues first, with `dledger topic order TOPIC --queues`"
+            )
+        if stranded := succession.stranded_topics():
+            raise CommandError(
+                f"the topics {_some(stranded)} are writable only in {self._name}: open them in "
+                "another broker group first, with `dledger topic create TOPIC --permission rw`"
+            )
+        return succession
+
+    async def _succession(self) -> Succession:
+        running = (await self._admin.cluster()).brokers.keys()
+        if self._name not in running:
+            raise UsageError(f"there is no broker group {self._name}; known: {sorted(running)}")
+        staying = sorted(running - await self._migration.unrouted() - {self._name})
+        if not staying:
+            raise UsageError(f"{self._name} is the last broker group that accepts sends")
+        if self._successor not in (None, *staying):
+            raise UsageError(f"--to must be one of {', '.join(staying)}, not {self._successor}")
+        staying.sort(key=lambda name: name != self._successor)
+        try:
+            own, *others = [await self._migration.metadata(n) for n in (self._name, *staying)]
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
+            raise CommandError(
+                f"{error.address} runs an older version: upgrade all broker groups first"
+            ) from error
+        return Succession(own, dict(zip(staying, others, strict=True)))
+
+    async def _hand_over(self, succession: Succession) -> None:
+        """Copy the users, consumer groups and topics that the other broker groups lack."""
+        for name in succession.staying:
+            if users := await self._migration.copy_users(self._name, name):
+                self._report(f"{name}: copied the users {_some(users)}")
+            await copy_consumer_groups(self._admin, [self._name], name, self._report)
+        await self._copy_sole_topics(succession)
+
+    async def _copy_sole_topics(self, succession: Succession) -> None:
+        if topics := succession.sole_topics():
+            target = succession.successor
+            created = await copy_topics(self._admin, [self._name], target, topics, self._report)
+            self._report(f"{target}: created the topics {_some(created)}")
+
+    async def _drain(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        empty_checks = 0
+        while True:
+            succession = await self._succession()
+            await self._copy_sole_topics(succession)  # created since the last round
+            for topic in (opened := succession.open_topics()):
+                closed = replace(topic, permission=topic.permission & ~Permission.WRITE.value)
+                await self._admin.topology().update(self._name, closed)
+            remaining = await self._migration.remaining(self._name, succession.consumers())
+            empty_checks = empty_checks + 1 if remaining.is_empty and not opened else 0
+            if empty_checks == _CONCLUSIVE_CHECKS:
+                return
+            if await self._move(succession.move_request(), remaining):
+                deadline = time.monotonic() + timeout_s
+            elif not remaining.is_empty:
+                if time.monotonic() >= deadline:
+                    raise CommandError(
+                        f"after {timeout_s:g} s it still has {describe(remaining)}"
+                        + self._remedy(remaining)
+                    )
+                self._progress(f"waiting for {describe(remaining)}")
+            await asyncio.sleep(POLL_S)
+
+    async def _move(self, request: MoveMessages, remaining: Remaining) -> bool:
+        """Move all that can be moved, and return whether there was anything."""
+        moved = self._moved
+        before = moved.delayed + moved.unread
+        while remaining.timers and (count := await self._migration.move(self._name, request)):
+            moved.delayed += count
+            self._progress(f"moved {moved.delayed:,} delayed messages and retries so far")
+        for topic in remaining.unread:
+            of_topic = replace(request, topic=topic, unread=True)
+            while count := await self._migration.move(self._name, of_topic):
+                moved.unread += count
+                self._progress(f"moved {moved.unread:,} dead letters and unread messages so far")
+        return moved.delayed + moved.unread > before
+
+    def _remedy(self, remaining: Remaining) -> str:
+        if not remaining.unconsumed:
+            return ""
+        first = remaining.unconsumed[0]
+        skip = command_line(
+            "consumer reset",
+            group=first.group,
+            topic=first.topic,
+            to="latest",
+            broker_group=self._name,
+        )
+        return f"; start the consumers, or give up their messages, as in `{skip}`"
+
+    def _progress(self, text: str) -> None:
+        if time.monotonic() - self._reported_s >= REPORT_S:
+            self._reported_s = time.monotonic()
+            self._report(f"{self._name}: {text}")
+
+
+async def move_delayed(
+    admin: AsyncAdmin,
+    topic: str,
+    configs: Mapping[str, TopicConfig],
+    sources: Iterable[str],
+    report: Report,
+) -> None:
+    """Move a topic's delayed messages from the read-only `sources` to a writable broker group.
+
+    Consumer lag does not include them, so a read-only broker group would look drained too early.
+    """
+    migration = admin.migration()
+    target = next((name for name, config in configs.items() if is_writable(config)), None)
+    if target is None:
+        return
+    for source in sources:
+        request, total = MoveMessages(target=target, topic=topic), 0
+        try:
+            while count := await migration.move(source, request):
+                total += count
+            left = (await migration.remaining(source, {})).timers
+        except BrokerResponseError as error:
+            report(f"warning: delayed messages may still wait in {source}: {error.remark}")
+            continue
+        if total:
+            report(f"{topic}: moved {total:,} delayed messages from {source} to {target}")
+        if left:
+            retire = command_line("broker-group retire", source)
+            report(f"{source} has {left:,} more delayed messages and retries; `{retire}` moves all")
+
+
+def describe(remaining: Remaining) -> str:
+    """Return what a broker group still holds, as an enumeration."""
+    parts = [
+        f"{each.count:,} messages of {each.topic} that consumer group {each.group} has not consumed"
+        for each in remaining.unconsumed
+    ]
+    counts = {
+        "open transactions": remaining.transactions,
+        "delayed messages and retries": remaining.timers,
+        "dead letters and unread messages": sum(remaining.unread.values()),
+    }
+    parts[:0] = [f"{count:,} {name}" for name, count in counts.items() if count]
+    return _some(parts) or "writes in flight"
+
+
+def _some(names: list[str]) -> str:
+    rest = len(names) - _NAMED_MAX
+    return ", ".join(names[:_NAMED_MAX]) + (f" and {rest:,} more" if rest > 0 else "")

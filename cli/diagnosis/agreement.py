@@ -1,0 +1,163 @@
+"""The check that all broker groups have the same users, settings and topic attributes. No I/O.
+
+Queue counts and topic permissions may differ, and a topic need not be in every broker group.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from cli.diagnosis.checks import Finding, Level
+from cli.shell_quoting import command_line
+from dledger.model import GroupConfig
+from dledger.remoting.bodies.migration import Metadata
+
+CHECK: Final = "agreement"
+FINDINGS_MAX: Final = 10  # for each kind
+
+Properties = Mapping[str, str]
+
+
+class _Kind(NamedTuple):
+    """A kind of object that broker groups share.
+
+    Attributes:
+        noun: Its name in findings.
+        level: The severity of a difference.
+        remedy: How to make it equal.
+        properties: Returns the properties of one broker group's objects, by name.
+        when_absent: Returns the properties that apply in a broker group without the named object:
+            None if its absence is a fault, and an empty mapping if it does not matter.
+    """
+
+    noun: str
+    level: Level
+    remedy: str
+    properties: Callable[[Metadata], Mapping[str, Properties]]
+    when_absent: Callable[[Metadata, str], Properties | None]
+
+
+def compare_groups(groups: Mapping[str, Metadata]) -> list[Finding]:
+    """Compare the metadata of broker groups. Fewer than two yield no finding."""
+    if len(groups) < 2:
+        return []
+    findings: list[Finding] = []
+    for kind in _KINDS:
+        texts = list(_differences(kind, groups))
+        if len(texts) > FINDINGS_MAX:
+            texts[FINDINGS_MAX:] = [f"{len(texts) - FINDINGS_MAX:,} more of this kind: {kind.noun}"]
+        findings += [Finding(check=CHECK, level=kind.level, text=text) for text in texts]
+    text = "the broker groups agree on users, settings, topics and consumer groups"
+    return findings or [Finding(check=CHECK, level=Level.GOOD, text=text)]
+
+
+def _differences(kind: _Kind, groups: Mapping[str, Metadata]) -> Iterator[str]:
+    objects = {group: kind.properties(metadata) for group, metadata in groups.items()}
+    for name in sorted({name for found in objects.values() for name in found}):
+        by_group = {
+            group: found[name] if name in found else kind.when_absent(groups[group], name)
+            for group, found in objects.items()
+        }
+        if missing := [group for group, properties in by_group.items() if properties is None]:
+            remedy = command_line("broker-group add", missing[0])
+            yield f"{kind.noun} {name} is missing in {', '.join(missing)}; to copy it: {remedy}"
+        elif text := _unequal({group: each for group, each in by_group.items() if each}):
+            yield f"{kind.noun} {name} differs: {text}; {kind.remedy}"
+
+
+def _unequal(by_group: Mapping[str, Properties]) -> str:
+    """Describe the properties whose values differ between broker groups."""
+    parts = []
+    for key in sorted({key for properties in by_group.values() for key in properties}):
+        holders: dict[str, list[str]] = defaultdict(list)
+        for group, properties in by_group.items():
+            holders[properties.get(key, "not set")].append(group)
+        if len(holders) > 1:
+            values = (f"{value} in {', '.join(names)}" for value, names in holders.items())
+            parts.append(f"{key} is {' but '.join(values)}")
+    return "; ".join(parts)
+
+
+def _settings(metadata: Metadata, *, access: bool) -> dict[str, Properties]:
+    return {
+        name: {"the value": text}
+        for name, text in metadata.settings.items()
+        if name.startswith("access.") == access
+    }
+
+
+def _topics(metadata: Metadata) -> dict[str, Properties]:
+    return {
+        name: {**topic.attributes, "order": str(topic.order).lower()}
+        for name, topic in metadata.topics.items()
+    }
+
+
+def _group(config: GroupConfig) -> Properties:
+    fields = msgspec.structs.asdict(config)
+    return {**fields.pop("attributes"), **{key: str(each).lower() for key, each in fields.items()}}
+
+
+def _absent_group(metadata: Metadata, name: str) -> Properties | None:
+    is_automatic = metadata.settings.get("auto_create_groups") == "true"
+    return _group(GroupConfig(name=name)) if is_automatic else None
+
+
+def _modes(metadata: Metadata) -> dict[str, Properties]:
+    modes: dict[str, dict[str, str]] = defaultdict(dict)
+    for mode in metadata.request_modes:
+        if mode.mode != "PULL":
+            modes[mode.topic][f"for {mode.group} it"] = f"{mode.mode} {mode.share_queue_count}"
+    return {name: {"topic": name, **modes[name]} for name in metadata.topics}
+
+
+def _required(_metadata: Metadata, _name: str) -> None:
+    return None
+
+
+def _irrelevant(_metadata: Metadata, _name: str) -> Properties:
+    return {}
+
+
+_KINDS: Final = (
+    _Kind(
+        "setting",
+        Level.PROBLEM,
+        "correct it in broker.toml or the cluster plan",
+        lambda metadata: _settings(metadata, access=True),
+        _irrelevant,
+    ),
+    _Kind(
+        "user",
+        Level.PROBLEM,
+        "repeat the last `dledger user` or `dledger acl` command for this user",
+        lambda metadata: metadata.users,
+        _required,
+    ),
+    _Kind(
+        "setting",
+        Level.WARNING,
+        "see `dledger config set`",
+        lambda metadata: _settings(metadata, access=False),
+        _irrelevant,
+    ),
+    _Kind("topic", Level.WARNING, "repeat the change in all broker groups", _topics, _irrelevant),
+    _Kind(
+        "consumer group",
+        Level.WARNING,
+        "repeat the change in all broker groups",
+        lambda metadata: {name: _group(config) for name, config in metadata.groups.items()},
+        _absent_group,
+    ),
+    _Kind(
+        "the request mode of topic",
+        Level.WARNING,
+        "repeat `mqadmin setConsumeMode` for the whole cluster",
+        _modes,
+        _irrelevant,
+    ),
+)

@@ -1,0 +1,111 @@
+"""The individual steps of adding and retiring broker groups."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+from dledger.client.cluster.routes import parse_order
+from dledger.client.cluster.session import ClientSession
+from dledger.codes import ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, ResponseCode
+from dledger.codes import RequestCode as Code
+from dledger.errors import BrokerResponseError
+from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.migration import (
+    CopyUsers,
+    Metadata,
+    MoveMessages,
+    Remaining,
+    RemainingQuery,
+    decode_body,
+    encode_body,
+)
+from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
+from dledger.remoting.headers import to_ext
+from dledger.remoting.nameserver_headers import GetKvListHeader, WritePermissionHeader
+
+TIMEOUT_S: Final = 30.0  # of one step, across failovers in both broker groups
+
+T = TypeVar("T")
+
+
+class Migration:
+    """Interface for moving state between broker groups, from `AsyncAdmin.migration`.
+
+    `dledger broker-group add` and `retire` combine these steps. Every step may be repeated. Methods
+    raise the same errors as `AsyncAdmin`.
+    """
+
+    def __init__(self, session: ClientSession) -> None:
+        self._session = session
+
+    async def metadata(self, broker_name: str) -> Metadata:
+        """Return a broker group's topics, consumer groups, settings and users."""
+        return await self._call(broker_name, Code.GET_METADATA, None, Metadata)
+
+    async def copy_users(self, source: str, target: str) -> list[str]:
+        """Create the users of `source` that `target` lacks, and return their names.
+
+        The users keep their secrets and rules. The caller must be a super user in `source`.
+        """
+        return await self._call(source, Code.COPY_USERS, CopyUsers(target), list[str])
+
+    async def set_settings(self, broker_name: str, settings: Mapping[str, str]) -> None:
+        """Change replicated settings of one broker group."""
+        body = "".join(f"{name}={value}\n" for name, value in settings.items()).encode()
+        await self._session.call_leader(broker_name, Code.UPDATE_BROKER_CONFIG, None, body)
+
+    async def set_request_mode(self, broker_name: str, mode: RequestMode) -> None:
+        """Set whether a consumer group pulls or pops a topic in one broker group."""
+        code = Code.SET_MESSAGE_REQUEST_MODE
+        await self._session.call_leader(broker_name, code, None, encode_request_mode(mode))
+
+    async def remaining(self, broker_name: str, consumers: dict[str, list[str]]) -> Remaining:
+        """Count the messages that would be lost with a broker group.
+
+        Args:
+            broker_name: The broker group.
+            consumers: By topic, the consumer groups that have offsets in other broker groups.
+        """
+        query = RemainingQuery(consumers)
+        return await self._call(broker_name, Code.GET_REMAINING_MESSAGES, query, Remaining)
+
+    async def move(self, source: str, request: MoveMessages) -> int:
+        """Move one batch of messages out of `source`, and return its size: 0 if none is left.
+
+        Durability:
+            On return, a majority of the target has committed the messages. After an error, they may
+            be in both broker groups.
+        """
+        return await self._call(source, Code.MOVE_MESSAGES, request, int)
+
+    async def set_routed(self, broker_name: str, is_routed: bool) -> None:
+        """Make all nameservers include a broker group in producers' routes, or leave it out."""
+        code = Code.ADD_WRITE_PERM_OF_BROKER if is_routed else Code.WIPE_WRITE_PERM_OF_BROKER
+        header = WritePermissionHeader(broker_name=broker_name)
+        await self._session.request_all_nameservers(code, header)
+
+    async def unrouted(self) -> set[str]:
+        """Return the broker groups that are left out of producers' routes."""
+        return set(await self._key_values(WRITE_WIPED_NAMESPACE))
+
+    async def order_topics(self) -> dict[str, dict[str, int]]:
+        """Return the fixed queue counts of every order topic, by topic and broker group."""
+        found = await self._key_values(ORDER_TOPIC_NAMESPACE)
+        return {topic: parse_order(text) for topic, text in found.items()}
+
+    async def _call(self, broker_name: str, code: Code, body: object, result: type[T]) -> T:
+        response = await self._session.call_leader(
+            broker_name, code, None, encode_body(body), timeout_s=TIMEOUT_S
+        )
+        return decode_body(response.body, result)
+
+    async def _key_values(self, namespace: str) -> dict[str, str]:
+        header = to_ext(GetKvListHeader(namespace=namespace))
+        try:
+            response = await self._session.request_nameserver(Code.GET_KVLIST_BY_NAMESPACE, header)
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.QUERY_NOT_FOUND:
+                raise
+            return {}
+        return decode_kv_table(response.body)

@@ -1,0 +1,131 @@
+"""Bodies of the requests that add and retire broker groups (dledger extensions), in MessagePack."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from dledger.errors import MalformedBodyError
+from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.bodies.pop import RequestMode
+
+T = TypeVar("T")
+
+
+class Metadata(Struct, frozen=True, kw_only=True):
+    """Response of GET_METADATA: the state that the broker groups of a cluster should share.
+
+    Attributes:
+        topics, groups: The topics and consumer groups by name, without the built-in ones.
+        consumers: The consumer groups that have offsets in each topic.
+        request_modes: The request modes that an operator has set.
+        settings: The effective settings that should be equal in all broker groups.
+        live_settings: The settings that were changed at run time.
+        users: The properties of each user that the caller may see. A secret appears as a
+            fingerprint.
+    """
+
+    topics: dict[str, TopicConfig] = {}
+    groups: dict[str, GroupConfig] = {}
+    consumers: dict[str, list[str]] = {}
+    request_modes: list[RequestMode] = []
+    settings: dict[str, str] = {}
+    live_settings: dict[str, str] = {}
+    users: dict[str, dict[str, str]] = {}
+
+
+class CopyUsers(Struct, frozen=True):
+    """Request of COPY_USERS. The response lists the names of the users that `target` lacked."""
+
+    target: str
+
+
+class RemainingQuery(Struct, frozen=True):
+    """Request of GET_REMAINING_MESSAGES.
+
+    Attributes:
+        consumers: By topic, further consumer groups that must consume it, since they have offsets
+            in other broker groups.
+    """
+
+    consumers: dict[str, list[str]] = {}
+
+
+class Unconsumed(Struct, frozen=True):
+    """The number of a topic's messages that a consumer group has not acknowledged."""
+
+    group: str
+    topic: str
+    count: int
+
+
+class Remaining(Struct, frozen=True, kw_only=True):
+    """Response of GET_REMAINING_MESSAGES: all that would be lost with a broker group.
+
+    Attributes:
+        timers: The number of delayed messages and scheduled retries.
+        transactions: The number of open transactions.
+        unconsumed: The messages that consumer groups have yet to acknowledge.
+        unread: The number of messages in each topic that no consumer group reads, such as dead
+            letters that were not replayed.
+        is_writing: Whether messages are being appended to the log.
+    """
+
+    timers: int = 0
+    transactions: int = 0
+    unconsumed: list[Unconsumed] = []
+    unread: dict[str, int] = {}
+    is_writing: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing remains."""
+        return self == Remaining()
+
+
+class MoveMessages(Struct, frozen=True, kw_only=True):
+    """Request of MOVE_MESSAGES, which moves one batch. The response is the number moved.
+
+    Attributes:
+        target: The broker group that receives the messages.
+        topic_targets: Other broker groups for the topics that `target` does not have.
+        topic: Move only the messages of this topic.
+        unread: Move the stored messages of `topic` instead of delayed messages.
+    """
+
+    target: str
+    topic_targets: dict[str, str] = {}
+    topic: str = ""
+    unread: bool = False
+
+
+class ImportMessages(Struct, frozen=True, kw_only=True):
+    """Request of IMPORT_MESSAGES.
+
+    Attributes:
+        topics: Topics that brokers create on demand and that the messages need.
+        messages: Messages in the stored format, each with its due time in ms, or 0 if it is not
+            delayed.
+    """
+
+    topics: list[TopicConfig]
+    messages: list[tuple[bytes, int]]
+
+
+def encode_body(body: object) -> bytes:
+    """Encode a request or response body."""
+    return msgspec.msgpack.encode(body)
+
+
+def decode_body(data: bytes | memoryview, type_: type[T]) -> T:
+    """Decode a request or response body.
+
+    Raises:
+        MalformedBodyError: The body is not of the given type.
+    """
+    try:
+        return msgspec.msgpack.decode(data, type=type_)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise MalformedBodyError(f"malformed {type_.__name__} body: {error}") from error
