@@ -18,6 +18,7 @@ from broker.runtime.consumer_activity import Activity
 from broker.runtime.long_polls import LongPolls
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
+from broker.runtime.topic_orders import TopicOrders
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
 from dledger.clock import Clock
@@ -60,6 +61,7 @@ class BrokerContext:
         grpc_address: The `host:port` advertised to gRPC clients; empty without a gRPC port.
         activity: Recent consumer activity, for diagnostics.
         quotas: Rate limits of topics and consumer groups.
+        topic_orders: The fixed queue counts of order topics.
         authorizer: The authorizer; None if access control is off.
         pid: The process ID shown to operators.
         counters: Event counters shown in the runtime information.
@@ -85,6 +87,7 @@ class BrokerContext:
     grpc_address: str = ""
     activity: Activity = field(default_factory=Activity)
     quotas: Quotas = field(default_factory=Quotas)
+    topic_orders: TopicOrders = field(default_factory=TopicOrders)
     authorizer: Authorizer | None = None
     pid: int = field(default_factory=os.getpid)
     counters: Counters = field(default_factory=Counters)

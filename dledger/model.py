@@ -54,6 +54,11 @@ class TopicConfig(msgspec.Struct, frozen=True, kw_only=True):
     attributes: dict[str, str] = {}
     read_queue_goal: int = 0
 
+    @property
+    def has_priorities(self) -> bool:
+        """Whether this is a priority topic, whose queue ids are priority levels."""
+        return self.attributes.get("message.type", "").upper() == "PRIORITY"
+
 
 class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a consumer group (a subscription group, in RocketMQ's terms).

@@ -7,6 +7,7 @@ block only to write a changed key-value table to disk before responding.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -119,6 +120,7 @@ class NameserverProcessor:
         self._key_values = KeyValueHandlers(key_values, authorizer)
         self._settings = dict(settings or {})
         self._authorizer = authorizer
+        self._leaders: dict[str, Connection] = {}  # of dledger's broker groups, by name
         routes.remember_wiped(self._key_values.write_wiped)
         self._handlers: dict[int, Callable[[Connection, Command], Reply]] = {
             RequestCode.AUTHENTICATE: self._log_in,
@@ -186,7 +188,10 @@ class NameserverProcessor:
 
     def connection_lost(self, connection: Connection) -> None:
         """Remove the replicas that were registered on a closed connection."""
-        self._removed(self._routes.connection_lost(connection.id), "connection lost")
+        lost = self._routes.connection_lost(connection.id)
+        for name in [name for name, leader in self._leaders.items() if leader is connection]:
+            del self._leaders[name]
+        self._removed(lost, "connection lost")
 
     def expire(self) -> None:
         """Remove the replicas whose registration has expired. Call every few seconds."""
@@ -237,6 +242,8 @@ class NameserverProcessor:
             self._now_ms(),
         )
         self._key_values.remember_group(header.broker_name, header.cluster_name)
+        if header.broker_id == LEADER_ID and header.incarnation:
+            self._leaders[header.broker_name] = connection
         if outcome.is_new_member or outcome.is_new_leader:
             logger.info(
                 "broker registered: broker_name=%s broker_id=%d address=%s term=%d",
@@ -336,6 +343,8 @@ class NameserverProcessor:
                         write_queue_count=config.write_queue_count,
                         permission=int(config.permission),
                         topic_flags=config.topic_flags,
+                        # Only dledger's own clients ask for own addresses.
+                        has_priorities=config.has_priorities if header.own_addresses else None,
                     )
                     for name, config in route.topics.items()
                     if name in names
@@ -419,7 +428,12 @@ class NameserverProcessor:
 
     def _delete_topic(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.DeleteTopicInNameserverHeader)
-        self._routes.delete_topic(header.topic, header.cluster_name or None)
+        if self._routes.delete_topic(header.topic, header.cluster_name or None):
+            # A send may have recreated the topic since the brokers deleted it. Have the leaders
+            # register now, so that the new topic is not left without a route.
+            for leader in self._leaders.values():
+                with contextlib.suppress(DLedgerError):  # it also registers periodically
+                    leader.send_oneway(RequestCode.DELETE_TOPIC_IN_NAMESRV, to_ext(header))
         # Otherwise a new topic with this name would route its keys by the old queue list.
         is_gone = header.topic not in self._routes.topics()
         if is_gone:

@@ -31,8 +31,14 @@ from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
-from dledger.remoting.bodies import DataVersion, RegisterBrokerBody, encode_register_broker
-from dledger.remoting.client import RemotingClient
+from dledger.remoting.bodies import (
+    DataVersion,
+    RegisterBrokerBody,
+    decode_kv_table,
+    encode_register_broker,
+)
+from dledger.remoting.client import ClientConnection, RemotingClient
+from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.nameserver_headers import (
     PutUsersHeader,
@@ -143,6 +149,7 @@ class Registrar:
         self._client = client
         self._shared_address = shared_address
         shared_address.on_changed(self._role_changed)
+        client.on_request = self._on_nameserver_request
         self._targets = [_Target(address) for address in nameservers]
         self._tasks: list[asyncio.Task[None]] = []
         self._changes = ChangedTopics()
@@ -206,6 +213,14 @@ class Registrar:
 
     # --- internals --------------------------------------------------------------------------
 
+    def _on_nameserver_request(self, connection: ClientConnection, command: Command) -> None:
+        """Register again when a nameserver reports that it dropped the route of a topic."""
+        if command.code == RequestCode.DELETE_TOPIC_IN_NAMESRV and command.is_oneway:
+            self._register_soon()
+        else:
+            remark = f" request type {command.code} not supported"
+            connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, None, remark)
+
     def _register_soon(self) -> None:
         for target in self._targets:
             target.wanted.set()
@@ -265,6 +280,8 @@ class Registrar:
             if response.code != ResponseCode.SUCCESS:
                 return f"code {response.code}: {response.remark}"
             result = response.header(RegisterBrokerResponse)
+            orders = decode_kv_table(response.body) if response.body else {}
+            self._context.topic_orders.update(target.address, header.broker_name, orders)
             if result.knows_users is not None:
                 leads = header.broker_id == LEADER_ID
                 await self._send_users(target, is_needed=not result.knows_users, leads=leads)

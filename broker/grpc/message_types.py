@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final
 
 from broker.grpc.statuses import CallRejectedError
-from broker.messages.priorities import TYPE_ATTRIBUTE, has_priorities
+from broker.messages.priorities import TYPE_ATTRIBUTE
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, MessageType
 from dledger.model import TopicConfig
@@ -79,7 +79,7 @@ def check_priority(priority: int, type_: MessageType, topic: TopicConfig | None)
     if type_ == MessageType.FIFO:
         text = "a message cannot have both a message group and a priority"
         raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
-    if topic is not None and not has_priorities(topic):
+    if topic is not None and not topic.has_priorities:
         text = (
             f"topic {topic.name} has no priorities: its attribute {TYPE_ATTRIBUTE} is not PRIORITY"
         )

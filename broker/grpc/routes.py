@@ -16,6 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
+import msgspec
+
 from broker import system_topics
 from broker.context import BrokerContext
 from broker.grpc.authorization import TOPIC_IN_USE
@@ -174,6 +176,9 @@ class RouteHandlers:
         requester = RouteRequester(
             client.language, client.peer_host, access_point, client.is_private
         )
+        order = self._groups.order(name)
+        if order and locations:
+            locations = await self._ordered(locations, order)
         queues: list[pb.MessageQueue] = []
         for location in sorted(locations):
             broker_endpoints = endpoints(
@@ -184,6 +189,25 @@ class RouteHandlers:
         if not queues:
             raise PermissionDeniedError(f"topic {name} can be neither written nor read")
         return queues
+
+    async def _ordered(
+        self, locations: Sequence[TopicLocation], order: Mapping[str, int]
+    ) -> list[TopicLocation]:
+        """Return the locations of an order topic, with exactly the fixed queues writable.
+
+        Clients map a message group to a position in the list of writable queues. A broker group
+        without a leader therefore stays in the list. If its address is unknown, no queue is
+        writable, because a shorter list would move keys.
+        """
+        found = {location.broker_name: location for location in locations}
+        model = locations[0].topic
+        for broker_name in sorted(order.keys() - found.keys()):
+            addresses = await self._groups.last_addresses(model.name, broker_name)
+            if not addresses:
+                return [_with_write_count(location, 0) for location in locations]
+            unreadable = msgspec.structs.replace(model, read_queue_count=0)
+            found[broker_name] = TopicLocation(broker_name, unreadable, addresses)
+        return [_with_write_count(location, order.get(name, 0)) for name, location in found.items()]
 
     async def _settings(self, call: ServiceCall, name: str) -> TopicConfig | None:
         """Return a topic's configuration in this broker group, or None if it has none."""
@@ -223,6 +247,14 @@ class RouteHandlers:
                 return True
             await asyncio.sleep(_LEADER_POLL_S)
         return raft.leader_id is not None
+
+
+def _with_write_count(location: TopicLocation, count: int) -> TopicLocation:
+    topic = location.topic
+    changed = msgspec.structs.replace(
+        topic, write_queue_count=count, permission=topic.permission | _WRITE
+    )
+    return location._replace(topic=changed)
 
 
 def _queues_of(

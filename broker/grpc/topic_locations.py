@@ -23,6 +23,7 @@ from dledger.remoting.bodies import (
     decode_topic_config,
     decode_topic_route,
 )
+from dledger.remoting.bodies.routes import parse_order
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
@@ -64,6 +65,7 @@ class TopicLocator:
         # By remoting address: the gRPC address and the time it was fetched.
         self._grpc_addresses: dict[str, tuple[str, float]] = {}
         self._lookups: dict[str, asyncio.Task[None]] = {}
+        self._last_addresses: dict[str, Mapping[int, str]] = {}  # gRPC addresses by broker group
 
     async def own(self, topic: TopicConfig) -> TopicLocation:
         """Return a topic's location in this replica's broker group."""
@@ -104,8 +106,25 @@ class TopicLocator:
             )
             serving = await self._resolve_grpc_addresses(addresses)
             if serving:
+                self._last_addresses[queues.broker_name] = serving
                 locations.append(TopicLocation(queues.broker_name, settings, serving))
         return locations
+
+    def order(self, name: str) -> dict[str, int]:
+        """Return an order topic's fixed queue counts by broker group, as `others` last saw them.
+
+        Raises:
+            RemoteProtocolError: The order configuration is malformed.
+        """
+        route = self._routes.get(name)
+        return {} if route is None else parse_order(route.order_topic_conf)
+
+    async def last_addresses(self, name: str, broker_name: str) -> Mapping[int, str]:
+        """Return any known gRPC addresses of a topic's broker group that has no leader."""
+        route = self._routes.get(name)
+        groups = {data.broker_name: data.addresses for data in route.broker_datas} if route else {}
+        found = await self._resolve_grpc_addresses(groups.get(broker_name, {}))
+        return found or self._last_addresses.get(broker_name, {})
 
     async def request(
         self, broker_name: str, topic: str, code: RequestCode, header: msgspec.Struct

@@ -12,6 +12,7 @@ that follow priorities. The other pops visit the queues round robin.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Final
 
 from dledger.errors import InvalidParameterError
@@ -21,12 +22,26 @@ from dledger.model import GroupConfig, TopicConfig
 TYPE_ATTRIBUTE: Final = "message.type"
 FACTOR_ATTRIBUTE: Final = "priority.factor"
 FACTOR_MAX: Final = 100
+PRIORITY_ATTRIBUTES: Final[Mapping[str, str]] = MappingProxyType({TYPE_ATTRIBUTE: "PRIORITY"})
 _NAME: Final = Property.PRIORITY.encode()
 
 
 def has_priorities(topic: TopicConfig) -> bool:
     """Return whether a topic is a priority topic."""
-    return topic.attributes.get(TYPE_ATTRIBUTE, "").upper() == "PRIORITY"
+    return topic.has_priorities
+
+
+def names_priority(properties: str, batch: bytes = b"") -> bool:
+    """Return whether a message, or any message of a batch, has a priority.
+
+    Raises:
+        MessageRejectedError: The batch is malformed.
+    """
+    if _NAME in batch:  # search first, because parsing is slow
+        return any(get_property(raw, _NAME) for _, _, raw in iter_batch(batch))
+    if Property.PRIORITY not in properties:
+        return False
+    return bool(get_property(properties.encode(errors="replace"), _NAME))
 
 
 def queue_of_priority(topic: TopicConfig, properties: str, batch: bytes = b"") -> int:

@@ -24,7 +24,7 @@ from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.dead_letters import deliveries_max
-from broker.messages.priorities import follows_priority, has_priorities
+from broker.messages.priorities import follows_priority
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.request_state import (
     ANY_QUEUE,
@@ -34,7 +34,7 @@ from broker.pop.request_state import (
     record_receiver,
 )
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
-from broker.pull.admission import check_group, count_fetched, readable_topic
+from broker.pull.admission import check_group, count_fetched, read_limits, readable_topic
 from broker.pull.latest_offset import end_offset_at, first_seen_ms
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
@@ -318,6 +318,7 @@ class PopProcessor:
         topic = context.store.topic_by_id(request.topic.topic_id) or request.topic
         request.topic = topic
         now_ms = context.group_clock.now_ms()
+        count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         size = 0
         for queue_id in self._queues(request):
             queue_ref = (criteria.group, topic.topic_id, queue_id)
@@ -326,7 +327,7 @@ class PopProcessor:
                 self._contended.add(queue_ref)
                 continue
             choice = self._view(request, queue_id).choose(
-                now_ms, count_max=request.count_max - scan.count, bytes_max=BYTES_MAX - size
+                now_ms, count_max=count_max - scan.count, bytes_max=bytes_max - size
             )
             self._dead_letter(request, queue_id, choice)
             scan.rest += choice.rest
@@ -339,7 +340,7 @@ class PopProcessor:
                 scan.is_unfinished |= choice.is_unfinished
             scan.count += len(choice.messages)
             size += sum(message.size_bytes for message in choice.messages)
-            if scan.count >= request.count_max or size >= BYTES_MAX:
+            if scan.count >= count_max or size >= bytes_max:
                 break
         return scan
 
@@ -348,7 +349,7 @@ class PopProcessor:
             return (request.queue_id,)
         rotation, criteria, topic = next(self._round_robin), request.criteria, request.topic
         count = topic.read_queue_count
-        is_ranked = not criteria.order and has_priorities(topic)
+        is_ranked = not criteria.order and topic.has_priorities
         if is_ranked and follows_priority(self._context.store.group(criteria.group), rotation):
             return range(count - 1, -1, -1)
         queues = ((rotation + number) % count for number in range(count))

@@ -68,6 +68,12 @@ def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
     catalog.ensure_group_soon(name)
 
 
+def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:
+    """Return the count and size limits of a read, reduced to the consumer group's unused quota."""
+    config = context.store.group(group)
+    return context.quotas.trim_pull(config, count, size_bytes, context.clock.monotonic())
+
+
 def count_fetched(
     context: BrokerContext, group: str, topic: str, count: int, size_bytes: int
 ) -> None:

@@ -25,7 +25,7 @@ from broker.context import FATAL_ERRORS, BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
-from broker.pull.admission import check_group, count_fetched, readable_topic
+from broker.pull.admission import check_group, count_fetched, read_limits, readable_topic
 from broker.replicated.offset_resets import PendingResets
 from broker.runtime.long_polls import ParkedPull
 from broker.topics.catalog import Catalog
@@ -442,6 +442,9 @@ class PullProcessor:
             return Outcome(moved, "OFFSET_RESET", target, offset_min, offset_max)
         if start >= offset_max or start < offset_min:
             return self._outside(start, offset_min, offset_max)
+        pull.count_max, pull.bytes_max = read_limits(
+            self._context, pull.group, pull.count_max, pull.bytes_max
+        )
         key = (pull.topic_id, pull.queue_id, start, bounds, pull.count_max, pull.bytes_max)
         plain = pull.codes is None and pull.sql is None
         if plain and self._selected is not None and self._selected[0] == key:

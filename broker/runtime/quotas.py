@@ -4,9 +4,12 @@ Quotas are attributes of the topic or group, so they are replicated. There are n
 Usage is not replicated: the leader counts sends, each replica counts its own deliveries, and a new
 leader starts with full buckets.
 
-Each quota is a token bucket with a capacity of one second. A request passes while a token is left
-and may overdraw the bucket, which delays later requests. So a request larger than the quota is not
-rejected forever.
+Each quota is a token bucket with a capacity of one second. A send waits until the bucket holds its
+cost, so small sends get through while large ones wait. A send that costs more than half the
+capacity needs only that half and may overdraw the bucket; otherwise it might never pass. A batch
+that costs more than `BATCH_MAX_S` is rejected permanently, since it would shut out all other sends.
+
+Pulls and pops are trimmed to the tokens that are left.
 """
 
 from __future__ import annotations
@@ -15,13 +18,15 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from dledger.codes import ResponseCode
-from dledger.errors import FlowControlError, InvalidParameterError
+from dledger.errors import FlowControlError, InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
 
 MESSAGES: Final = "quota.messages_per_second"
 BYTES: Final = "quota.bytes_per_second"
 NAMES: Final = (MESSAGES, BYTES)
 RATE_MAX: Final = 10**12
+BATCH_MAX_S: Final = 2.0
+_SHARE_S: Final = 0.5  # the tokens that any send can pass with, in seconds of quota
 _TRACKED_MAX: Final = 40_000
 _ROUNDING: Final = 1e-6
 
@@ -48,11 +53,16 @@ class Bucket:
         self._tokens = rate
         self._at_s = now_s
 
-    def has_any(self, now_s: float) -> bool:
-        """Refill the bucket and return whether it has a whole token or is full."""
+    def tokens(self, now_s: float) -> float:
+        """Refill the bucket and return its balance."""
         self._tokens = min(self.rate, self._tokens + (now_s - self._at_s) * self.rate)
         self._at_s = now_s
-        return self._tokens >= min(1.0, self.rate) - _ROUNDING
+        return self._tokens + _ROUNDING
+
+    def admits(self, cost: float, now_s: float) -> bool:
+        """Return whether a request of this cost may pass now."""
+        needed = max(1.0, min(cost, self.rate * _SHARE_S))
+        return self.tokens(now_s) >= min(needed, self.rate)
 
     def take(self, amount: float) -> None:
         """Take tokens. The balance may become negative."""
@@ -70,10 +80,15 @@ class _Pair:
         self.messages = Bucket(limits[MESSAGES], now_s) if MESSAGES in limits else None
         self.bytes = Bucket(limits[BYTES], now_s) if BYTES in limits else None
 
-    def exceeded(self, now_s: float) -> str | None:
-        """Return the name and value of an exhausted quota, or None."""
-        for name, bucket in ((MESSAGES, self.messages), (BYTES, self.bytes)):
-            if bucket is not None and not bucket.has_any(now_s):
+    def costs(self, count: int, size_bytes: int) -> list[tuple[str, Bucket, int]]:
+        """Return the name, the bucket and a request's cost for each quota that is set."""
+        both = ((MESSAGES, self.messages, count), (BYTES, self.bytes, size_bytes))
+        return [(name, bucket, cost) for name, bucket, cost in both if bucket is not None]
+
+    def exceeded(self, now_s: float, count: int = 1, size_bytes: int = 1) -> str | None:
+        """Return the name and value of a quota that does not admit a request now, or None."""
+        for name, bucket, cost in self.costs(count, size_bytes):
+            if not bucket.admits(cost, now_s):
                 return f"{name} = {bucket.rate:g}"
         return None
 
@@ -96,11 +111,21 @@ class Quotas:
 
         Raises:
             QuotaExceededError: The quota named in the message is exhausted. Nothing was charged.
+            MessageRejectedError: The batch is too large for the quota. Nothing was charged.
         """
         if not topic.attributes:
             return
         pair = self._pair("topic", topic, now_s)
-        exceeded = pair.exceeded(now_s)
+        for name, bucket, cost in pair.costs(count, size_bytes):
+            if count > 1 and cost > bucket.rate * BATCH_MAX_S:
+                self.refused += 1
+                # dledger's producer reads the number from this text.
+                advised = max(1, int(count * bucket.rate * _SHARE_S / cost))
+                raise MessageRejectedError(
+                    f"[QUOTA] topic {topic.name}: a batch of {count} messages needs more than "
+                    f"{BATCH_MAX_S:g} s of {name} = {bucket.rate:g}; send batches of {advised}"
+                )
+        exceeded = pair.exceeded(now_s, count, size_bytes)
         if exceeded is not None:
             self.refused += 1
             raise QuotaExceededError(f"[QUOTA] topic {topic.name}: {exceeded} is used up")
@@ -120,6 +145,19 @@ class Quotas:
             raise PullQuotaExceededError(
                 f"[QUOTA] consumer group {group.name}: {exceeded} is used up"
             )
+
+    def trim_pull(
+        self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float
+    ) -> tuple[int, int]:
+        """Reduce a read's count and size limits to the quota that is left, but not below 1."""
+        if group is None or not group.attributes:
+            return count, size_bytes
+        pair = self._pair("group", group, now_s)
+        if pair.messages is not None:
+            count = max(1, min(count, int(pair.messages.tokens(now_s))))
+        if pair.bytes is not None:
+            size_bytes = max(1, min(size_bytes, int(pair.bytes.tokens(now_s))))
+        return count, size_bytes
 
     def pulled(self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float) -> None:
         """Charge delivered messages to a consumer group's quota."""

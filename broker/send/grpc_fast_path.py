@@ -80,7 +80,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
         super().__init__(context, _Batch)
         self._encoder = encoder
         self._ids = message_ids
-        self._queues = QueueChoice()
+        self._queues = QueueChoice(context.topic_orders)
 
     def take(
         self,

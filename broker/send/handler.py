@@ -7,6 +7,7 @@ possibly before this replica applies it.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 
@@ -22,11 +23,11 @@ from broker.delays.admission import Delays, parked
 from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
-from broker.messages.copies import queue_for
 from broker.messages.half_messages import is_half
-from broker.messages.priorities import has_priorities, queue_of_priority
+from broker.messages.priorities import PRIORITY_ATTRIBUTES, names_priority, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
+from broker.runtime.topic_orders import TopicOrders
 from broker.send.admission import topic_rejection
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
@@ -62,25 +63,30 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 from dledger.remoting.server import Connection
 
+logger = logging.getLogger(__name__)
+
 _SHARDING_KEY = Property.SHARDING_KEY.encode()
+_WARNED_TOPICS_MAX = 1000
 
 
 class QueueChoice:
     """Queue selection for sends that name no queue: by shard key, else round robin."""
 
-    def __init__(self) -> None:
+    def __init__(self, orders: TopicOrders) -> None:
+        self._orders = orders
         self._next = 0
 
     def choose(self, topic: TopicConfig, shard_key: str) -> int:
         """Return the ID of a writable queue.
 
-        A shard key maps to the queue that dledger's client would choose, as long as the queue count
-        does not change.
+        In a topic of one broker group, a shard key maps to the queue that dledger's client would
+        choose.
         """
+        count = self._orders.queue_count(topic)
         if shard_key:
-            return queue_for(topic, abs(java_hash(shard_key)))
+            return abs(java_hash(shard_key)) % count
         self._next += 1
-        return queue_for(topic, self._next)
+        return self._next % count
 
 
 def shard_key_of(properties: str) -> str:
@@ -143,7 +149,8 @@ class SendProcessor:
         self._lock_clock = lock_clock
         self._store_host = store_host
         self._redirect = redirect
-        self._queues = QueueChoice()
+        self._queues = QueueChoice(context.topic_orders)
+        self._warned_topics: set[str] = set()
         self.fast_path = RemotingFastPath(context, encoder, store_host=store_host, fail=self._fail)
 
     @handles(
@@ -188,7 +195,7 @@ class SendProcessor:
             except DLedgerError as rejected:
                 self._fail(connection, command, rejected)
 
-        self._catalog.ensure_topic(self._new_topic(header), created)
+        self._catalog.ensure_topic(self._new_topic(header, _batch_of(command, header)), created)
 
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig
@@ -197,12 +204,14 @@ class SendProcessor:
             raise rejection
         identity = _identity(header)
         is_batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
-        if identity is None and topic.attributes and has_priorities(topic):
-            queue_id = queue_of_priority(
-                topic, header.properties, command.body if is_batch else b""
-            )
-        else:  # a producer that uses sequence numbers has already chosen the priority queue
+        if identity is not None:  # dledger's producer has already applied the priority
             queue_id = self._choose_queue(topic, header.queue_id, header.properties)
+        elif topic.has_priorities:
+            queue_id = queue_of_priority(topic, header.properties, _batch_of(command, header))
+        else:
+            queue_id = self._choose_queue(topic, header.queue_id, header.properties)
+            if names_priority(header.properties, _batch_of(command, header)):
+                self._warn_ignored_priority(topic.name)
         if not is_batch and is_half(header.sys_flag, header.properties):
             now_s = self._context.clock.monotonic()
             self._context.quotas.send(topic, 1, len(command.body), now_s)
@@ -274,6 +283,15 @@ class SendProcessor:
             )
         else:
             repeats = appender.append_once(target, target_queue, messages, appended, message_id)
+
+    def _warn_ignored_priority(self, topic: str) -> None:
+        if topic not in self._warned_topics and len(self._warned_topics) < _WARNED_TOPICS_MAX:
+            self._warned_topics.add(topic)
+            logger.warning(
+                "option has no effect: option=priority topic=%s reason=the topic has no "
+                "priorities; create it with `dledger topic create --priorities`",
+                topic,
+            )
 
     def _divert_dead(self, header: _Header) -> None:
         """Change a send's retry topic to the dead-letter topic if no retries are left.
@@ -357,8 +375,10 @@ class SendProcessor:
             return wanted
         return self._queues.choose(topic, shard_key_of(properties))
 
-    def _new_topic(self, header: _Header) -> TopicConfig:
+    def _new_topic(self, header: _Header, batch: bytes) -> TopicConfig:
         """Return the configuration of the topic that this send creates automatically.
+
+        A message with a priority creates a priority topic.
 
         Raises:
             InvalidParameterError: The topic name is invalid.
@@ -391,7 +411,15 @@ class SendProcessor:
             read_queue_count=count,
             write_queue_count=count,
             permission=template.permission & ~int(Permission.INHERIT),
+            attributes=(
+                dict(PRIORITY_ATTRIBUTES) if names_priority(header.properties, batch) else {}
+            ),
         )
+
+
+def _batch_of(command: Command, header: _Header) -> bytes:
+    """Return the encoded messages of a batch, or b"" if the send has a single message."""
+    return command.body if header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE else b""
 
 
 def _identity(header: _Header) -> SendIdentity | None:

@@ -34,6 +34,7 @@ from dledger.remoting.server import Connection
 # After a leader change, clients need a moment to register with the new leader.
 _REGISTER_TIMEOUT_S = 0.7
 _REGISTER_POLL_S = 0.05  # doubles after each attempt
+_ABSENT_CLIENTS_MAX = 1024
 _PUSH_TIME = "PUSH_REPLY_TIME"
 
 
@@ -49,6 +50,7 @@ class ReplyProcessor:
     def __init__(self, context: BrokerContext, producers: RemoteProducers) -> None:
         self._context = context
         self._producers = producers
+        self._absent: dict[str, None] = {}  # clients that did not register in time, oldest first
 
     @handles(
         Code.SEND_REPLY_MESSAGE,
@@ -84,6 +86,8 @@ class ReplyProcessor:
         client_id = named.get(Property.REPLY_TO_CLIENT, "")
         now_ms = self._context.clock.wall_ms()
         named[_PUSH_TIME] = str(now_ms)
+        deadline = named.pop(Property.REPLY_DEADLINE_MS, "")[:20]
+        is_expired = deadline.isdecimal() and int(deadline) < now_ms
         ext: dict[str, object] = {
             "producerGroup": header.producer_group,
             "topic": header.topic,
@@ -101,7 +105,7 @@ class ReplyProcessor:
             "storeTimestamp": str(now_ms),
         }
         try:
-            response = await self._push(client_id, ext, command)
+            response = await self._push(client_id, ext, command, is_expired=is_expired)
         except PermissionDeniedError:
             raise
         except DLedgerError as error:
@@ -116,18 +120,30 @@ class ReplyProcessor:
         connection.reply(command, 0, {**fields, "MSG_REGION": "DefaultRegion", "TRACE_ON": "true"})
 
     async def _push(
-        self, client_id: str, ext: dict[str, object], command: Command
+        self, client_id: str, ext: dict[str, object], command: Command, *, is_expired: bool
     ) -> Command | None:
-        """Push the reply, waiting briefly for the client to register. None if it does not."""
+        """Push the reply, waiting briefly for the client to register. None if it does not.
+
+        Do not wait if the request has expired or the last wait for this client was in vain. A
+        backlog of abandoned requests would otherwise delay those whose senders still wait.
+        """
         if not client_id:
             return None
-        pause_s, left_s = _REGISTER_POLL_S, _REGISTER_TIMEOUT_S
+        pause_s = _REGISTER_POLL_S
+        left_s = 0.0 if is_expired or client_id in self._absent else _REGISTER_TIMEOUT_S
         while True:
             response = await self._producers.reply(
                 client_id, ext, command.body, principal_of(command)
             )
-            if response is not None or left_s <= 0:
+            if response is not None:
+                self._absent.pop(client_id, None)
                 return response
+            if left_s <= 0:
+                if not is_expired:
+                    self._absent[client_id] = None
+                if len(self._absent) > _ABSENT_CLIENTS_MAX:
+                    del self._absent[next(iter(self._absent))]
+                return None
             await asyncio.sleep(min(pause_s, left_s))
             left_s -= pause_s
             pause_s *= 2

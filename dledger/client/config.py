@@ -237,7 +237,7 @@ class PushConsumerConfig:
             with increasing delays and finally dead-lettered. With `local`, the consumer redelivers
             the message itself, and the committed offset does not pass it until it succeeds.
         reconsume_max: Number of redeliveries before a message is dead-lettered. None uses the
-            consumer group's setting.
+            consumer group's setting, or no limit with `local` or broadcasting.
         redelivery_min_s, redelivery_max_s: Range of the local redelivery delay, which doubles with
             each failure. Used with `local`, and when the broker does not respond.
         strategy: Queue assignment strategy: `AVG`, `AVG_BY_CIRCLE`, `CONSISTENT_HASH`,

@@ -14,7 +14,7 @@ import logging
 import secrets
 from collections import deque
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.results import SendResult
@@ -89,33 +89,39 @@ class Tracer:
     # --- events -------------------------------------------------------------------------------
 
     def sending(
-        self, message: Message, message_id: str, future: asyncio.Future[SendResult]
+        self, messages: Sequence[Message], ids: Sequence[str], future: asyncio.Future[Any]
     ) -> None:
-        """Record a send when its future completes."""
+        """Record a send when its future completes.
+
+        The future's result is a `SendResult` or a list of them, which is empty for a one-way send.
+        """
         began_ms, began = self._session.wall_ms(), self._session.now_ms()
 
-        def decided(done: asyncio.Future[SendResult]) -> None:
+        def decided(done: asyncio.Future[Any]) -> None:
             if done.cancelled():
                 return
             failed = done.exception() is not None
-            offset_id = "" if failed else done.result().offset_message_id
-            self._add(
-                Published(
-                    time_ms=began_ms,
-                    group=self._group,
-                    topic=message.topic,
-                    message_id=message_id,
-                    tags=message.tags,
-                    keys=" ".join(message.keys),
-                    store_host=_host_of(offset_id),
-                    size_bytes=len(message.body),
-                    took_ms=self._session.now_ms() - began,
-                    offset_message_id=offset_id,
-                    success=not failed,
+            found = [] if failed else done.result()
+            results: list[SendResult] = found if isinstance(found, list) else [found]
+            for number, (message, message_id) in enumerate(zip(messages, ids, strict=True)):
+                offset_id = results[number].offset_message_id if results else ""
+                self._add(
+                    Published(
+                        time_ms=began_ms,
+                        group=self._group,
+                        topic=message.topic,
+                        message_id=message_id,
+                        tags=message.tags,
+                        keys=" ".join(message.keys),
+                        store_host=_host_of(offset_id),
+                        size_bytes=len(message.body),
+                        took_ms=self._session.now_ms() - began,
+                        offset_message_id=offset_id,
+                        success=not failed,
+                    )
                 )
-            )
 
-        if message.topic != TRACE_TOPIC:
+        if messages[0].topic != TRACE_TOPIC:
             future.add_done_callback(decided)
 
     def handed(self, message: ReceivedMessage) -> DeliveryTrace:
@@ -180,7 +186,7 @@ class Tracer:
 
     async def _send(self, batch: Sequence[Record]) -> None:
         route = await self._session.route(TRACE_TOPIC)
-        names = sorted({queue.broker_name for queue in route.publish_queues})
+        names = self._session.prefer_led({queue.broker_name for queue in route.publish_queues})
         if not names:
             raise RouteNotFoundError(f"topic {TRACE_TOPIC} has no writable queue")
         self._send_count += 1

@@ -63,6 +63,8 @@ class Property:
     TRACE_CONTEXT = "TRACE_CONTEXT"
     # dledger extension: the user who opened a transaction. Set only on the half message.
     OPENER = "dlOpener"
+    # dledger extension: when the requester stops waiting, by the broker's clock. Set on a reply.
+    REPLY_DEADLINE_MS = "dlReplyDeadline"
 
 
 # Names that user properties may not use, because brokers and clients interpret them.

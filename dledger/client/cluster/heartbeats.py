@@ -130,14 +130,18 @@ class Heartbeats:
                 await self._remoting.renew_logins()
                 await self.send_all()
             else:
-                await self._send_to(self._missing())
+                await self.send_to(self._missing())
 
     async def send_all(self) -> None:
         """Send a heartbeat to every relevant replica and wait for the leaders' responses.
 
         Wait only briefly for followers, so that a frozen follower cannot block the caller.
         """
-        await self._send_to(self._addresses())
+        await self.send_to(self._addresses())
+
+    async def send_missing(self) -> None:
+        """Send a heartbeat where the client is not registered, waiting only briefly."""
+        await self.send_to(self._missing(), waits_for_leaders=False)
 
     def _missing(self) -> list[str]:
         known = {*self._registered, *self._sending.values()}
@@ -167,7 +171,8 @@ class Heartbeats:
         )
         return self._routes.group_names() if waits else self._routes.broker_names(member.topics)
 
-    async def _send_to(self, addresses: Sequence[str]) -> None:
+    async def send_to(self, addresses: Sequence[str], *, waits_for_leaders: bool = True) -> None:
+        """Send a heartbeat to the given replicas. See `send_all`."""
         if not addresses:
             return
         body = encode_heartbeat(
@@ -184,7 +189,7 @@ class Heartbeats:
         _, pending = await asyncio.wait(tasks, timeout=_FOLLOWER_WAIT_S)
         leaders = self._leaders()
         needed = [task for task in pending if tasks[task] in leaders]
-        if needed:
+        if needed and waits_for_leaders:
             await asyncio.wait(needed)
 
     async def _send_one(self, address: str, body: bytes) -> None:

@@ -22,9 +22,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dledger.codes import Permission
-from dledger.errors import RemoteProtocolError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import TopicRouteData
+from dledger.remoting.bodies.routes import parse_order as parse_order
 
 FAILED_FOR_MS = 1_000  # how long hints for a failed address are ignored
 
@@ -117,6 +117,7 @@ class TopicRoute:
         groups: Replica addresses by broker group and broker id. Id 0 is the leader, if any.
         guessed: The topic does not exist yet, and these are the queues that its first send will
             create.
+        has_priorities: Whether the topic has priorities in all its broker groups; None if unknown.
     """
 
     topic: str
@@ -124,6 +125,7 @@ class TopicRoute:
     subscribe_queues: tuple[MessageQueue, ...]
     groups: dict[str, dict[int, str]]
     guessed: bool = False
+    has_priorities: bool | None = None
 
 
 def topic_route(
@@ -159,24 +161,11 @@ def topic_route(
         for index in range(count)
     ]
     chosen = ordered or sorted(publish)
-    return TopicRoute(topic, tuple(chosen), tuple(sorted(readable)), groups, guessed)
-
-
-def parse_order(text: str) -> dict[str, int]:
-    """Parse an order configuration like `broker-a:4;broker-b:4` into counts by broker group.
-
-    Raises:
-        RemoteProtocolError: The text is malformed. Ignoring a part would move keys to other queues.
-    """
-    counts: dict[str, int] = {}
-    for part in filter(None, text.split(";")):
-        name, _, count = part.partition(":")
-        if not name or not count.isascii() or not count.isdigit() or len(count) > 5:
-            raise RemoteProtocolError(
-                f"invalid order configuration entry {part[:100]!r}: expected GROUP:QUEUES;..."
-            )
-        counts[name] = int(count)
-    return counts
+    flags = {entry.has_priorities for entry in data.queue_datas}
+    has_priorities = None if guessed or not flags or None in flags else all(flags)
+    return TopicRoute(
+        topic, tuple(chosen), tuple(sorted(readable)), groups, guessed, has_priorities
+    )
 
 
 class RouteCache:

@@ -11,7 +11,7 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import msgspec
 
@@ -308,6 +308,11 @@ class ClientSession:
         """Return the address of the broker group's known leader, or None."""
         return self.routes.leader_state(broker_name).leader
 
+    def prefer_led(self, broker_names: Iterable[str]) -> list[str]:
+        """Return the broker groups that have a known leader, or all of them if none has."""
+        names = sorted(broker_names)
+        return [name for name in names if self.has_leader(name)] or names
+
     def seek_leader(self, broker_name: str) -> None:
         """Search for the broker group's leader in the background."""
         self._finder.seek_soon(broker_name)
@@ -557,6 +562,15 @@ class ClientSession:
     async def heartbeat_now(self) -> None:
         """Send heartbeats to all relevant replicas and wait for the leaders' responses."""
         await self._heartbeats.send_all()
+
+    async def register_briefly(self) -> None:
+        """Send heartbeats to the replicas that lack one, and wait only briefly for responses."""
+        await self._heartbeats.send_missing()
+
+    async def register_with_leader(self, broker_name: str) -> None:
+        """Send a heartbeat to a broker group's known leader and wait for the response."""
+        if (leader := self.known_leader(broker_name)) is not None:
+            await self._heartbeats.send_to([leader])
 
     # --- internals ----------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.consumer.ordering import LockRenewer, OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.client.consumer.rebalance import Rebalancer
-from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
+from dledger.client.consumer.redelivery import UNLIMITED, BrokerRedelivery, LocalRedelivery
 from dledger.client.consumer.subscription_check import (
     check_access,
     check_consistent_filters,
@@ -31,6 +31,7 @@ from dledger.client.consumer.subscription_check import (
     prefetch_route,
     to_subscription_data,
 )
+from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.tasks import TaskSet
 from dledger.client.tracing import Tracer
 from dledger.codes import RETRY_PREFIX, RequestCode
@@ -65,19 +66,21 @@ class ConsumerCoordinator:
         self._subscriptions = dict(subscriptions)
         self._message_model = message_model
         self._retry_topic = ""
-        self._broker_redelivery: BrokerRedelivery | None = None
-        if message_model is MessageModel.CLUSTERING and config.failed_messages == "broker":
-            if not ordered:  # the retry topic would break the order
-                self._retry_topic = RETRY_PREFIX + group
-                version = max(entry.version for entry in subscriptions.values())
-                self._subscriptions[self._retry_topic] = subscribe(self._retry_topic, "*", version)
-            self._broker_redelivery = BrokerRedelivery(
-                session,
-                group,
-                reconsume_max=config.reconsume_max,
-                timeout_s=config.session.operation_timeout_s,
-                ordered=ordered,
-            )
+        self._ignored = IgnoredOptions(group)
+        _warn_unused(self._ignored, config, consume_from, message_model)
+        is_local = message_model is MessageModel.BROADCASTING or config.failed_messages == "local"
+        if not is_local and not ordered:  # the retry topic would break the order
+            self._retry_topic = RETRY_PREFIX + group
+            version = max(entry.version for entry in subscriptions.values())
+            self._subscriptions[self._retry_topic] = subscribe(self._retry_topic, "*", version)
+        is_unlimited = is_local and config.reconsume_max is None
+        self._broker_redelivery = BrokerRedelivery(
+            session,
+            group,
+            reconsume_max=UNLIMITED if is_unlimited else config.reconsume_max,
+            timeout_s=config.session.operation_timeout_s,
+            dead_letters_only=is_local or ordered,
+        )
         self._consume_from = consume_from
         self._initial_offsets = InitialOffsets(
             session, group, consume_from, config.consume_timestamp_ms
@@ -149,6 +152,7 @@ class ConsumerCoordinator:
             self._queues.offsets = open_local_offsets(self._session, self.group, self._config)
         for topic, subscription in self._subscriptions.items():
             await prefetch_route(self._session, topic)
+            self._ignored.check_pulled(self._session.routes.route(topic))
             await check_subscription(self._session, self.group, subscription)
         data = ConsumerData(
             group=self.group,
@@ -212,8 +216,7 @@ class ConsumerCoordinator:
         tasks = self._tasks.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)  # a rebalance may still add a queue
         await self._queues.stop_reading()
-        if self._broker_redelivery is not None:
-            await self._broker_redelivery.drain(_CLOSE_DRAIN_S)
+        await self._broker_redelivery.drain(_CLOSE_DRAIN_S)
         await self._queues.close(is_idle=is_idle)
         if self._tracer is not None:
             await self._tracer.close()
@@ -280,3 +283,18 @@ def _queue_locks(session: ClientSession, group: str, config: PushConsumerConfig)
     return QueueLocks(
         session, group, valid_s=config.lock_valid_s, now_s=lambda: session.now_ms() / 1000
     )
+
+
+def _warn_unused(
+    ignored: IgnoredOptions,
+    config: PushConsumerConfig,
+    consume_from: ConsumeFrom,
+    message_model: MessageModel,
+) -> None:
+    """Warn about the settings that do not apply to this kind of consumer."""
+    ignored.check_timestamp(consume_from, config.consume_timestamp_ms)
+    if message_model is MessageModel.CLUSTERING:
+        if config.offset_directory:
+            ignored.warn("offset_directory", "only broadcasting consumers keep offsets in a file")
+    elif config.strategy != PushConsumerConfig.strategy:
+        ignored.warn("strategy", "a broadcasting consumer reads all queues")

@@ -93,7 +93,7 @@ class DeliveryQueue:
         check_resets: Called on the event loop after `resume`. Drops the prefetched messages of
             queues whose offsets were reset, then calls its argument.
         local: The backoff for failed messages that stay in this consumer.
-        broker: Sends failed messages back to the broker. If `None`, they stay in this consumer.
+        broker: Sends failed messages back to the broker, or decides that they stay.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class DeliveryQueue:
         check_resets: Callable[[Callable[[], None]], None],
         wall_ms: Callable[[], int],
         local: LocalRedelivery,
-        broker: BrokerRedelivery | None,
+        broker: BrokerRedelivery,
         tracer: Tracer | None,
     ) -> None:
         self._ordered_buffer = ordered_buffer
@@ -400,23 +400,18 @@ class DeliveryQueue:
         if delivery.ended is not None:
             delivery.ended(rejection.reason or "rejected")
             return
-        if self._broker is not None:
-            self._broker.spawn(
-                delivery.as_sent(),
-                delivery.window.queue.broker_name,
-                rejection,
-                taken=lambda: self._settle(delivery),
-                kept=lambda: self._offer_later(delivery, rejection),
-            )
-        elif rejection.dead_letter:
-            self._settle(delivery)  # no dead-letter queue without broker redelivery
-        else:
-            self._offer_later(delivery, rejection)
+        self._broker.spawn(
+            delivery.as_sent(),
+            delivery.window.queue.broker_name,
+            rejection,
+            taken=lambda: self._settle(delivery),
+            kept=lambda: self._offer_later(delivery, rejection),
+        )
 
     def _offer_later(self, delivery: Delivery, rejection: Rejection) -> None:
         if self._ordered_buffer is not None:
             self._ordered_buffer.fail(delivery)
-        delay_s = self._local.failed(delivery.message)
+        delay_s = self._local.failed(delivery.message, rejection)
         logger.warning(
             "message will be delivered again: topic=%s queue=%s offset=%s delay_s=%.1f reason=%s",
             delivery.message.topic,

@@ -17,6 +17,7 @@ from dledger.client.consumer.offset_requests import Offsets, epoch_ms
 from dledger.client.consumer.pull_requests import Puller
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
+from dledger.client.ignored_options import IgnoredOptions, NackWatch
 from dledger.client.results import PullResult
 from dledger.client.retry import Step, backoff_s, classify_error
 from dledger.client.tasks import run_concurrently
@@ -98,6 +99,9 @@ class AsyncPullConsumer(AsyncLifetime):
             credentials=client_credentials(access_key, secret_key),
         )
         self._hooks = (*EVERYWHERE.handle, *hooks)
+        self._ignored = IgnoredOptions(group)
+        self._ignored.check_timestamp(consume_from, consume_timestamp_ms)
+        self._nacks = NackWatch(self._ignored, "call seek() to read a message again")
         self._consume_from = consume_from
         self._initial_offsets = InitialOffsets(
             self._session, group, consume_from, consume_timestamp_ms
@@ -131,6 +135,7 @@ class AsyncPullConsumer(AsyncLifetime):
     async def close(self) -> None:
         """Disconnect without committing; call `commit` first. Further calls do nothing."""
         self._closed = True
+        self._nacks.watch()
         await self._session.close()
 
     # --- queues and offsets -------------------------------------------------------------------
@@ -227,7 +232,7 @@ class AsyncPullConsumer(AsyncLifetime):
 
         Args:
             queue: Commit only this queue. By default, commit every queue that has a position.
-            offset: Commit this offset instead of the position. Ignored without `queue`.
+            offset: Commit this offset instead of the position. It needs `queue`.
 
         Returns:
             The committed offset of each queue.
@@ -239,6 +244,8 @@ class AsyncPullConsumer(AsyncLifetime):
         Durability:
             On return, a majority of replicas has the offsets.
         """
+        if queue is None and offset is not None:
+            self._ignored.warn("offset", "commit() needs the queue that the offset belongs to")
         async with self._commit_lock:
             if queue is None:
                 due = dict(self._positions)
@@ -311,6 +318,7 @@ class AsyncPullConsumer(AsyncLifetime):
             if self._closed:
                 return []
             raise
+        self._nacks.watch(found)
         return self._apply_hooks(queue, found) if self._hooks and found else found
 
     # --- internals ----------------------------------------------------------------------------
@@ -427,7 +435,7 @@ class AsyncPullConsumer(AsyncLifetime):
         known = self._subscriptions.get((topic, expression))
         if known is None:
             known = subscribe(topic, expression, self._clock.wall_ms())
-            await self._session.route(topic)
+            self._ignored.check_pulled(await self._session.route(topic))
             self._subscriptions[topic, expression] = known
             await self._join(topic)
         return known

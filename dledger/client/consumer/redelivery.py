@@ -8,7 +8,8 @@ broadcasting, or the configuration says so. The group's offset does not advance 
 loses nothing.
 
 An ordered consumer always redelivers locally, to keep the order. After the last retry it sends the
-message to the dead-letter queue, which unblocks the later messages.
+message to the dead-letter queue, which unblocks the later messages. Other consumers that redeliver
+locally do so only if the application sets `reconsume_max` or asks for a dead letter.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2
 
 logger = logging.getLogger(__name__)
 
+UNLIMITED = -1  # as `reconsume_max`
 _REASON_LENGTH_MAX = 512
 _FIRST_LEVEL = 3  # the delay level that brokers use for the first retry
 _CONFIG_TIMEOUT_S = 1.0
@@ -43,9 +45,11 @@ class LocalRedelivery:
         self._first_s = first_s
         self._most_s = most_s
 
-    def failed(self, message: ReceivedMessage) -> float:
+    def failed(self, message: ReceivedMessage, rejection: Rejection) -> float:
         """Count a failure of `message` and return its redelivery delay in seconds."""
         message.reconsume_times += 1
+        if rejection.delay_ms is not None:
+            return rejection.delay_ms / 1000
         return backoff_s(message.reconsume_times, self._first_s, self._most_s)
 
 
@@ -55,7 +59,7 @@ class BrokerRedelivery:
     Args:
         reconsume_max: The maximum number of redeliveries; `None` uses the group's setting.
         timeout_s: The timeout for sending one message back.
-        ordered: Send back only messages that are to be dead-lettered.
+        dead_letters_only: Send back only messages that are to be dead-lettered.
     """
 
     def __init__(
@@ -65,13 +69,13 @@ class BrokerRedelivery:
         *,
         reconsume_max: int | None,
         timeout_s: float,
-        ordered: bool = False,
+        dead_letters_only: bool = False,
     ) -> None:
         self._session = session
         self._group = group
         self._reconsume_max = reconsume_max
         self._timeout_s = timeout_s
-        self._ordered = ordered
+        self._dead_letters_only = dead_letters_only
         self._tasks = TaskSet()
 
     def spawn(
@@ -92,10 +96,10 @@ class BrokerRedelivery:
             is_taken = False
             try:
                 verdict = rejection
-                if self._ordered and not rejection.dead_letter:
+                if self._dead_letters_only and not rejection.dead_letter:
                     is_dead = await self._retries_exhausted(message, broker_name)
                     verdict = msgspec.structs.replace(rejection, dead_letter=is_dead)
-                if verdict.dead_letter or not self._ordered:
+                if verdict.dead_letter or not self._dead_letters_only:
                     is_taken = await self.send_back(message, broker_name, verdict)
             finally:
                 (taken if is_taken else kept)()

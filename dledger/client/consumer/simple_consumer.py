@@ -28,6 +28,7 @@ from dledger.client.consumer.subscription_check import (
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
+from dledger.client.ignored_options import IgnoredOptions, NackWatch
 from dledger.client.retry import backoff_s
 from dledger.clock import Clock, SystemClock
 from dledger.codes import RETRY_PREFIX
@@ -118,6 +119,10 @@ class AsyncSimpleConsumer(AsyncLifetime):
         )
         self._hooks = (*EVERYWHERE.handle, *hooks)
         self._failures = FailureLog(group)
+        self._nacks = NackWatch(
+            IgnoredOptions(group), "call change_invisible_duration() or reject()"
+        )
+        self._leaderless: set[str] = set()  # broker groups that have had their `leader_wait_s`
         self._consume_from = consume_from
         self._offsets = Offsets(self._session)
         self._initial_offsets = InitialOffsets(self._session, group, consume_from, 0)
@@ -168,6 +173,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         Unacknowledged messages are redelivered when their leases expire.
         """
         self._closed = True
+        self._nacks.watch()
         long_polls = list(self._long_polls.values())
         for long_poll in long_polls:
             long_poll.cancel()
@@ -270,6 +276,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         hint: PopSource | None = None
         while True:
             found, error = await self._pop_once(max_messages, invisible_s, hint, retry_deadline)
+            self._nacks.watch(found)
             if found and self._hooks:
                 found = self._apply_hooks(found)
             if found:
@@ -382,6 +389,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             sources = await self._sources()
         except DLedgerError as error:
             return [], error
+        sources = self._available(sources)
         if hint in sources:
             sources.remove(hint)
             sources.insert(0, hint)
@@ -411,15 +419,32 @@ class AsyncSimpleConsumer(AsyncLifetime):
                     "cannot receive messages from a broker group: source=%s error=%s", source, error
                 )
                 self._session.denials.record(error)
+                if not self._session.has_leader(source.broker_name):
+                    self._leaderless.add(source.broker_name)
                 last = error
                 if isinstance(error, PermissionDeniedError):
                     forbidden = error
                 continue
             responded = True
+            self._leaderless.discard(source.broker_name)
             found = [message for message in popped if self._is_wanted(message, subscription)]
             if found:
                 return found, None
         return [], forbidden or (None if responded else last)
+
+    def _available(self, sources: list[PopSource]) -> list[PopSource]:
+        """Drop the sources whose broker group is still without a leader, unless all are.
+
+        The search for these leaders continues in the background.
+        """
+        down = {
+            name
+            for name in self._leaderless.intersection(source.broker_name for source in sources)
+            if not self._session.has_leader(name)
+        }
+        for name in down:
+            self._session.seek_leader(name)
+        return [source for source in sources if source.broker_name not in down] or sources
 
     def _apply_hooks(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
         """Return the messages that pass the hooks; the others stay unacknowledged."""

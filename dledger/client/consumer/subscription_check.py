@@ -68,7 +68,7 @@ async def check_subscription(
     route = session.routes.route(subscription.topic)
     if subscription.expression_type != SQL or route is None:
         return
-    for name in sorted(route.groups):
+    for name in session.prefer_led(route.groups):
         try:
             await _request(session, group, subscription, name)
         except BrokerResponseError:

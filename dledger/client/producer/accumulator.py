@@ -23,6 +23,7 @@ import asyncio
 import itertools
 import operator
 import struct
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
@@ -31,6 +32,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dledger.client.cluster.routes import TopicRoute
+from dledger.client.ignored_options import IgnoredOptions
 from dledger.codes import PROPERTIES_BYTES_MAX
 from dledger.errors import (
     DLedgerError,
@@ -76,7 +78,7 @@ class Pending(msgspec.Struct):
         keys: The unique keys of an explicit batch's messages.
         alone: Whether the item needs a request of its own. Explicit batches can share a request,
             because a request is stored atomically and in order.
-        pinned: Whether the item is bound to one queue, directly or by its shard key.
+        pinned: Whether `target` or `shard_key` selects the item's queue.
         deadline: Time limit on the event loop's clock, set when the item starts to count as in
             flight.
         attempts, unknown, rejections: Counts of attempts, unknown outcomes and rejections.
@@ -95,6 +97,13 @@ class Pending(msgspec.Struct):
     attempts: int = 0
     unknown: int = 0
     rejections: int = 0
+    target: Target = None
+    shard_key: str | None = None
+
+    @property
+    def may_change_group(self) -> bool:
+        """Whether any broker group may take the item."""
+        return not self.pinned or isinstance(self.target, Priority)
 
     @property
     def count(self) -> int:
@@ -410,17 +419,35 @@ class TopicAccumulator:
     `QueueBuffer`, or in `_unplaced` until the route contains their queue.
     """
 
-    def __init__(self, name: str, start_index: int = 0) -> None:
-        """Start the round robin at the given index, modulo the number of queues."""
+    def __init__(
+        self,
+        name: str,
+        start_index: int = 0,
+        conditions: Sequence[Callable[[str], bool]] = (),
+        ignored: IgnoredOptions | None = None,
+    ) -> None:
+        """Create an empty accumulator.
+
+        Args:
+            name: The topic.
+            start_index: Where the round robin starts, modulo the number of queues.
+            conditions: Predicates on broker group names, strictest first. Messages that any broker
+                group may take go to those that satisfy the first predicate that any satisfies.
+            ignored: Receives the warnings about options that the topic does not support.
+        """
         self.name = name
+        self._conditions = conditions
+        self._ignored = ignored or IgnoredOptions()
+        self.count_max = sys.maxsize  # batch limit due to the topic's quota, until the next route
         self.route: TopicRoute | None = None
         self.resolving = False  # a task is fetching the route
         self.shared: deque[Pending] = deque()
         self._batched = 0  # messages in `shared` minus items, due to explicit batches
-        self._unplaced: deque[tuple[Pending, Target, str | None]] = deque()
+        self._unplaced: deque[Pending] = deque()
         self._buffers: dict[MessageQueue, QueueBuffer] = {}
         self._publish = PublishList(name)
-        self._publish_buffers: list[QueueBuffer] = []
+        self._spread = self._publish  # the queues for the messages in `shared`
+        self._spread_buffers: list[QueueBuffer] = []
         self._ready: dict[MessageQueue, QueueBuffer] = {}  # idle buffers with pinned messages
         self.streams: set[QueueBuffer] = set()  # their broker groups get no shared batch for now
         self._round_robin = RoundRobin(start_index)
@@ -435,7 +462,7 @@ class TopicAccumulator:
     @property
     def needs_route(self) -> bool:
         """Whether the route is missing or has no queue for a waiting message."""
-        has_no_queue = bool(self.shared) and not self._publish_buffers
+        has_no_queue = bool(self.shared) and not self._spread_buffers
         return self.route is None or bool(self._unplaced) or has_no_queue
 
     @property
@@ -452,8 +479,11 @@ class TopicAccumulator:
     def use(self, route: TopicRoute) -> None:
         """Switch to a new route. Buffers of removed queues still send their messages."""
         self.route = route
-        self._publish = PublishList(self.name, route.publish_queues)
-        self._publish_buffers = [self.buffer(queue) for queue in route.publish_queues]
+        self.count_max = sys.maxsize
+        self._spread = self._publish = PublishList(self.name, route.publish_queues)
+        if route.has_priorities:  # a message without a priority has the lowest
+            self._spread = PublishList(self.name, self._publish.by_priority(Priority(0)))
+        self._spread_buffers = [self.buffer(queue) for queue in self._spread.queues]
 
     def buffer(self, queue: MessageQueue) -> QueueBuffer:
         """Return a queue's buffer, creating it if necessary."""
@@ -471,7 +501,7 @@ class TopicAccumulator:
             self.shared.append(pending)
             self._batched += pending.count - 1
             return
-        pending.pinned = True
+        pending.pinned, pending.target, pending.shard_key = True, queue, shard_key
         if self.route is not None and not self._unplaced:
             try:
                 target = self.choose(queue, shard_key)
@@ -480,7 +510,15 @@ class TopicAccumulator:
             else:
                 self._pin(pending, target)
                 return
-        self._unplaced.append((pending, queue, shard_key))
+        self._unplaced.append(pending)
+
+    def reassign(self, buffer: QueueBuffer) -> None:
+        """Select the queues of a busy buffer's waiting messages again, keeping their order."""
+        items = [*buffer.waiting, *self._unplaced]
+        buffer.waiting.clear()
+        self._unplaced.clear()
+        for item in items:
+            self.assign(item, item.target, item.shard_key)
 
     def assign_unplaced(self) -> list[tuple[Pending, DLedgerError]]:
         """Assign queues to the messages that waited for a route refresh.
@@ -489,9 +527,9 @@ class TopicAccumulator:
         """
         refused: list[tuple[Pending, DLedgerError]] = []
         while self._unplaced:
-            pending, queue, shard_key = self._unplaced.popleft()
+            pending = self._unplaced.popleft()
             try:
-                self._pin(pending, self.choose(queue, shard_key))
+                self._pin(pending, self.choose(pending.target, pending.shard_key))
             except (InvalidParameterError, RouteNotFoundError) as error:
                 refused.append((pending, error))
         return refused
@@ -503,16 +541,25 @@ class TopicAccumulator:
             InvalidParameterError: The requested queue does not exist.
             RouteNotFoundError: The topic has no writable queue.
         """
-        queues = self._publish.queues
+        queues = self._spread.queues
+        has_priorities = None if self.route is None else self.route.has_priorities
         if isinstance(queue, Priority):
             queues = self._publish.by_priority(queue)
+            if has_priorities is False:
+                reason = "the topic has no priorities; see `dledger topic create --priorities`"
+                self._ignored.warn("priority", reason, self.name)
         elif queue is not None:
             return self._publish.explicit(queue)
         if not queues:
             raise RouteNotFoundError(f"topic {self.name} has no writable queue")
         if shard_key is not None:
-            return queue_of_key(queues, shard_key)
-        index = next(self._round_robin.order(len(queues)))
+            if has_priorities:
+                reason = "a shard key selects the queue, and so the priority; use another topic"
+                self._ignored.warn("priority", reason, self.name)
+            return queue_of_key(self._publish.queues, shard_key)
+        names = self._preferred_groups()
+        order = self._round_robin.order(len(queues))
+        index = next(index for index in order if queues[index].broker_name in names)
         self._round_robin.taken(index)
         return queues[index]
 
@@ -554,7 +601,7 @@ class TopicAccumulator:
 
     def take_unroutable(self) -> list[Pending]:
         """Remove and return all messages that cannot be sent without a route."""
-        taken = [*self.shared, *(pending for pending, _, _ in self._unplaced)]
+        taken = [*self.shared, *self._unplaced]
         self.shared.clear()
         self._batched = 0
         self._unplaced.clear()
@@ -587,30 +634,20 @@ class TopicAccumulator:
         if buffer.waiting:
             self._ready[buffer.queue] = buffer
 
-    def idle_buffers(self, count_max: int, *conditions: Callable[[str], bool]) -> list[QueueBuffer]:
+    def idle_buffers(self, count_max: int) -> list[QueueBuffer]:
         """Return queue buffers without a request in flight, in round-robin order.
 
         The scan stops early, because a topic may have ten thousand queues. A broker group is
         skipped while messages accumulate behind its last batch (see `is_stream`). It is not skipped
         if more than one batch is ready or the next message cannot be batched.
-
-        Args:
-            count_max: Maximum number of buffers.
-            conditions: Predicates on broker group names, strictest first. The first predicate that
-                any broker group satisfies is used.
         """
-        names = self._publish.broker_names
-        for condition in conditions if len(names) > 1 else ():
-            fit = tuple([name for name in names if condition(name)])
-            if fit:
-                names = fit
-                break
+        names = self._preferred_groups()
         if self.streams and count_max == 1 and not self.shared[0].alone:
             awaited = {buffer.queue.broker_name for buffer in self.streams}
             names = tuple([name for name in names if name not in awaited])
             if not names:
                 return []
-        buffers = self._publish_buffers
+        buffers = self._spread_buffers
         is_any = len(names) == len(self._publish.broker_names)
         idle = (
             buffer
@@ -621,13 +658,20 @@ class TopicAccumulator:
 
     def advance_past(self, buffer: QueueBuffer) -> None:
         """Advance the round robin past a queue that has just been given a batch."""
-        index = self._publish.index_of(buffer.queue)
+        index = self._spread.index_of(buffer.queue)
         if index is not None:
             self._round_robin.taken(index)
 
     def has_other_broker_group(self, buffer: QueueBuffer) -> bool:
         """Return whether the topic has writable queues outside the broker group of `buffer`."""
         return any(name != buffer.queue.broker_name for name in self._publish.broker_names)
+
+    def _preferred_groups(self) -> tuple[str, ...]:
+        names = self._publish.broker_names
+        for condition in self._conditions if len(names) > 1 else ():
+            if fit := tuple([name for name in names if condition(name)]):
+                return fit
+        return names
 
     def _pin(self, pending: Pending, queue: MessageQueue) -> None:
         buffer = self.buffer(queue)

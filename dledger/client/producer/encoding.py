@@ -13,7 +13,6 @@ import msgspec
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import (
     Pending,
-    Priority,
     assign_keys,
     check_properties,
     encode_elements,
@@ -51,6 +50,7 @@ _SETTABLE = frozenset(
     }
 )
 _FORBIDDEN = RESERVED_PROPERTIES - _SETTABLE
+_CACHED_TAG_BYTES_MAX = 1024  # leaves space for a shard key
 _FLAG_MAX = 2**31
 _SECONDS_MAX = 2**40
 _PRIORITY_END = 2**31
@@ -131,10 +131,13 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
     return msgspec.structs.replace(message, properties=properties)
 
 
-def priority_target(message: Message) -> Priority | None:
-    """Return the `Priority` that selects a message's queue, or None if it has no priority."""
-    text = message.properties.get(Property.PRIORITY, "")
-    return Priority(int(text)) if text.isascii() and text.isdigit() else None
+def _with_shard_key(message: Message, shard_key: str) -> Message:
+    properties = {**message.properties, Property.SHARDING_KEY: shard_key}
+    return msgspec.structs.replace(message, properties=properties)
+
+
+def _shard_key_property(shard_key: str) -> bytes:
+    return f"{Property.SHARDING_KEY}\x01{shard_key}\x02".encode() if shard_key else b""
 
 
 def reject_delay(message: Message) -> None:
@@ -161,8 +164,10 @@ class MessageEncoder:
             config.batch_bytes_max - 2 * PROPERTIES_BYTES_MAX,
         )
 
-    def encode(self, message: Message, future: asyncio.Future[Any]) -> Pending:
+    def encode(self, message: Message, future: asyncio.Future[Any], shard_key: str = "") -> Pending:
         """Validate and encode a message. Its key may be assigned later, by `assign_keys`.
+
+        `shard_key` is stored as a property; it must come from `stored_shard_key`.
 
         Raises:
             MessageRejectedError: The body or a property is invalid or too large. Nothing was sent.
@@ -177,7 +182,13 @@ class MessageEncoder:
         ):
             tags = self._tags.get(message.tags)
             if tags is not None:
+                if shard_key:
+                    tags += _shard_key_property(shard_key)
                 return Pending(future, "", body, tags)
+        if shard_key:
+            if not message.properties and not message.keys:
+                self._tags_property(message.tags)  # enables the fast path
+            message = _with_shard_key(message, shard_key)
         return self._encode_any(message, future)
 
     def assign_keys(self, items: Sequence[Pending]) -> None:
@@ -209,8 +220,12 @@ class MessageEncoder:
             pending.alone = True
         return pending
 
-    def encode_batch(self, messages: Sequence[Message], future: asyncio.Future[Any]) -> Pending:
+    def encode_batch(
+        self, messages: Sequence[Message], future: asyncio.Future[Any], shard_key: str = ""
+    ) -> Pending:
         """Encode messages of one topic as an explicit batch, which is stored atomically.
+
+        `shard_key` is as for `encode`.
 
         Raises:
             MessageRejectedError: The batch is empty or too large, mixes topics, or contains a
@@ -218,10 +233,13 @@ class MessageEncoder:
         """
         if not messages:
             raise MessageRejectedError("a batch needs at least one message")
-        uniform = self._encode_uniform_batch(messages)
+        uniform = self._encode_uniform_batch(messages, shard_key)
         if uniform is not None:
             body, unique_keys = uniform
             return Pending(future, "", body, b"", keys=tuple(unique_keys))
+        if shard_key:
+            self._tags_property(messages[0].tags)  # enables the uniform path
+            messages = [_with_shard_key(message, shard_key) for message in messages]
         elements: list[Pending] = []
         size = 0
         for message in messages:
@@ -242,7 +260,9 @@ class MessageEncoder:
         keys = tuple(element.key for element in elements)
         return Pending(future, "", encode_elements(elements), b"", keys=keys)
 
-    def _encode_uniform_batch(self, messages: Sequence[Message]) -> tuple[bytes, list[str]] | None:
+    def _encode_uniform_batch(
+        self, messages: Sequence[Message], shard_key: str
+    ) -> tuple[bytes, list[str]] | None:
         """Return the body and keys of a uniform batch, whose messages differ only in their bodies.
 
         Return None if the batch is not uniform or may be too large. The general path then encodes
@@ -262,6 +282,7 @@ class MessageEncoder:
                 or type(message.body) is not bytes
             ):
                 return None
+        properties += _shard_key_property(shard_key)
         bodies = [message.body for message in messages]
         # 128 bytes is an upper bound for the key property and the length fields.
         if (
@@ -292,7 +313,7 @@ class MessageEncoder:
         # All generated keys have the same length. Without this check, a tag that fits only without
         # the key would fail its whole batch.
         check_properties(raw + encode_properties({Property.UNIQUE_KEY: "0" * 32}))
-        if len(self._tags) < 1024:
+        if len(self._tags) < 1024 and len(raw) <= _CACHED_TAG_BYTES_MAX:
             self._tags[tags] = raw
         return raw
 

@@ -28,6 +28,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig, nameserver_addresses
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import SendHook, SendHookRunner
+from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import (
     Pending,
     QueueBuffer,
@@ -39,7 +40,8 @@ from dledger.client.producer.accumulator import (
     take_batch,
     total_messages,
 )
-from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, priority_target
+from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized
+from dledger.client.producer.placement import placement, stored_shard_key
 from dledger.client.producer.request_reply import RequestExchange, send_reply
 from dledger.client.producer.sender import (
     Attempt,
@@ -184,6 +186,7 @@ class AsyncProducer(AsyncLifetime):
         self._clock = clock
         self._unique_keys = unique_keys or UniqueKeyGenerator(clock)
         self._encoder = MessageEncoder(self.config, self._unique_keys)
+        self._ignored = IgnoredOptions(group)
         self._sender = BatchSender(self._session, self.config, group, clock)
         self._tracer = Tracer(self._session, group) if self.config.trace else None
         self._topics: dict[str, TopicAccumulator] = {}
@@ -304,13 +307,15 @@ class AsyncProducer(AsyncLifetime):
         Args:
             message: The message to send.
             queue: The queue to send to, or its id.
-            shard_key: A string that selects the queue. Equal keys go to the same queue.
+            shard_key: A string that selects the queue. Equal keys go to the same queue. RocketMQ's
+                5.x consumers see it as the message group.
             delay: Seconds or a timedelta until consumers receive the message, counted from when the
                 broker receives it. The cluster limits the delay, by default to 45 days.
             deliver_at: The delivery time, as seconds since the epoch or a timezone-aware datetime.
                 A time in the past means immediately. Cannot be combined with `delay`.
             priority: The message's priority, 0 or more, in a topic with priorities. Consumers that
-                pop receive higher priorities first.
+                pop receive higher priorities first. The default is 0. If this send creates the
+                topic, the topic has priorities.
 
         Returns:
             A future that can be awaited or passed to `asyncio.create_task`. Awaiting it raises the
@@ -341,13 +346,14 @@ class AsyncProducer(AsyncLifetime):
                 message = prioritized(message, priority, queue, shard_key)
             if self._sends is not None:
                 [message] = self._hooked([message], future)
-            if queue is None and shard_key is None and message.properties:
-                queue = priority_target(message)
-            pending = self._encoder.encode(message, future)
+            if message.properties:
+                queue, shard_key = placement((message,), queue, shard_key, self._ignored)
+            stored_key = "" if shard_key is None else stored_shard_key(shard_key, self._ignored)
+            pending = self._encoder.encode(message, future, stored_key)
             self._accept(message.topic, pending, queue, shard_key)
             if self._tracer is not None:
                 self._encoder.assign_keys((pending,))
-                self._tracer.sending(message, pending.key, future)
+                self._tracer.sending((message,), (pending.key,), future)
         except DLedgerError as error:
             future.set_exception(error)
         return future
@@ -374,12 +380,16 @@ class AsyncProducer(AsyncLifetime):
         try:
             if self._sends is not None:
                 [message] = self._hooked([message], future, is_half=True)
-            pending = self._encoder.encode(message, future)
+            queue, shard_key = placement((message,), queue, shard_key, self._ignored)
+            stored_key = stored_shard_key(shard_key, self._ignored)
+            pending = self._encoder.encode(message, future, stored_key)
             self._encoder.assign_keys((pending,))
             pending.properties += encode_properties(extra)
             pending.sys_flag |= int(MessageFlag.TRANSACTION_PREPARED)
             pending.alone = True
             self._accept(message.topic, pending, queue, shard_key)
+            if self._tracer is not None:
+                self._tracer.sending((message,), (pending.key,), future)
         except DLedgerError as error:
             future.set_exception(error)
         return future
@@ -390,12 +400,13 @@ class AsyncProducer(AsyncLifetime):
         *,
         queue: Target = None,
         shard_key: str | None = None,
+        priority: int | None = None,
     ) -> list[SendResult]:
         """Send messages of one topic to one queue, where they are stored all or none.
 
         The messages get consecutive offsets. This method is not needed for throughput, because
-        `send` batches automatically. `queue` or `shard_key` selects the queue; without them the
-        producer chooses one.
+        `send` batches automatically. `queue`, `shard_key` or `priority` selects the queue, as for
+        `send`; without them the producer chooses one.
 
         Returns:
             One result per message, in order.
@@ -403,14 +414,21 @@ class AsyncProducer(AsyncLifetime):
         Raises:
             MessageRejectedError: The batch is empty or too large, mixes topics, or contains a
                 delayed or transactional message. Nothing took effect.
+            BrokerResponseError: The batch needs more than two seconds of the topic's quota.
             DLedgerError: As for `send`.
         """
         loop = self._check_open()
         future: asyncio.Future[list[SendResult]] = loop.create_future()
+        if priority is not None:
+            messages = [prioritized(message, priority, queue, shard_key) for message in messages]
         messages = self._hooked(messages, future)
         try:
-            pending = self._encoder.encode_batch(messages, future)
+            queue, shard_key = placement(messages, queue, shard_key, self._ignored)
+            stored_key = stored_shard_key(shard_key, self._ignored)
+            pending = self._encoder.encode_batch(messages, future, stored_key)
             self._accept(messages[0].topic, pending, queue, shard_key)
+            if self._tracer is not None:
+                self._tracer.sending(tuple(messages), pending.keys, future)
         except DLedgerError as error:
             future.set_exception(error)
         return await future
@@ -436,20 +454,21 @@ class AsyncProducer(AsyncLifetime):
         loop = self._check_open()
         future: asyncio.Future[SendResult] = loop.create_future()
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
-        if self._sends is not None:
-            unknown: asyncio.Future[list[SendResult]] = loop.create_future()
-            [message] = self._hooked([message], unknown)
-            unknown.set_result([])
-        pending = self._encoder.encode(message, future)
+        unknown: asyncio.Future[list[SendResult]] = loop.create_future()
+        [message] = self._hooked([message], unknown)
+        unknown.set_result([])
+        if queue is not None and shard_key is not None:
+            self._ignored.warn("shard_key", "`queue` selects the queue; pass only one of them")
+        queue, shard_key = placement((message,), queue, shard_key, self._ignored)
+        pending = self._encoder.encode(message, future, stored_shard_key(shard_key, self._ignored))
         self._encoder.assign_keys((pending,))
         future.cancel()
         topic = self._topic(message.topic)
         route = await self._session.route(
             message.topic, guess_queues=self.config.default_topic_queue_count
         )
-        topic.use(route)
-        if queue is None and shard_key is None:
-            queue = priority_target(message)
+        if route is not topic.route:
+            topic.use(route)
         target = topic.choose(queue, shard_key)
         deadline = loop.time() + self.config.send_timeout_s
         address = await self._session.leader(target.broker_name, deadline)
@@ -458,6 +477,8 @@ class AsyncProducer(AsyncLifetime):
         await self._session.remoting.send_oneway(
             address, RequestCode.SEND_MESSAGE_V2, header, pending.body
         )
+        if self._tracer is not None:
+            self._tracer.sending((message,), (pending.key,), unknown)
 
     async def request(self, message: Message, *, timeout_s: float = 3.0) -> ReceivedMessage:
         """Send a request message and wait for a consumer's reply.
@@ -482,7 +503,7 @@ class AsyncProducer(AsyncLifetime):
 
     async def reply(
         self, request: ReceivedMessage, body: bytes, *, properties: dict[str, str] | None = None
-    ) -> None:
+    ) -> bool:
         """Reply to a message that was sent with `request`.
 
         Args:
@@ -490,14 +511,18 @@ class AsyncProducer(AsyncLifetime):
             body: The reply's body, at most 4 MiB.
             properties: The reply's properties.
 
+        Returns:
+            Whether the reply reached the requester's client. `False` is not an error, because
+            processing the request again would not bring back a requester that has gone.
+
         Raises:
             InvalidParameterError: The message is not a request. Nothing took effect.
-            BrokerResponseError: The requester is no longer connected. Nothing took effect.
+            BrokerResponseError: The broker rejected the reply. Nothing took effect.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: The broker did not respond
                 in time.
         """
         self._check_open()
-        await send_reply(
+        return await send_reply(
             self._session, self.group, request, body, properties or {}, self._clock.wall_ms()
         )
 
@@ -611,7 +636,9 @@ class AsyncProducer(AsyncLifetime):
         topic = self._topics.get(name)
         if topic is None:
             validate_topic(name)
-            topic = self._topics[name] = TopicAccumulator(name, self._start_index)
+            conditions = (self._sender.is_healthy, self._session.has_leader)
+            topic = TopicAccumulator(name, self._start_index, conditions, self._ignored)
+            self._topics[name] = topic
         return topic
 
     def _forget_topics(self) -> None:
@@ -670,37 +697,36 @@ class AsyncProducer(AsyncLifetime):
         if dirty:
             self._session.remoting.flush()
 
-    def _dispatch(self, topic: TopicAccumulator) -> None:
-        """Start a batch on every idle queue of the topic for which messages are waiting."""
+    def _use_latest_route(self, topic: TopicAccumulator) -> None:
         routes = self._session.routes
         routes.record_use(topic.name)
         route = routes.route(topic.name)
         if route is not None and route is not topic.route:
             topic.use(route)
+
+    def _dispatch(self, topic: TopicAccumulator) -> None:
+        """Start a batch on every idle queue of the topic for which messages are waiting."""
+        self._use_latest_route(topic)
         if topic.needs_route and not topic.resolving:
             topic.resolving = True
             self._tasks.spawn(self._resolve(topic), f"route of {topic.name}")
         config = self.config
+        count_max = min(config.batch_messages_max, topic.count_max)
         for buffer in topic.take_ready():
             batch = take_batch(
-                buffer.waiting,
-                count_max=config.batch_messages_max,
-                bytes_max=config.batch_bytes_max,
+                buffer.waiting, count_max=count_max, bytes_max=config.batch_bytes_max
             )
             self._start(topic, buffer, batch)
         count_min = topic.count_min(config.batch_messages_min)
         while topic.shared:
             # The waiting messages cannot fill batches for more queues than this.
             useful = -(-topic.waiting // count_min)
-            buffers = topic.idle_buffers(useful, self._sender.is_healthy, self._session.has_leader)
+            buffers = topic.idle_buffers(useful)
             if not buffers:
                 self._held_back[topic.name] = None
                 return
             share = share_count(
-                topic.waiting,
-                len(buffers),
-                count_min=count_min,
-                count_max=config.batch_messages_max,
+                topic.waiting, len(buffers), count_min=count_min, count_max=count_max
             )
             topic.advance_past(buffers[0])
             batch = topic.take_batch(count_max=share, bytes_max=config.batch_bytes_max)
@@ -799,8 +825,12 @@ class AsyncProducer(AsyncLifetime):
     ) -> None:
         """Process the outcome of a batch and dispatch the next messages."""
         if outcome.again:
+            self._use_latest_route(topic)
+            topic.count_max = outcome.count_max or topic.count_max
             if outcome.again[0].pinned:
                 topic.put_back(buffer, outcome.again)
+                if outcome.moves:
+                    topic.reassign(buffer)
             else:
                 topic.return_batch(outcome.again)
         topic.settled(buffer)

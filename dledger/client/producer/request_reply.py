@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from dledger.client.cluster.pending_replies import PendingReplies
 from dledger.client.cluster.session import ClientSession
 from dledger.client.results import SendResult
-from dledger.codes import RequestCode
-from dledger.errors import InvalidParameterError, RequestTimeoutError
+from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import BrokerResponseError, InvalidParameterError, RequestTimeoutError
 from dledger.message import (
     Message,
     Property,
@@ -28,6 +28,7 @@ from dledger.remoting.headers import SendMessageHeaderV2
 logger = logging.getLogger(__name__)
 
 _MESSAGE_TYPE = "MSG_TYPE"
+_NOT_DELIVERED = "push reply message"  # starts the remark of dledger and RocketMQ brokers
 
 
 def reply_header(
@@ -56,6 +57,8 @@ def reply_header(
         Property.REPLY_TO_CLIENT: client_id,
         Property.TTL: named.get(Property.TTL, "3000"),
     }
+    if (ttl := named.get(Property.TTL, "")[:18]).isdecimal() and request.store_timestamp_ms:
+        merged[Property.REPLY_DEADLINE_MS] = str(request.store_timestamp_ms + int(ttl))
     return SendMessageHeaderV2(
         producer_group=group,
         topic=queue.topic,
@@ -101,25 +104,18 @@ class RequestExchange:
         """
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._register(guess_queues)
+                # The broker group that stores the request pushes the reply, so this client must be
+                # registered with its leader. Other broker groups may be down.
+                await self._session.route(self._message.topic, guess_queues=guess_queues)
+                await self._session.register_briefly()
                 result = await send(self._message)
-                if result.attempts > 1:
-                    # A retry may have reached a new leader, where this client is not registered.
-                    await self._session.heartbeat_now()
+                await self._session.register_with_leader(result.queue.broker_name)
                 return await self._requests.wait_reply(self._name)
         except TimeoutError:
             text = f"no reply to {self._name} within {self._timeout_s} s"
             raise RequestTimeoutError(text) from None
         finally:
             self._requests.close(self._name)
-
-    async def _register(self, guess_queues: int) -> None:
-        """Register with the topic's leaders, so that they can push the reply to this client."""
-        route = await self._session.route(self._message.topic, guess_queues=guess_queues)
-        deadline = asyncio.get_running_loop().time() + self._timeout_s
-        for name in sorted({queue.broker_name for queue in route.publish_queues}):
-            await self._session.leader(name, deadline)
-        await self._session.heartbeat_now()
 
 
 async def send_reply(
@@ -129,9 +125,17 @@ async def send_reply(
     body: bytes,
     properties: dict[str, str],
     now_ms: int,
-) -> None:
+) -> bool:
     """Send the reply to a request. See `AsyncProducer.reply`."""
     queue = MessageQueue(reply_topic(request), request.broker_name, 0)
     header = reply_header(request, group, queue, properties, now_ms)
     await session.route(queue.topic)
-    await session.call_leader(queue.broker_name, RequestCode.SEND_REPLY_MESSAGE_V2, header, body)
+    try:
+        code = RequestCode.SEND_REPLY_MESSAGE_V2
+        await session.call_leader(queue.broker_name, code, header, body)
+    except BrokerResponseError as error:
+        if error.code != ResponseCode.SYSTEM_ERROR or not error.remark.startswith(_NOT_DELIVERED):
+            raise
+        logger.info("reply not delivered: id=%s reason=%s", request.message_id, error.remark)
+        return False
+    return True

@@ -29,6 +29,7 @@ import functools
 import hashlib
 import logging
 import operator
+import re
 from collections import deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
@@ -227,6 +228,9 @@ _MANY = 32  # responses for at least this many messages are paced
 # Receives the outcome if the first attempt succeeded, otherwise the attempt itself.
 Ended = Callable[["Attempt | Outcome"], None]
 _attempts = operator.attrgetter("attempts")
+_STALE_ROUTE_ATTEMPTS_MAX = 8  # with backoff, more than a second for the nameservers to catch up
+_NO_SUCH_QUEUE = re.compile(r"request queueId\[\d+\] is illegal")
+_ADVISED_COUNT = re.compile(r"\[QUOTA\].*; send batches of ([1-9]\d{0,8})$")
 _keys = operator.attrgetter("keys")
 _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
 
@@ -239,11 +243,15 @@ class Outcome:
         sent: Number of messages stored.
         done: The items that have a result or an error, in order.
         again: The items to return to the front of their buffer for a retry.
+        moves: Whether the queue of the items in `again` must be selected again.
+        count_max: The batch size that the broker advises because of the topic's quota, or 0.
     """
 
     sent: int = 0
     done: list[Pending] = field(default_factory=list)
     again: list[Pending] = field(default_factory=list)
+    moves: bool = False
+    count_max: int = 0
 
 
 def send_header(
@@ -406,7 +414,7 @@ class BatchSender:
             request = self._make_request(queue, batch, is_batch=is_batch)
         else:
             request = attempt.request
-        may_leave = may_leave and not batch[0].pinned
+        may_leave = may_leave and batch[0].may_change_group
         bound = False  # may be stored already, so retry only unchanged and in this queue
         error: DLedgerError = RequestTimeoutError(
             "the send timed out before any attempt could be made"
@@ -448,6 +456,9 @@ class BatchSender:
                 if isinstance(exc, RequestTimeoutError):
                     self._isolation.record(queue.broker_name, NO_RESPONSE_S, loop.time())
                 error = exc
+            remark = error.remark if isinstance(error, BrokerResponseError) else ""
+            if len(batch) > 1 and not bound and (advised := _ADVISED_COUNT.match(remark)):
+                return Outcome(again=batch, count_max=int(advised[1]))
             failures += 1
             self.hindrance = str(error)
             decision = classify_error(error)
@@ -457,6 +468,12 @@ class BatchSender:
                 return self._fail(batch, error)
             is_hint = self._session.known_leader(queue.broker_name) != address
             hints = hints + 1 if is_hint and decision.step is Step.FIND_LEADER else 0
+            is_stale = decision.definite and not bound and _NO_SUCH_QUEUE.match(remark)
+            if is_stale and batch[0].attempts < _STALE_ROUTE_ATTEMPTS_MAX:
+                # The topic has shrunk, or was recreated with fewer queues.
+                self._session.refresh_soon(queue.topic)
+                await self._pause(batch[0].attempts, deadline)
+                return Outcome(again=batch, moves=True)
             if decision.step is Step.GIVE_UP:
                 if len(batch) > 1 and not bound:
                     return await self._one_by_one(queue, batch, may_leave=may_leave)
@@ -465,7 +482,7 @@ class BatchSender:
                 return self._fail(batch, error)
             elsewhere = await self._prepare_retry(queue, decision.step, address, batch[0], deadline)
             if elsewhere and may_leave and not bound:
-                return Outcome(again=batch)
+                return Outcome(again=batch, moves=True)
 
     def _make_request(
         self, queue: MessageQueue, batch: list[Pending], *, is_batch: bool

@@ -19,7 +19,7 @@ import msgspec
 from dledger.client.config import ProducerConfig, one_of
 from dledger.client.hooks import SendHook
 from dledger.client.producer.accumulator import Target
-from dledger.client.producer.encoding import reject_delay
+from dledger.client.producer.encoding import prioritized, reject_delay
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
 from dledger.clock import Clock
@@ -170,6 +170,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         *,
         queue: Target = None,
         shard_key: str | None = None,
+        priority: int | None = None,
         immunity_s: int | None = None,
     ) -> TransactionResult:
         """Send a message that becomes visible only if a local transaction commits.
@@ -179,7 +180,7 @@ class AsyncTransactionProducer(AsyncLifetime):
             local: Runs the local transaction and returns its state. It is called with the message
                 and the send result once the half message is stored. If it raises, the exception
                 propagates and the broker sends a check later, as for `UNKNOWN`.
-            queue, shard_key: As for `AsyncProducer.send`.
+            queue, shard_key, priority: As for `AsyncProducer.send`.
             immunity_s: Age of the half message before which the broker sends no check. After that
                 age, the broker accepts an outcome only in response to a check. By default the
                 broker uses its own setting and accepts late outcomes.
@@ -191,7 +192,9 @@ class AsyncTransactionProducer(AsyncLifetime):
         Durability:
             If `is_ended` is true, a majority has committed the outcome.
         """
-        half = await self.prepare(message, queue=queue, shard_key=shard_key, immunity_s=immunity_s)
+        half = await self.prepare(
+            message, queue=queue, shard_key=shard_key, priority=priority, immunity_s=immunity_s
+        )
         if half.status is not SendStatus.SEND_OK:
             return await self.finish(half, TransactionState.ROLLBACK)
         return await self.finish(half, await _awaited(local(message, half)))
@@ -202,6 +205,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         *,
         queue: Target = None,
         shard_key: str | None = None,
+        priority: int | None = None,
         immunity_s: int | None = None,
     ) -> SendResult:
         """Store a transactional message without making it visible; `finish` must follow.
@@ -211,6 +215,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         if immunity_s is not None and immunity_s < 0:
             raise InvalidParameterError("immunity_s must not be negative")
         reject_delay(message)  # Apache RocketMQ would drop the delay
+        message = prioritized(message, priority, queue, shard_key)
         extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: self.group}
         if immunity_s is not None:
             extra[Property.CHECK_IMMUNITY_SECONDS] = str(immunity_s)

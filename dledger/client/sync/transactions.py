@@ -94,13 +94,16 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
         *,
         queue: Target = None,
         shard_key: str | None = None,
+        priority: int | None = None,
         immunity_s: int | None = None,
     ) -> TransactionResult:
         """Store a message invisibly, run `local`, and commit or roll back as it decides.
 
         See `AsyncTransactionProducer.send` for the arguments and errors.
         """
-        half = self.prepare(message, queue=queue, shard_key=shard_key, immunity_s=immunity_s)
+        half = self.prepare(
+            message, queue=queue, shard_key=shard_key, priority=priority, immunity_s=immunity_s
+        )
         if half.status is not SendStatus.SEND_OK:
             return self.finish(half, TransactionState.ROLLBACK)
         return self.finish(half, local(message, half))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct, field
 
+from dledger.errors import RemoteProtocolError
 from dledger.remoting.bodies.codec import decode_json
 
 
@@ -18,13 +19,17 @@ class BrokerData(Struct, kw_only=True):
 
 
 class QueueData(Struct, kw_only=True):
-    """Queue counts and permission of a topic in one broker group."""
+    """Queue counts and permission of a topic in one broker group.
+
+    `has_priorities` is a dledger extension; None means unknown.
+    """
 
     broker_name: str
     read_queue_count: int = 4
     write_queue_count: int = 4
     permission: int = 6
     topic_flags: int = 0
+    has_priorities: bool | None = None
 
 
 class TopicRouteData(Struct, kw_only=True):
@@ -50,6 +55,7 @@ class _QueueDataWire(Struct, kw_only=True):
     # RocketMQ up to 4.9.3 and the Go client use the second spelling.
     topic_flags: int | None = field(name="topicSysFlag", default=None)
     topic_flags_old: int | None = field(name="topicSynFlag", default=None)
+    has_priorities: bool | msgspec.UnsetType = field(name="dlPriorities", default=msgspec.UNSET)
 
 
 class _TopicRouteWire(Struct, kw_only=True, omit_defaults=False):
@@ -71,6 +77,7 @@ def encode_topic_route(route: TopicRouteData) -> bytes:
             permission=queue.permission,
             topic_flags=queue.topic_flags,
             topic_flags_old=queue.topic_flags,
+            has_priorities=msgspec.UNSET if queue.has_priorities is None else queue.has_priorities,
         )
         for queue in route.queue_datas
     ]
@@ -95,6 +102,7 @@ def decode_topic_route(data: bytes) -> TopicRouteData:
             topic_flags=(
                 queue.topic_flags if queue.topic_flags is not None else queue.topic_flags_old or 0
             ),
+            has_priorities=None if queue.has_priorities is msgspec.UNSET else queue.has_priorities,
         )
         for queue in wire.queue_datas
     ]
@@ -104,6 +112,23 @@ def decode_topic_route(data: bytes) -> TopicRouteData:
         queue_datas=queues,
         order_topic_conf=conf if isinstance(conf, str) else "",
     )
+
+
+def parse_order(text: str) -> dict[str, int]:
+    """Parse an order configuration like `broker-a:4;broker-b:4` into counts by broker group.
+
+    Raises:
+        RemoteProtocolError: The text is malformed. Ignoring a part would move keys to other queues.
+    """
+    counts: dict[str, int] = {}
+    for part in filter(None, text.split(";")):
+        name, _, count = part.partition(":")
+        if not name or not count.isascii() or not count.isdigit() or len(count) > 5:
+            raise RemoteProtocolError(
+                f"invalid order configuration entry {part[:100]!r}: expected GROUP:QUEUES;..."
+            )
+        counts[name] = int(count)
+    return counts
 
 
 def encode_cluster_info(info: ClusterInfo) -> bytes:

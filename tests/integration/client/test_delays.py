@@ -287,8 +287,7 @@ async def test_request_and_reply(tmp_path: Path) -> None:
                 "CORRELATION_ID": "1",
             },
         )
-        with pytest.raises(BrokerResponseError, match="not found"):
-            await answering.reply(lost, b"")
+        assert await answering.reply(lost, b"") is False
         await crash(brokers)
         answer = await asking.request(Message("t", b"again"), timeout_s=15)
         assert answer.body == b"re: again"

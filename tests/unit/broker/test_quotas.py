@@ -10,7 +10,7 @@ from broker.runtime.quotas import (
     Quotas,
     parse_quotas,
 )
-from dledger.errors import InvalidParameterError
+from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
 
 
@@ -44,6 +44,34 @@ def test_a_send_larger_than_the_quota_passes_and_delays_later_sends():
     quotas.send(topic, 1, 1, 4.1)
 
 
+@pytest.mark.parametrize("attributes", [{MESSAGES: "20"}, {BYTES: "2000"}])
+def test_a_batch_of_more_than_two_seconds_is_rejected_with_a_size_that_passes(attributes):
+    quotas = Quotas()
+    topic = TopicConfig(name="t", attributes=attributes)
+    with pytest.raises(MessageRejectedError, match=r"a batch of 41 .* send batches of 10$"):
+        quotas.send(topic, 41, 4100, 0.0)
+    quotas.send(topic, 40, 4000, 0.0)
+
+
+def test_a_single_message_passes_while_a_batch_waits():
+    quotas = Quotas()
+    topic = TopicConfig(name="t", attributes={MESSAGES: "20"})
+    quotas.send(topic, 20, 1, 0.0)
+    with pytest.raises(QuotaExceededError):
+        quotas.send(topic, 10, 1, 0.25)
+    quotas.send(topic, 1, 1, 0.25)
+    quotas.send(topic, 10, 1, 0.55)
+
+
+def test_a_read_is_trimmed_to_the_quota_that_is_left():
+    quotas = Quotas()
+    group = GroupConfig(name="g", attributes={MESSAGES: "5", BYTES: "1000"})
+    assert quotas.trim_pull(group, 256, 10**6, 0.0) == (5, 1000)
+    quotas.pulled(group, 3, 2000, 0.0)
+    assert quotas.trim_pull(group, 256, 10**6, 0.0) == (2, 1)
+    assert quotas.trim_pull(None, 256, 10**6, 0.0) == (256, 10**6)
+
+
 def test_a_rejected_send_uses_no_quota():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={MESSAGES: "1", BYTES: "1000"})
@@ -56,7 +84,7 @@ def test_a_rejected_send_uses_no_quota():
 
 def test_a_changed_quota_takes_effect_immediately():
     quotas = Quotas()
-    quotas.send(TopicConfig(name="t", attributes={MESSAGES: "1"}), 5, 1, 0.0)
+    quotas.send(TopicConfig(name="t", attributes={MESSAGES: "1"}), 2, 1, 0.0)
     quotas.send(TopicConfig(name="t", attributes={MESSAGES: "100"}), 50, 1, 0.0)
 
 

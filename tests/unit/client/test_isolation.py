@@ -40,17 +40,19 @@ def test_isolation_ends_after_its_duration_or_a_fast_response():
 
 
 def test_selection_prefers_healthy_broker_groups_and_falls_back_to_any():
-    lines = TopicAccumulator("t")
+    preferred = []
+    lines = TopicAccumulator("t", conditions=preferred)
     lines.use(route())
 
     def names(*conditions):
-        return {buffer.queue.broker_name for buffer in lines.idle_buffers(99, *conditions)}
+        preferred[:] = conditions
+        return {buffer.queue.broker_name for buffer in lines.idle_buffers(99)}
 
     assert names(lambda name: name == "broker-b", lambda name: True) == {"broker-b"}
     assert names(lambda name: False, lambda name: name == "broker-a") == {"broker-a"}
     assert names(lambda name: False, lambda name: False) == {"broker-a", "broker-b"}
-    busy: list[QueueBuffer] = lines.idle_buffers(99, lambda name: name == "broker-b")
-    for buffer in busy:
+    assert names(lambda name: name == "broker-b") == {"broker-b"}
+    for buffer in lines.idle_buffers(99):
         buffer.busy = True
     assert names(lambda name: name == "broker-b", lambda name: True) == set()
 
@@ -70,15 +72,15 @@ def test_idle_queues_are_selected_round_robin_up_to_the_limit():
 
 
 def test_selection_cost_is_independent_of_the_queue_count():
-    lines = TopicAccumulator("t")
-    count = 10_000
-    lines.use(route(f"broker-a:{count};broker-b:{count}"))
     asked = []
 
     def is_fit(name):
         asked.append(name)
         return True
 
+    lines = TopicAccumulator("t", conditions=[is_fit])
+    count = 10_000
+    lines.use(route(f"broker-a:{count};broker-b:{count}"))
     looked_at = 0
 
     class CountedLane(QueueBuffer):
@@ -93,8 +95,8 @@ def test_selection_cost_is_independent_of_the_queue_count():
             pass
 
     for place, queue in enumerate(lines._publish.queues):
-        lines._publish_buffers[place] = CountedLane(queue)
-    assert len(lines.idle_buffers(5, is_fit)) == 5
+        lines._spread_buffers[place] = CountedLane(queue)
+    assert len(lines.idle_buffers(5)) == 5
     assert sorted(asked) == ["broker-a", "broker-b"]
     assert looked_at == 5
 
