@@ -228,6 +228,8 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
         count_max: Maximum number of messages, counting each message of an explicit batch.
         bytes_max: Maximum size of the batch body.
     """
+    if waiting and waiting[0].alone:
+        return [waiting.popleft()]
     count = min(count_max, len(waiting))
     first = list(itertools.islice(waiting, count))
     # Fast path: usually all these items fit in one batch.
@@ -249,8 +251,6 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
         if batch and (item.alone or count > count_max or size > bytes_max):
             break
         batch.append(waiting.popleft())
-        if item.alone:
-            break
     return batch
 
 
