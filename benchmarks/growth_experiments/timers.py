@@ -13,12 +13,14 @@ from benchmarks.growth_experiments.results import Check, Outcome, Plot, Point, S
 from benchmarks.growth_experiments.retention import pauses_of
 from cli.cluster import LocalCluster
 from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message
+from dledger.codes import RequestCode
+from dledger.message import UniqueKeyGenerator
+from dledger.remoting.client import ClientConfig, RemotingClient
 from jepsen_tests.hosts.skewed_clock import set_offset_ms
 
 BURST, OTHER, DELETED = "burst", "other", "deleted"
 BODY = bytes(100)
 WINDOW = 1000
-QUEUES = 32
 DELAY_S = 3600  # skipped by moving the broker's clock
 OTHER_COUNT = 20
 OTHER_INTERVAL_S = 0.02
@@ -69,17 +71,18 @@ def timers(setup: Setup) -> Outcome:
 
 
 async def _measure(cluster: LocalCluster, count: int) -> Figures:
-    replica, nameserver = str(cluster.status().groups[0].leader), cluster.nameserver
+    [status] = cluster.status().groups[0].replicas
+    replica, address, nameserver = status.id, status.address, cluster.nameserver
     pid = cluster.pid(replica) or 0
     async with (
         AsyncAdmin(nameserver=nameserver) as admin,
         AsyncProducer(nameserver=nameserver) as producer,
     ):
         for topic in (BURST, OTHER, DELETED):
-            await admin.create_topic(topic, queue_count=QUEUES)
+            await admin.create_topic(topic, queue_count=1)
         due_s = round(time.time()) + DELAY_S
         begun_s = machine.processor_s(pid)
-        await _send(producer, BURST, count, due_s)
+        await _send(address, BURST, count, due_s)
         store_s = machine.processor_s(pid) - begun_s
         for number in range(OTHER_COUNT):
             at_s = due_s + (number + 1) * OTHER_INTERVAL_S
@@ -94,7 +97,7 @@ async def _measure(cluster: LocalCluster, count: int) -> Figures:
         deliver_s = machine.processor_s(pid) - begun_s
         late_ms = await _lateness_ms(nameserver)
 
-        await _send(producer, DELETED, count, due_s + DELAY_S)
+        await _send(address, DELETED, count, due_s + DELAY_S)
         await asyncio.sleep(2)  # stalls are recorded by the second
         begun_s = time.monotonic()
         await admin.delete_topic(DELETED)
@@ -108,22 +111,39 @@ async def _measure(cluster: LocalCluster, count: int) -> Figures:
     )
 
 
-async def _send(producer: AsyncProducer, topic: str, count: int, due_s: float) -> None:
-    for first in range(0, count, WINDOW):
-        await asyncio.gather(
-            *(
-                producer.send(Message(topic, BODY), queue=number % QUEUES, deliver_at=due_s)
-                for number in range(first, min(first + WINDOW, count))
+async def _send(address: str, topic: str, count: int, due_s: float) -> None:
+    """Send as many producers would. One producer has only one such request in flight per queue."""
+    client, unique_key, left = (
+        RemotingClient(ClientConfig()),
+        UniqueKeyGenerator(),
+        iter(range(count)),
+    )
+    header = {"a": "bench", "b": topic, "c": "TBW102", "d": 1, "e": 0, "f": 0, "g": 0, "h": 0}
+
+    async def send_in_sequence() -> None:
+        for _ in left:
+            properties = f"UNIQ_KEY\x01{unique_key()}\x02TIMER_DELIVER_MS\x01{due_s * 1000:.0f}\x02"
+            response = await client.request(
+                address,
+                RequestCode.SEND_MESSAGE_V2,
+                {**header, "i": properties},
+                BODY,
+                timeout_s=60,
             )
-        )
+            if response.code:
+                raise RuntimeError(f"a send failed: {response.remark}")
+
+    try:
+        await asyncio.gather(*(send_in_sequence() for _ in range(WINDOW)))
+    finally:
+        await client.close()
 
 
 async def _wait_for_burst(admin: AsyncAdmin, count: int) -> None:
+    [queue] = await admin.queues(BURST)
     async with asyncio.timeout(30 + count / 1000):
-        for queue in await admin.queues(BURST):
-            expected = len(range(queue.queue_id, count, QUEUES))
-            while await admin.offset_max(queue) < expected:  # noqa: ASYNC110 - another process
-                await asyncio.sleep(0.05)
+        while await admin.offset_max(queue) < count:  # noqa: ASYNC110 - in another process
+            await asyncio.sleep(0.05)
 
 
 async def _lateness_ms(nameserver: str) -> int:
