@@ -16,6 +16,7 @@ from dledger.errors import (
     DLedgerError,
     LeadershipLostError,
     NotLeaderError,
+    OffsetOutOfRangeError,
     PermissionDeniedError,
     RequestError,
 )
@@ -118,10 +119,7 @@ class Dispatcher:
                 exc_info=error,
             )
         elif isinstance(error, NotLeaderError) or (
-            handled_by is HandledBy.HERE_THEN_LEADER
-            and isinstance(error, RequestError)
-            and not isinstance(error, PermissionDeniedError)
-            and not self._is_serving()
+            _leader_may_succeed(error, handled_by) and not self._is_serving()
         ):
             self.redirect(connection, command)
         else:
@@ -134,3 +132,14 @@ class Dispatcher:
             connection.reply_error(command, error)
         if isinstance(error, FATAL_ERRORS):
             self._on_fatal(error)
+
+
+def _leader_may_succeed(error: Exception, handled_by: HandledBy) -> bool:
+    """Return whether a request may have failed only because this follower is behind."""
+    if isinstance(error, OffsetOutOfRangeError):
+        return True  # the log is catching up with an installed snapshot
+    return (
+        handled_by is HandledBy.HERE_THEN_LEADER
+        and isinstance(error, RequestError)
+        and not isinstance(error, PermissionDeniedError)
+    )

@@ -18,6 +18,7 @@ from broker.cluster.peer_status import PeerStatusClient
 from broker.cluster.raft_setup import make_raft, raise_level
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
+from broker.disk.indexer import Indexer
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
@@ -232,6 +233,8 @@ class Broker:
                 self._server.grpc_port = self._grpc.port
             if config.metrics_port is not None:
                 await self._metrics.start(config.listen_host, config.metrics_port, self.acceptor)
+            free_bytes_min = config.store.disk_free_min_bytes
+            indexer = Indexer(stores.log, stores.store, self._maintenance, self._fs, free_bytes_min)
             await self._start_raft(services)
         except BaseException as error:
             await self._stop_listening(0)
@@ -245,6 +248,7 @@ class Broker:
                     stores.store.distrust()
                 stores.close(clean=self._failure is None and not isinstance(error, StoreError))
             raise
+        self._tasks.spawn(indexer.run(), "indexer")
         self._spawn_housekeeping(services)
         self._spawn_leadership(services)
         self._tasks.spawn(services.transactions.run(), "transactions")

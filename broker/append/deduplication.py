@@ -7,7 +7,7 @@ RocketMQ's 5.x clients instead keep a message's ID in every attempt, whichever q
 connection they use. `MessageIdDeduplicator` prevents an ID from being stored twice in a topic. It
 needs no table of its own:
 
-    key index            messages in the topic's queues
+    key index            recent messages in the topic's queues (`store.state.message_index`)
     timers               delayed messages, until they are delivered to the topic
     key index            half messages, in their own topic, under a key that clients cannot query
     in-flight attempts   messages that are not applied yet
@@ -273,10 +273,6 @@ def still_in_flight_error() -> CommitTimeoutError:
 
 # Prefix of a half message's index key. It is the property separator, so no user key contains it.
 HALF_MARK: Final = "\x01"
-# The message IDs of RocketMQ's clients are hexadecimal: a process prefix followed by a counter.
-_ID_LENGTH: Final = 34
-_PROCESS_LENGTH: Final = 18
-_PROCESSES_MAX: Final = 16_384
 
 
 class MessageId(NamedTuple):
@@ -329,12 +325,8 @@ class KeyIndex(Protocol):
         """The table of delayed messages that are not delivered yet."""
         ...
 
-    def find_by_key(self, topic_id: int, key: str, *, unique: bool) -> list[int]:
-        """Return the physical offsets of the messages with a key, newest first."""
-        ...
-
-    def highest_unique_key(self, topic_id: int, prefix: str, length: int) -> str:
-        """Return the highest unique key with a prefix and length, or "" if there is none."""
+    def find_recent(self, topic_id: int, unique_key: str) -> list[int]:
+        """Return the physical offsets of recent messages that may have a key, newest first."""
         ...
 
 
@@ -355,27 +347,19 @@ class MessageIdDeduplicator:
         self._in_flight: dict[tuple[int, str], Attempt] = {}  # by topic id and key
         # Timed-out attempts, which may still be applied until a later proposal is.
         self._overdue: list[Attempt] = []
-        # Cache by topic id and process: an upper bound of the ids that are stored or in flight.
-        # A miss is filled from the key index, which has only applied messages, so a process with
-        # a message in flight must stay in the cache.
-        self._highest: dict[tuple[int, str], str] = {}
-        self._evict_at = _PROCESSES_MAX
 
     def begin_term(self) -> None:
         """Clear all state on becoming leader, since another leader may have stored messages."""
         self._in_flight.clear()
         self._overdue.clear()
-        self._highest.clear()
 
     def deduplicate(self, message_id: MessageId, callback: AppendCallback) -> bool:
         """Return whether a message with this ID is already stored or being appended.
 
         If so, `callback` later receives the outcome of the first attempt.
 
-        Cost: one key index lookup, unless the ID is the highest of its producer.
+        Cost: one lookup in the newest part of the key index.
         """
-        if self._is_highest(message_id):
-            return False
         first = self._in_flight.get((message_id.topic_id, message_id.key))
         loop = asyncio.get_running_loop()
         if first is not None and not first.is_overdue:
@@ -419,28 +403,6 @@ class MessageIdDeduplicator:
         if self._in_flight.get(attempt.key) is attempt:
             del self._in_flight[attempt.key]
 
-    def _is_highest(self, message_id: MessageId) -> bool:
-        """Return whether a message ID is higher than all earlier IDs of its producer process."""
-        topic_id, key = message_id.topic_id, message_id.unique_key
-        if len(key) != _ID_LENGTH or message_id.is_half or message_id.is_timed or not key.isascii():
-            return False
-        process = key[:_PROCESS_LENGTH]
-        highest = self._highest.get((topic_id, process))
-        if highest is None:
-            if len(self._highest) >= self._evict_at:
-                self._evict_idle_processes()
-            highest = self._store.highest_unique_key(topic_id, process, _ID_LENGTH)
-        is_highest = key > highest
-        self._highest[topic_id, process] = key if is_highest else highest
-        return is_highest
-
-    def _evict_idle_processes(self) -> None:
-        """Forget the highest message ID of each producer process with no message in flight."""
-        busy = {(topic_id, key[:_PROCESS_LENGTH]) for topic_id, key in self._in_flight}
-        self._highest = {process: key for process, key in self._highest.items() if process in busy}
-        # Relative to the entries kept, or many busy processes would cause a scan on every miss.
-        self._evict_at = len(self._highest) + _PROCESSES_MAX
-
     def _recheck(self, message_id: MessageId, callback: AppendCallback) -> None:
         stored = self._stored(message_id)
         if stored is not None:
@@ -456,7 +418,7 @@ class MessageIdDeduplicator:
                 message = decode_stored(timer.stored, decompress=False)
                 if _is_for(topic, message) and message.unique_key == unique_key:
                     return message
-        found = self._store.find_by_key(message_id.topic_id, message_id.key, unique=True)
+        found = self._store.find_recent(message_id.topic_id, message_id.key)
         for physical_offset in found:
             stored = self._messages.view(physical_offset)
             if stored is None:

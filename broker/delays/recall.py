@@ -11,6 +11,7 @@ from broker.delays.delivery import TimerDelivery
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.recalls import was_recalled
+from broker.runtime.message_reader import MessageReader
 from dledger.codes import LANGUAGE, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -55,6 +56,7 @@ class RecallProcessor:
     def __init__(self, context: BrokerContext, timers: TimerDelivery) -> None:
         self._context = context
         self._timers = timers
+        self._reader = MessageReader(context.store, context.log)
         self._in_flight: dict[_Name, _Recall] = {}
         # The term in which each recall got a successful response, oldest first.
         self._responded: dict[_Name, int] = {}
@@ -79,7 +81,7 @@ class RecallProcessor:
             # A deposed leader might not know of the timer.
             await self._context.raft.read_barrier()
             if not await self._cancel_timers(name):
-                self._check_gone(handle, is_rocketmq_client=is_rocketmq_client)
+                await self._check_gone(handle, is_rocketmq_client=is_rocketmq_client)
         response = {"msgId": handle.unique_key}
         if is_rocketmq_client:
             response[Property.REGION] = REGION  # RocketMQ's clients need it to write a trace
@@ -143,7 +145,7 @@ class RecallProcessor:
         _forget_oldest(self._in_flight)
         return outcome
 
-    def _check_gone(self, handle: RecallHandle, *, is_rocketmq_client: bool) -> None:
+    async def _check_gone(self, handle: RecallHandle, *, is_rocketmq_client: bool) -> None:
         """Handle the recall of a delayed message that is not waiting for delivery.
 
         Return if the recall counts as a success, such as a retry of an earlier recall. Otherwise
@@ -161,7 +163,7 @@ class RecallProcessor:
             is_rocketmq_client
             and topic.permission & Permission.WRITE  # otherwise the message may have been moved
             and handle.deliver_ms > self._context.clock.wall_ms()
-            and not store.find_by_key(topic.topic_id, handle.unique_key, unique=True, limit=1)
+            and not await self._reader.find_by_key(topic, handle.unique_key, unique=True, limit=1)
         ):
             return
         raise NotFoundError("recall failed, the message is no longer waiting")

@@ -3,7 +3,7 @@
 The steps of an installation are ordered so that, after a crash at any point, the replica either
 keeps its old log and state or completes the installation:
 
-1. Verify the received copy.
+1. Verify the received copy, and convert it if an older release sent it.
 2. Write the `installing` marker (`broker.disk.install_marker`). From here on, a restart
    completes the installation.
 3. Reset the log to its new first record.
@@ -24,6 +24,7 @@ from typing import Final
 from broker.disk.install_marker import begin_installation, end_installation, forget_installation
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.stores import Stores
+from broker.replicated.feature_levels import Level
 from dledger.errors import (
     CorruptRecordError,
     DiskFailureError,
@@ -35,6 +36,7 @@ from dledger.errors import (
 from dledger.raft.interfaces import SnapshotWriter
 from dledger.runtime.private_files import make_folder, open_private
 from store.state.lmdb_env import DATA_FILE, store_errors
+from store.state.migration import migrate
 from store.state.snapshots import NEW_DATA_FILE, SnapshotInfo, copy_checked
 
 logger = logging.getLogger(__name__)
@@ -126,9 +128,11 @@ class Installer:
         """The log index of an installed snapshot that the log has not reached yet, or 0."""
         return 0 if self._catching_up is None else self._catching_up.applied_index
 
-    def open_newest(self) -> FileReader | None:
-        """Open the newest snapshot for sending. Return None if there is none."""
+    def open_newest(self, level: int) -> FileReader | None:
+        """Open the newest snapshot for a follower at a feature level, if it can use it."""
         newest = self._snapshots.newest
+        if level < Level.FOURTH_RELEASE and not self._snapshots.has_old_format:
+            return None
         return None if newest is None else FileReader(self._snapshots.data_file(newest), newest)
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> FileWriter:
@@ -187,6 +191,7 @@ class Installer:
         info = await self._maintenance.run(lambda: snapshots.check_received(*key))
         source = writer.directory / DATA_FILE
         await self._maintenance.run(lambda: copy_checked(source, state_directory, info))
+        await self._maintenance.run(lambda: migrate(state_directory / NEW_DATA_FILE))
         async with self._stores.copying:
             # No await from here on, so Raft sees either the old log and state or the new ones. The
             # log may have advanced during the copy, and resetting it then could discard

@@ -8,6 +8,8 @@ from functools import partial
 
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.stores import Stores
+from broker.replicated.command_types import CommandType
+from broker.replicated.feature_levels import Level
 from dledger.errors import DiskFullError
 from store.state.lmdb_env import CopyAbortedError
 from store.state.snapshots import SnapshotInfo
@@ -15,12 +17,16 @@ from store.state.snapshots import SnapshotInfo
 logger = logging.getLogger(__name__)
 
 # After a reboot, all entries after the newest snapshot are replayed before a leader serves, and
-# 200,000 small entries take a few seconds of CPU time. Snapshots triggered by this limit take at
-# most a twentieth of the time.
+# 200,000 small entries take a few seconds of CPU time.
 REPLAY_ENTRIES_MAX = 200_000
-POLL_S = 5.0
-_REST = 20
+# A larger state, usually of delayed messages, is copied only after the log has grown by as much.
+# The cost of snapshots per message is then bounded.
+SMALL_STATE_BYTES = 16 << 20
+POLL_S = 1.0
+_RETRY_S = 10.0
 _SYNC_POLL_S = 0.05
+_IDLE_COMMANDS = (CommandType.TIME_SEEN, CommandType.DIGEST)
+_IDLE_ENTRIES_PER_POLL = 100
 
 
 class Snapshotter:
@@ -31,49 +37,61 @@ class Snapshotter:
         self._maintenance = maintenance
         self._lock = asyncio.Lock()
         self._is_checked = False
-        self._took_s = 0.0  # duration of the last copy
+        self._offset_end = stores.log.offset_end  # at the last snapshot, or at startup
+        self._idle_index = 0  # the entries from the snapshot up to here only advance the clock
 
     async def run(self, interval_s: float) -> None:
-        """Take snapshots forever, skipping them while nothing new is applied.
+        """Take snapshots forever: every `interval_s` seconds, unless the broker is idle.
 
-        `interval_s` is the longest interval. A snapshot is taken sooner after many entries. The
-        first is taken as soon as it would allow a segment to be deleted.
+        A snapshot is taken sooner after many entries, and when it allows the oldest segment to be
+        deleted, because it may no longer fit once the disk is full.
         """
+        loop = asyncio.get_running_loop()
         is_due = not await self._check()
         while True:
-            if not is_due:
-                await self._wait(interval_s)
+            began = loop.time()
+            while not is_due:
+                await asyncio.sleep(min(interval_s, POLL_S))
+                is_due = self._is_due(is_time=loop.time() - began >= interval_s)
             is_due = False
-            newest = self._stores.snapshots.newest
-            applied = self._stores.store.applied_index
-            if newest is not None and newest.applied_index == applied:
-                continue
             try:
                 await self.take()
             except DiskFullError as error:
-                logger.warning("cannot take a snapshot of the broker's state: reason=%s", error)
+                logger.warning("snapshot failed, will retry: error=%s", error)
+                await asyncio.sleep(min(interval_s, _RETRY_S))
 
-    async def _wait(self, interval_s: float) -> None:
-        """Wait until the next snapshot is due."""
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        while (waited_s := loop.time() - began) < interval_s:
-            newest = self._stores.snapshots.newest
-            covered = 0 if newest is None else newest.applied_index
-            applied = self._stores.store.applied_index
-            is_long = applied - covered >= REPLAY_ENTRIES_MAX
+    def _is_due(self, *, is_time: bool) -> bool:
+        log, store, snapshots = self._stores.log, self._stores.store, self._stores.snapshots
+        newest, applied = snapshots.newest, store.applied_index
+        covered = 0 if newest is None else newest.applied_index
+        if applied <= covered:
+            return False
+        if store.level < Level.FOURTH_RELEASE and (newest is None or snapshots.has_old_format):
+            # Older releases cannot read a new snapshot. While the old one remains, a follower can
+            # get it, and this replica can be downgraded.
+            return False
+        oldest = log.oldest_segment()
+        if snapshots.has_old_format or (oldest and covered <= oldest.last_index < applied):
+            return True
+        if newest is not None and newest.size_bytes > max(
+            SMALL_STATE_BYTES, log.offset_end - self._offset_end
+        ):
+            return False
+        if applied - covered >= REPLAY_ENTRIES_MAX:
             # During a long replay, a snapshot would slow the replay and soon be out of date.
-            is_behind = self._stores.log.last_index - applied >= REPLAY_ENTRIES_MAX
-            if is_long and not is_behind and waited_s >= _REST * self._took_s:
-                return
-            if newest is None and self._is_file_applied():
-                return  # deleting needs a snapshot, which may not fit once the disk is full
-            await asyncio.sleep(min(interval_s - waited_s, POLL_S))
+            return is_time or log.last_index - applied < REPLAY_ENTRIES_MAX
+        return is_time and not self._is_idle_since(covered)
 
-    def _is_file_applied(self) -> bool:
-        """Return whether the oldest sealed segment is completely applied."""
-        oldest = next(iter(self._stores.log.segments()), None)
-        return oldest is not None and oldest.last_index <= self._stores.store.applied_index
+    def _is_idle_since(self, covered: int) -> bool:
+        """Check some more entries after a snapshot; return whether all only advance the clock."""
+        self._idle_index = max(self._idle_index, covered)
+        count = min(self._stores.store.applied_index - self._idle_index, _IDLE_ENTRIES_PER_POLL)
+        if count > 0:
+            entries = self._stores.log.read_entries(self._idle_index + 1, count, 1 << 16)
+            if not entries or any(entry.body[0] not in _IDLE_COMMANDS for entry in entries):
+                return False
+            self._idle_index += len(entries)
+        return True
 
     async def covering(self, index: int) -> SnapshotInfo:
         """Return an intact snapshot beyond `index`, taking one if necessary.
@@ -108,11 +126,10 @@ class Snapshotter:
         Durability: the snapshot, and the log up to its applied index, are synced on return.
         """
         async with self._lock:
-            stores, loop = self._stores, asyncio.get_running_loop()
+            stores = self._stores
             async with stores.copying:
-                began = loop.time()
                 info = await self._copy()
-                self._took_s = loop.time() - began
+                self._offset_end = stores.log.offset_end
             # With flush = "async", entries are applied before they are synced. Wait for the sync,
             # or a power failure could leave the snapshot ahead of the log.
             while not self._is_superseded(info) and stores.log.synced_index < info.applied_index:

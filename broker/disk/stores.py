@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from broker.config import BrokerConfig
+from broker.disk.indexer import recover_index
 from broker.disk.install_marker import Installation, finish_installation
 from broker.disk.join_marker import DATA_NAMES
 from dledger.clock import Clock
@@ -70,7 +71,7 @@ def open_stores(
     sync_worker: SyncWorker | None = None,
     boot_id: Callable[[], str] | None = None,
 ) -> Stores:
-    """Open a data directory, finishing any interrupted snapshot installation.
+    """Open a data directory, finish an interrupted snapshot installation, and complete the index.
 
     Raises:
         ConfigError: The directory cannot be created.
@@ -129,6 +130,7 @@ def open_stores(
         raise
     try:
         _check(config, log, store, ahead_max)
+        recover_index(log, store)
     except BaseException:
         store.close(clean=False)
         log.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 
 from broker.access.permissions import SUB, checks, of_topic, on_topic
 from broker.context import BrokerContext
@@ -19,9 +18,7 @@ from dledger.errors import (
     TopicNotFoundError,
 )
 from dledger.message import (
-    Property,
-    decode_properties,
-    stored_properties,
+    stored_physical_offset,
     with_store_host,
 )
 from dledger.model import TopicConfig
@@ -51,7 +48,7 @@ class QueryProcessor:
         self._reader = reader
 
     @handles(Code.QUERY_MESSAGE, at=HandledBy.HERE_THEN_LEADER, requires=[on_topic(SUB)])
-    def query(self, connection: Connection, command: Command) -> None:
+    async def query(self, connection: Connection, command: Command) -> None:
         """Respond with a topic's newest messages that have the key given in the request.
 
         Raises:
@@ -66,8 +63,8 @@ class QueryProcessor:
         is_rocketmq_client = language_of(command) != LANGUAGE
         limit = ROCKETMQ_COUNT_MAX if is_rocketmq_client else QUERY_COUNT_MAX
         count_max = min(max(1, header.count_max), limit)
-        found = self._context.store.find_by_key(
-            topic.topic_id,
+        found = await self._reader.find_by_key(
+            topic,
             header.key,
             unique=header.is_unique_key,
             begin_ms=max(0, header.begin_timestamp_ms),
@@ -76,10 +73,7 @@ class QueryProcessor:
         )
         body: list[memoryview | bytes] = []
         size = 0
-        for physical_offset in found:
-            data = self._reader.view(physical_offset)
-            if data is None or not _has_key(data, header.key, unique=header.is_unique_key):
-                continue
+        for data in found:
             if body and size + len(data) > QUERY_BYTES_MAX:
                 break
             body.append(self._with_shared_host(data) if is_rocketmq_client else data)
@@ -139,7 +133,8 @@ class QueryProcessor:
         found: dict[int, memoryview] = {}
         size = 0
         for number, topic in enumerate(list(self._context.store.topics.values())):
-            for offset, data in self._with_key(topic, key):
+            for data in await self._with_key(topic, key):
+                offset = stored_physical_offset(data)
                 if offset in found or size + len(data) > FOUND_BYTES_MAX:
                     continue
                 if self._context.may(command, of_topic(real_topic(data), SUB)):
@@ -151,15 +146,10 @@ class QueryProcessor:
                 await asyncio.sleep(0)
         connection.reply(command, body=[found[offset] for offset in sorted(found)])
 
-    def _with_key(self, topic: TopicConfig, key: str) -> Iterator[tuple[int, memoryview]]:
-        for unique in (True, False):
-            offsets = self._context.store.find_by_key(
-                topic.topic_id, key, unique=unique, limit=FOUND_MAX
-            )
-            for offset in offsets:
-                data = self._reader.view(offset)
-                if data is not None and _has_key(data, key, unique=unique):
-                    yield offset, data
+    async def _with_key(self, topic: TopicConfig, key: str) -> list[memoryview]:
+        find = self._reader.find_by_key
+        by_id = await find(topic, key, unique=True, limit=FOUND_MAX)
+        return by_id + await find(topic, key, unique=False, limit=FOUND_MAX)
 
     def _with_shared_host(self, data: memoryview) -> memoryview | bytes:
         """Return a message with its store host set to the broker group's shared address, if any.
@@ -169,11 +159,3 @@ class QueryProcessor:
         """
         host = self._context.shared_host()
         return with_store_host(data, host) if host else data
-
-
-def _has_key(data: memoryview, key: str, *, unique: bool) -> bool:
-    """Return whether a message has the given key. An index hit may be a hash collision."""
-    properties = decode_properties(stored_properties(data))
-    if unique:
-        return properties.get(Property.UNIQUE_KEY) == key
-    return key in properties.get(Property.KEYS, "").split(" ")

@@ -8,6 +8,7 @@ applying each entry separately.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from struct import Struct
@@ -89,7 +90,8 @@ def apply_single_messages(
     """
     runs: dict[bytes, _Run] = {}
     producers: dict[bytes, list[SingleSend]] = {}
-    pairs: list[tuple[bytes, bytes]] = []
+    records: dict[int, list[bytes]] = defaultdict(list)  # by key length
+    applied = 0
     stored: list[bytes] = []
     head, key_bytes, limits = b"", 0, b""
     unpack, size = _LEAST.unpack_from, _LEAST.size
@@ -121,23 +123,25 @@ def apply_single_messages(
             sends = producers.get(send[1] + queue)
             if sends is None:
                 sends = producers[send[1] + queue] = []
-            sends.append((index + len(pairs), clock_ms or now_ms, send[2], offset, send[3]))
+            sends.append((index + applied, clock_ms or now_ms, send[2], offset, send[3]))
         run.stop = offset + 1
         run.units.append(unit)
-        pairs.append((key, stored_at))
+        records[key_bytes] += (key, stored_at)
+        applied += 1
         stored += (queue, unit)
-    if not pairs:
+    if not applied:
         return 0
     for queue, run in runs.items():
         if run.units:
             topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
             batch.append_units(topic_id, queue_id, run.stop - len(run.units), b"".join(run.units))
             effects.queues[topic_id, queue_id] = run.stop
-    batch.put_index(pairs)
+    for key_bytes, pieces in records.items():
+        batch.put_keys(key_bytes, b"".join(pieces))
     if producers:
         batch.record_single_sends(producers, decode_limits(limits))
     batch.set_digest(after_messages(batch.digest, stored))
-    return len(pairs)
+    return applied
 
 
 @lru_cache

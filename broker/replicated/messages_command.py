@@ -1,7 +1,7 @@
 """The MESSAGES command, which stores messages for any number of queues in one log entry.
 
 Besides the messages, the command contains their ConsumeQueue units and key index records in the
-store's format. The leader builds them once, and every replica copies them into LMDB without parsing
+store's format. The leader builds them once, and every replica indexes them without parsing
 a message. All integers are big-endian.
 
     offset  size  field
@@ -374,7 +374,7 @@ class MessagesBuilder:
         )
         pieces: list[Buffer] = [head, *runs, *units]
         for length, group in records.items():
-            # Sorted, so that adjacent index keys are written consecutively.
+            # Sorted, so that the records of one key are in log order.
             group.sort()
             pieces.append(KEY_GROUP.pack(length + keys.PHYSICAL_OFFSET.size, len(group)))
             pieces.extend(group)

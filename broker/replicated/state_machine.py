@@ -11,7 +11,6 @@ Each feature's module defines its commands and their effects. This module dispat
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from struct import Struct
 from typing import Any, Final, Protocol, assert_never
 
 import msgspec
@@ -38,7 +37,7 @@ from broker.replicated.commands import decode_entry
 from broker.replicated.digest import after_entry, after_messages
 from broker.replicated.feature_levels import Level, check_level
 from broker.replicated.group_clock import advance_clock, clock_ms
-from broker.replicated.messages_command import KeyGroup, decode_messages
+from broker.replicated.messages_command import decode_messages
 from broker.replicated.metadata_commands import (
     CheckDigest,
     CommitOffsets,
@@ -200,7 +199,7 @@ class BrokerStateMachine:
         return self._store.applied_index
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
-        """Apply consecutive entries in one transaction.
+        """Apply consecutive entries atomically.
 
         Entries at or below the applied index are skipped, with the result None.
 
@@ -212,7 +211,7 @@ class BrokerStateMachine:
             InvariantError: A command is malformed, or the entries are not consecutive.
             StateDivergedError: This replica's digest differs from the leader's.
 
-        Durability: the effects and the applied index are written atomically, but not synced.
+        Durability: the effects and the applied index are written atomically, possibly later.
         """
         effects = AppliedEffects(clock_ms=self._clock_ms)
         held = self._store.applied_index
@@ -369,8 +368,7 @@ def _apply_messages(
             if topic_id in parking:
                 timer_commands.apply_parked(batch, run, command, effects)
     for group in command.key_groups:
-        records = _without_topics(group, set(missing)) if missing else group.records
-        batch.put_keys(group.key_bytes, records)
+        batch.put_keys(group.key_bytes, group.records)
     if command.limits is not None:
         # The leader deduplicated these sends before it assigned their offsets. Replicas only record
         # them, so they cannot decide differently.
@@ -382,14 +380,6 @@ def _apply_messages(
             without=missing,
         )
     return MessagesApplied(tuple(sorted(set(missing)))) if missing else _ALL_STORED
-
-
-def _without_topics(group: KeyGroup, topic_ids: set[int]) -> bytes:
-    """Filter out the index records of deleted topics, which could never be removed later."""
-    records = Struct(f"{group.key_bytes + keys.KEY_VALUE_BYTES}s").iter_unpack(group.records)
-    return b"".join(
-        record for (record,) in records if keys.TOPIC_ID.unpack_from(record)[0] not in topic_ids
-    )
 
 
 def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects) -> object:

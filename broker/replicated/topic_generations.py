@@ -17,7 +17,7 @@ import msgspec
 
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
-from store.state.keys import CHUNK_UNITS
+from store.state.keys import QUEUE_START_ALIGNMENT
 from store.state.write_batch import WriteBatch
 
 GENERATIONS_MAX: Final = 1000
@@ -53,7 +53,7 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     starts = dict(enumerate(known.starts))
     for queue_id in batch.queue_ids(topic.topic_id):
         _, stop = batch.queue_bounds(topic.topic_id, queue_id)
-        starts[queue_id] = -(-stop // CHUNK_UNITS) * CHUNK_UNITS
+        starts[queue_id] = -(-stop // QUEUE_START_ALIGNMENT) * QUEUE_START_ALIGNMENT
     groups = batch.groups_in(topic.topic_id)[:GROUPS_MAX]
     if not starts and not groups:
         return

@@ -1,7 +1,8 @@
-"""Lookup of stored messages by queue offset, store time or physical offset."""
+"""Lookup of stored messages by queue offset, store time, key or physical offset."""
 
 from __future__ import annotations
 
+import asyncio
 import struct
 from collections.abc import Callable
 
@@ -18,10 +19,13 @@ from dledger.message import (
     stored_topic,
 )
 from dledger.model import TopicConfig
+from store.state.keys import UNIT
 from store.state.state_store import StateStore
 
 _SIZE = struct.Struct(">I")
 _SIZE_MAX = 8 * 1024 * 1024
+CANDIDATES_MAX = 65_536  # messages that one key lookup reads
+_CANDIDATES_PER_ITERATION = 64
 
 
 def real_topic(stored: memoryview | bytes) -> str:
@@ -88,6 +92,50 @@ class MessageReader:
         unit = self._store.read_units(topic_id, queue_id, first, 1)[0]
         return self._log.offset_end - unit.physical_offset <= young_bytes
 
+    async def find_by_key(
+        self,
+        topic: TopicConfig,
+        key: str,
+        *,
+        unique: bool,
+        limit: int,
+        begin_ms: int = 0,
+        end_ms: int = 1 << 62,
+    ) -> list[memoryview]:
+        """Return a topic's stored messages with a key, newest first.
+
+        Args:
+            topic: The topic.
+            key: A unique key or a user key.
+            unique: Whether `key` is a unique key.
+            limit: Maximum number of messages. At most `CANDIDATES_MAX` messages are checked.
+            begin_ms, end_ms: The inclusive range of store timestamps.
+
+        Cost: one read of every index file that has the topic and overlaps the time range.
+        """
+        found: list[memoryview] = []
+        checked = 0
+        steps = self._store.find_by_key(
+            topic.topic_id, key, unique=unique, begin_ms=begin_ms, end_ms=end_ms
+        )
+        for candidates in steps:
+            for physical_offset in candidates:
+                data = self.view(physical_offset)
+                if (
+                    data is not None
+                    and begin_ms <= stored_store_timestamp(data) <= end_ms
+                    and stored_topic(data) == topic.name
+                    and _has_key(data, key, unique=unique)
+                ):
+                    found.append(data)
+                checked += 1
+                if len(found) >= limit or checked >= CANDIDATES_MAX:
+                    return found
+                if not checked % _CANDIDATES_PER_ITERATION:
+                    await asyncio.sleep(0)
+            await asyncio.sleep(0)
+        return found
+
     def view(self, physical_offset: int) -> memoryview | None:
         """Return the stored message that starts at a physical offset, or None.
 
@@ -110,10 +158,16 @@ class MessageReader:
         offset_min, offset_max = self._store.queue_bounds(topic.topic_id, message.queue_id)
         if not offset_min <= message.queue_offset < offset_max:
             return None
-        unit = self._store.read_units(topic.topic_id, message.queue_id, message.queue_offset, 1)[0]
-        if (unit.physical_offset, unit.size_bytes) != (physical_offset, size):
-            return None
-        return data
+        queue, offset = (topic.topic_id, message.queue_id), message.queue_offset
+        unit = self._store.index.read(queue, offset, offset + 1)
+        return data if unit and UNIT.unpack(unit)[:2] == (physical_offset, size) else None
+
+
+def _has_key(data: memoryview, key: str, *, unique: bool) -> bool:
+    properties = decode_properties(stored_properties(data))
+    if unique:
+        return properties.get(Property.UNIQUE_KEY) == key
+    return key in properties.get(Property.KEYS, "").split(" ")
 
 
 def first_at_or_after(start: int, stop: int, time_ms: int, read: Callable[[int], int]) -> int:

@@ -422,6 +422,12 @@ def stored_size(buffer: _Buffer, start: int = 0) -> int:
     return size
 
 
+def stored_physical_offset(buffer: _Buffer) -> int:
+    """Return the physical offset at which a stored message was first appended."""
+    offset: int = _I64.unpack_from(buffer, PHYSICAL_OFFSET_AT)[0]
+    return offset
+
+
 def stored_store_timestamp(buffer: _Buffer, start: int = 0) -> int:
     """Return the store timestamp in milliseconds of the stored message at `start`.
 

@@ -1183,11 +1183,11 @@ class Engine(SyncObjAdapter):
             # responses.
             self._probe_first_index(node)
             return False
-        reader = self._host.open_snapshot()
+        reader = self._host.open_snapshot(node.id)
         if reader is None or reader.applied_index < first:
             logger.warning(
-                "a follower needs a snapshot to catch up, but the leader has none available: "
-                "follower=%s",
+                "a follower needs a snapshot to catch up, but the leader has none that it can "
+                "use; if the follower runs an older release, upgrade it: follower=%s",
                 node.id,
             )
             if reader is not None:

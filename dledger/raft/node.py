@@ -219,11 +219,13 @@ class SnapshotHost:
 
     _engine: Engine
     _snapshots: SnapshotExchange | None
+    _levels: dict[str, int]
     _stopped: bool
 
-    def open_snapshot(self) -> SnapshotReader | None:
-        """Open the newest snapshot, or return None if there is none."""
-        return None if self._snapshots is None else self._snapshots.open_newest()
+    def open_snapshot(self, peer_id: str) -> SnapshotReader | None:
+        """Open the newest snapshot, or return None if there is none that the peer can use."""
+        level = self._levels.get(peer_id, 0)
+        return None if self._snapshots is None else self._snapshots.open_newest(level)
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:
         """Start receiving a snapshot."""

@@ -20,7 +20,7 @@ from dledger.message import decode_stored
 from jepsen_tests.history import BatchAppend, Read, make_value, queue_name
 from jepsen_tests.sim.broker_client import BROKER_NAME
 from jepsen_tests.sim.world import World
-from store.state.keys import CHUNK_UNITS
+from store.state.keys import QUEUE_START_ALIGNMENT
 
 _DROPPING = (CommandType.TRIM_QUEUES, CommandType.DELETE_TOPIC)
 HOLES = 1 << 26  # first process ID of the synthetic appends that fill offset gaps
@@ -91,7 +91,7 @@ class DeletionTracker:
         A re-created queue continues at the next chunk boundary, but the checkers require logs
         without gaps.
         """
-        begin = -(-high // CHUNK_UNITS) * CHUNK_UNITS
+        begin = -(-high // QUEUE_START_ALIGNMENT) * QUEUE_START_ALIGNMENT
         name, now = queue_name(topic, BROKER_NAME, queue_id), self._world.now_ns()
         self.ended[name] = begin
         if begin > high:

@@ -12,11 +12,11 @@ from random import Random
 from types import ModuleType
 from typing import Any
 
-from broker.disk import retention
+from broker.disk import indexer, retention
 from broker.pop import selection
 from broker.pull import handler
 from broker.topics import queue_changes
-from store.state import garbage_collection, lmdb_env
+from store.state import index_buffer, index_file, lmdb_env, message_index
 
 # These limits only bound the work done in one step.
 _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
@@ -28,11 +28,16 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (handler, "UNITS_SCANNED_MAX", 6),
     (retention, "MINIMUMS_PER_COMMAND", 2),
     (retention, "QUEUES_PER_ITERATION", 2),
-    (garbage_collection, "GARBAGE_REMOVED_MAX", 2),
+    (index_buffer, "ENTRIES_MAX", 25),
+    (index_buffer, "SIZE_BYTES_MAX", 1000),
+    (index_file, "UNITS_PER_VALUE", 3),
+    (message_index, "FILES_OPEN_MAX", 2),
+    (indexer, "ENTRIES_PER_READ", 7),
 )
 _ALWAYS = (
     (queue_changes, "CHECK_S", 0.4),
     (queue_changes, "QUIET_S", 0.4),
+    (indexer, "PROGRESS_S", 1 << 30),  # measured in real time
     (lmdb_env, "CLEARS_PAGES", True),
     (lmdb_env, "_USES_PER_CHECK", 1 << 30),  # the check reads real memory usage
 )

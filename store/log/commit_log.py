@@ -151,7 +151,7 @@ class ActiveSegment:
         if active is not None and self._has_space(active, self._headroom_bytes):
             return False
         try:
-            choose_capacity(self._fs, self._directory, self._config, self._margin_bytes)
+            self._capacity_for(self._margin_bytes)
         except DiskFullError:
             return True
         except OSError as error:
@@ -202,6 +202,11 @@ class ActiveSegment:
             # been written. Recovery truncates it as a torn tail.
             raise self._health.fail("write", error) from error
 
+    def _capacity_for(self, needed: int) -> int:
+        segments = self._segments
+        log_bytes = segments[-1].end - segments[0].base if segments else 0
+        return choose_capacity(self._fs, self._directory, self._config, needed, log_bytes)
+
     @staticmethod
     def _has_space(segment: Segment, size_bytes: int) -> bool:
         return segment.length + size_bytes <= segment.capacity
@@ -210,7 +215,7 @@ class ActiveSegment:
         """Start a new segment with a capacity of at least `needed` bytes."""
         active = self.segment
         try:
-            capacity = choose_capacity(self._fs, self._directory, self._config, needed)
+            capacity = self._capacity_for(needed)
         except OSError as error:
             raise self._health.fail("free space", error) from error
         if active is not None and not active.length:
@@ -658,6 +663,10 @@ class CommitLog:
     def segments(self) -> list[SegmentRange]:
         """Return the ranges of all segments except the active one, oldest first."""
         return [segment.to_range() for segment in self._segments[:-1]]
+
+    def oldest_segment(self) -> SegmentRange | None:
+        """Return the range of the oldest segment, or None if that is the active one."""
+        return self._segments[0].to_range() if len(self._segments) > 1 else None
 
     def detach_old_segments(self, physical_offset: int, index_max: int) -> SegmentDeletion | None:
         """Detach the oldest segments from the log, without deleting their files yet.

@@ -1,5 +1,8 @@
 """Segment sizing and zero-filling.
 
+A segment is at most `segment_bytes` long. It is shorter while the log is small, so that an empty
+broker takes little space, and on a small volume, so that retention frees space in small steps.
+
 The file system marks preallocated blocks as unwritten. The first write to a block clears that flag,
 so its sync must also write file system metadata. If zeros are written ahead of the log, one sync
 pays that cost for many blocks. Only runs of small writes trigger zero-filling: for large records it
@@ -22,6 +25,7 @@ _MARGIN_BYTES = 64 * KIB
 # Space for the entries that are still in flight when the leader learns that a disk is full.
 _HEADROOM_BYTES = 32 * MIB
 _SHRUNK_SEGMENT_BYTES_MIN = MIB
+SMALL_SEGMENT_BYTES = 8 * MIB
 PAGE_BYTES = 4096
 
 
@@ -35,14 +39,19 @@ def headroom_bytes(config: StoreConfig) -> int:
     return min(_HEADROOM_BYTES, config.segment_bytes // 8)
 
 
-def choose_capacity(fs: FileSystem, directory: Path, config: StoreConfig, needed: int) -> int:
+def choose_capacity(
+    fs: FileSystem, directory: Path, config: StoreConfig, needed: int, log_bytes: int
+) -> int:
     """Return the size to allocate for a new segment, at least `needed`.
+
+    `log_bytes` is the current size of the log.
 
     Raises:
         DiskFullError: There is not enough free space.
     """
-    wanted = max(config.segment_bytes, needed)
     free = fs.free_bytes(directory) - config.disk_free_bytes_min
+    share = min(log_bytes // 4, (log_bytes + free) // 16) // PAGE_BYTES * PAGE_BYTES
+    wanted = max(min(config.segment_bytes, max(SMALL_SEGMENT_BYTES, share)), needed)
     if free >= wanted:
         return wanted
     # On an almost full disk, allocate a shorter segment. The minimum size prevents a stream of tiny

@@ -36,7 +36,7 @@ from store.filesystem import FileSystem
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
 from store.log.index_file import SUFFIX, TEMPORARY_SUFFIX
-from store.log.preallocation import PAGE_BYTES
+from store.log.preallocation import PAGE_BYTES, SMALL_SEGMENT_BYTES
 from store.log.record import HEADER, HEADER_BYTES, MAGIC, ScanStop, find_record
 from store.log.segment import Segment, parse_segment_name, segment_name
 
@@ -217,7 +217,7 @@ def reopen(fs: FileSystem, segment: Segment, config: StoreConfig) -> None:
     # line up with later appends, and the next recovery would accept it.
     fs.truncate(segment.file, segment.length)
     segment.capacity = segment.length
-    for wanted in (max(size_bytes, config.segment_bytes), size_bytes):
+    for wanted in (max(size_bytes, min(config.segment_bytes, SMALL_SEGMENT_BYTES)), size_bytes):
         if wanted > segment.length and _has_space(fs, segment, wanted - size_bytes, config):
             segment.capacity = _try_allocate(fs, segment.file, segment.length, wanted)
         if segment.capacity > segment.length:

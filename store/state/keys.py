@@ -6,15 +6,12 @@ All integers are big-endian, so keys sort in numeric order.
     topics                name -> msgpack of `TopicConfig`
     subscription_groups   name -> msgpack of `GroupConfig`
     queues                topic id, queue id -> first and next queue offset
-    consume_queue         topic id, queue id, chunk number -> up to 32 units
     consumer_offsets      group, topic id, queue id -> queue offset
-    key_index             stem, physical offset -> store timestamp
     producer_lanes        see `producer_state`
     timers, timer_keys    see `timer_table`
-    garbage               topic id, or topic id and queue id -> empty; see `garbage_collection`
 
 The other databases belong to features (`feature_tables`). Their layouts are documented in
-`broker/replicated`.
+`broker/replicated`. ConsumeQueue units and key records are in the `message_index`.
 """
 
 from __future__ import annotations
@@ -34,15 +31,8 @@ from typing import Final
 UNIT: Final = Struct(">qiq")
 UNIT_BYTES: Final = UNIT.size
 
-# A ConsumeQueue is stored in chunks of 32 units. Chunk n contains the queue offsets
-# [32 * n, 32 * n + 32), and a queue's last chunk may be shorter. Compared with one row per unit,
-# this needs one put per queue and batch instead of one per message, and half the space. A chunk is
-# 640 bytes: six fill a page, and a page split wastes little space.
-CHUNK_UNITS: Final = 32
-CHUNK_BYTES: Final = CHUNK_UNITS * UNIT_BYTES
-
-# consume_queue: topic id, queue id, chunk number.
-CHUNK_KEY: Final = Struct(">IIQ")
+# The queue of a re-created topic starts at a multiple of this many offsets.
+QUEUE_START_ALIGNMENT: Final = 32
 
 # queues: topic id, queue id -> first and next queue offset.
 QUEUE_KEY: Final = Struct(">II")
@@ -53,7 +43,7 @@ APPLIED_KEY: Final = b"applied"
 APPLIED: Final = Struct(">QQ")
 FORMAT_KEY: Final = b"format"
 FORMAT: Final = Struct(">I")
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2  # see `migration` for version 1
 # meta "retained": physical offset below which retention has deleted all messages.
 RETAINED_KEY: Final = b"retained"
 RETAINED: Final = Struct(">Q")
@@ -73,7 +63,7 @@ TOPIC_ID: Final = Struct(">I")
 CONSUMER_OFFSET: Final = Struct(">Q")
 NAME_BYTES_MAX: Final = 255
 
-# key_index: topic id, kind, length of the key, key, physical offset -> store timestamp in ms.
+# A key record in a log entry: the index key below, then the store timestamp in ms, u64.
 # The part before the physical offset is the *stem*: the same for all messages with that key.
 #
 #    0        4      5        6          6+n       14+n
@@ -82,10 +72,9 @@ NAME_BYTES_MAX: Final = 255
 #    | id     |      | n      |          | offset  |
 #    +--------+------+--------+----------+---------+
 #
-# Unique keys of one producer are nearly sequential, and so inserts stay on one page; a hash
-# would scatter them over the whole tree. Only keys longer than KEY_BYTES_MAX are hashed.
+# Keys longer than KEY_BYTES_MAX are replaced by their hash.
 STEM_HEAD: Final = Struct(">IBB")
-KEY_TAIL: Final = Struct(">QQ")  # physical offset (end of the key), store timestamp (the value)
+KEY_TAIL: Final = Struct(">QQ")  # physical offset, store timestamp
 PHYSICAL_OFFSET: Final = Struct(">Q")
 STORE_TIMESTAMP: Final = Struct(">Q")
 KEY_VALUE_BYTES: Final = STORE_TIMESTAMP.size
@@ -95,12 +84,13 @@ INDEX_KEY_BYTES_MAX: Final = STEM_HEAD.size + KEY_BYTES_MAX + PHYSICAL_OFFSET.si
 
 KIND_UNIQUE: Final = 1
 KIND_KEY: Final = 2
+_KIND_MOVED: Final = 3  # with topic id 0; the key is a moved message's original physical offset
 _KIND_HASHED: Final = 0x80  # added to the kind of a hashed key
 _HASH_BYTES: Final = 32
 
 
 def key_stem(topic_id: int, key: bytes, *, unique: bool) -> bytes:
-    """Return the prefix that all key index entries for `key` share.
+    """Return the prefix that all key records for `key` share.
 
     Args:
         topic_id: The topic's replicated id.
@@ -112,6 +102,11 @@ def key_stem(topic_id: int, key: bytes, *, unique: bool) -> bytes:
         key = hashlib.blake2b(key, digest_size=_HASH_BYTES).digest()
         kind |= _KIND_HASHED
     return STEM_HEAD.pack(topic_id, kind, len(key)) + key
+
+
+def moved_stem(origin: int) -> bytes:
+    """Return the stem under which a moved message is found by its original physical offset."""
+    return STEM_HEAD.pack(0, _KIND_MOVED, PHYSICAL_OFFSET.size) + PHYSICAL_OFFSET.pack(origin)
 
 
 def group_prefix(group: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""A wrapper around one LMDB environment. No other module imports the lmdb package.
+"""Wrappers around LMDB: the live environment, and immutable files. Only this module imports lmdb.
 
 **Full disks.** Before each write transaction, the wrapper grows the memory map and preallocates the
 file, so a full disk raises `DiskFullError` before anything is written. LMDB itself reports either
@@ -32,8 +32,9 @@ import mmap
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -49,6 +50,7 @@ from dledger.errors import (
     invariant,
 )
 from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS, allocate, open_file
+from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
 RELEASE_AFTER_BYTES: Final = 64 << 20
 # A check costs about 10 µs. Normal use maps far less than a megabyte between two checks.
@@ -204,6 +206,7 @@ Database: TypeAlias = "lmdb._Database"
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
 MAP_BYTES_MIN: Final = 1 << 20
+MAP_BYTES_MAX: Final = 1 << 40
 # Whether LMDB zeroes unused bytes in pages. Only the simulation needs this, for determinism.
 CLEARS_PAGES: Final = False
 
@@ -213,6 +216,9 @@ _EXTEND_BYTES: Final = 4 << 20
 _HEADROOM_BYTES_MIN: Final = 1 << 20
 # Map headroom reserved before a copy. It doubles whenever a copy runs out.
 _COPY_HEADROOM_BYTES: Final = 4 << 30
+_DATABASES_MAX: Final = 64
+# LMDB keeps a transaction's pages in memory until it commits.
+_SORTED_ROWS_PER_TRANSACTION: Final = 256
 # Transient shortages of disk space, descriptors or memory. The operation can be retried.
 _SHORTAGE_CODES: Final = NO_SPACE_ERRNOS | SHORTAGE_ERRNOS
 
@@ -404,6 +410,11 @@ class LmdbEnvironment:
         self._check_open()
         return (self._env.info()["last_pgno"] + 1) * self._page_bytes
 
+    def live_bytes(self) -> int:
+        """Return the size of the pages that hold rows, excluding freed pages."""
+        with self.read() as transaction:
+            return sum(_size_bytes(transaction, database) for database in self.databases.values())
+
     def close(self) -> None:
         """Close the environment without syncing. Idempotent."""
         if self._open:
@@ -460,22 +471,112 @@ class LmdbEnvironment:
         self._allocated_bytes = size
 
 
-def read_value(path: Path, database_name: str, key: bytes) -> bytes | None:
-    """Read one value from an environment that is not open elsewhere.
+class ReadOnlyFile:
+    """An LMDB file that does not change while it is open.
+
+    Every method raises `UnusableStateError` if the file is not a valid LMDB file, and
+    `DiskFullError` if the process has run out of descriptors or memory.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        with store_errors(path):
+            self._env = RESERVED_DESCRIPTORS.use(self._open)
+
+    def _open(self) -> lmdb.Environment:
+        try:
+            return lmdb.open(
+                str(self._path),
+                subdir=False,
+                readonly=True,
+                lock=False,
+                readahead=False,
+                max_dbs=_DATABASES_MAX,
+            )
+        except lmdb.Error as exc:
+            code = getattr(exc, "code", 0)
+            if code in SHORTAGE_ERRNOS:
+                raise OSError(code, os.strerror(code)) from exc
+            raise UnusableStateError(f"{self._path}: {exc}") from exc
+
+    def get(self, key: bytes, database_name: str | None = None) -> bytes | None:
+        """Return a value, or None if the key or the database does not exist."""
+        try:
+            database = None if database_name is None else self._database(database_name)
+            with self._env.begin(db=database) as transaction:
+                return transaction.get(key)
+        except lmdb.NotFoundError:
+            return None
+        except lmdb.Error as exc:
+            raise UnusableStateError(f"{self._path}: {exc}") from exc
+
+    def first_from(self, key: bytes) -> tuple[bytes, bytes]:
+        """Return the first row at or after a key, or empty strings if there is none."""
+        try:
+            with self._env.begin() as transaction:
+                cursor = transaction.cursor()
+                cursor.set_range(key)
+                return cursor.item()
+        except lmdb.Error as exc:
+            raise UnusableStateError(f"{self._path}: {exc}") from exc
+
+    def items(self, database_name: str) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a database in key order, or nothing if it does not exist."""
+        try:
+            with self._env.begin(db=self._database(database_name)) as transaction:
+                yield from transaction.cursor()
+        except lmdb.NotFoundError:
+            return
+        except lmdb.Error as exc:
+            raise UnusableStateError(f"{self._path}: {exc}") from exc
+
+    def size_bytes(self, database_name: str) -> int:
+        """Return the size of a database's pages, or 0 if it does not exist."""
+        try:
+            database = self._database(database_name)
+            with self._env.begin() as transaction:
+                return _size_bytes(transaction, database)
+        except lmdb.NotFoundError:
+            return 0
+        except lmdb.Error as exc:
+            raise UnusableStateError(f"{self._path}: {exc}") from exc
+
+    def close(self) -> None:
+        """Close and unmap the file."""
+        self._env.close()
+
+    def _database(self, name: str) -> Database:
+        return self._env.open_db(name.encode(), create=False)
+
+
+def write_sorted(path: Path, rows: Iterable[tuple[bytes, bytes]], size_bytes_max: int) -> None:
+    """Create an LMDB file from rows in ascending key order. May be called on any thread.
 
     Raises:
-        UnusableStateError: The environment is invalid or lacks the database.
+        DiskFullError, DiskFailureError: The file is incomplete.
+
+    Durability: the content is synced on return.
     """
+    with store_errors(path):
+        os.close(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
+    remaining = iter(rows)
     try:
-        environment = lmdb.open(str(path), readonly=True, lock=False, max_dbs=1)
-        try:
-            database = environment.open_db(database_name.encode(), create=False)
-            with environment.begin(db=database) as transaction:
-                return transaction.get(key)
-        finally:
-            environment.close()
+        with lmdb.open(
+            str(path),
+            subdir=False,
+            lock=False,
+            map_size=_rounded_up(size_bytes_max),
+            sync=False,
+            metasync=False,
+            meminit=CLEARS_PAGES,
+        ) as environment:
+            while some := list(islice(remaining, _SORTED_ROWS_PER_TRANSACTION)):
+                with environment.begin(write=True) as transaction:
+                    _, added = transaction.cursor().putmulti(some, append=True)
+                invariant(added == len(some), "rows are not in ascending key order", path=path)
+            environment.sync(True)
     except lmdb.Error as exc:
-        raise UnusableStateError(f"{path}: {exc}") from exc
+        raise _translated(exc, path) from exc
 
 
 def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.Environment:
@@ -494,6 +595,11 @@ def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.E
         max_spare_txns=1,
         mode=0o700,  # owner only, for the directory and its files
     )
+
+
+def _size_bytes(transaction: ReadTransaction, database: Database) -> int:
+    stat = transaction.stat(database)
+    return (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"]
 
 
 def _rounded_up(size: int) -> int:

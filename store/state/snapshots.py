@@ -1,5 +1,7 @@
 """Snapshots: synced copies of the LMDB state at one applied index.
 
+A snapshot does not contain the message index, which is rebuilt from the log.
+
 Unlike the live environment, a snapshot survives a machine crash. After such a crash, the replica
 restores the newest snapshot and replays the log from its applied index. The leader also sends a
 snapshot to a follower whose next entry is no longer in the log. Entries before the snapshot's
@@ -22,16 +24,24 @@ import os
 import shutil
 import zlib
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import IO, Final
 
 import msgspec
 
-from dledger.errors import Corruption, CorruptRecordError, DiskFailureError
+from dledger.errors import Corruption, CorruptRecordError, DiskFailureError, DiskFullError
 from dledger.runtime.private_files import make_folder, open_private
 from store.durable_io import SHORTAGE_ERRNOS, make_directory, sync_directory, sync_file, write_file
 from store.state import keys
-from store.state.lmdb_env import DATA_FILE, LOCK_FILE, UnusableStateError, read_value, store_errors
+from store.state.lmdb_env import (
+    DATA_FILE,
+    LOCK_FILE,
+    ReadOnlyFile,
+    UnusableStateError,
+    store_errors,
+)
+from store.state.migration import has_old_format
 
 logger = logging.getLogger(__name__)
 
@@ -74,11 +84,23 @@ class Snapshots:
             make_directory(directory)
             shutil.rmtree(directory / NEW, ignore_errors=True)
         self._newest = self._find_newest()
+        self._format: tuple[SnapshotInfo | None, bool] = (None, False)  # see `has_old_format`
 
     @property
     def newest(self) -> SnapshotInfo | None:
         """The newest snapshot, or None."""
         return self._newest
+
+    @property
+    def has_old_format(self) -> bool:
+        """Whether the newest snapshot has the format that releases before level 3 can read."""
+        newest = self._newest
+        if newest is not None and newest != self._format[0]:
+            try:
+                self._format = newest, has_old_format(self.data_file(newest))
+            except (UnusableStateError, DiskFullError):
+                return False
+        return newest is not None and self._format[1]
 
     def data_file(self, info: SnapshotInfo) -> Path:
         """Return the path of a snapshot's data file."""
@@ -127,7 +149,7 @@ class Snapshots:
         target = self._directory_of(info.applied_index)
         with store_errors(self.directory):
             if target.exists() and self.verify(info.applied_index):
-                shutil.rmtree(self.directory / NEW)  # an identical snapshot exists
+                shutil.rmtree(self.directory / NEW)  # an equivalent snapshot exists
             else:
                 (self.directory / NEW).rename(target)
             sync_directory(self.directory)
@@ -384,5 +406,8 @@ def _applied(directory: Path) -> tuple[int, int]:
     Raises:
         UnusableStateError: The directory does not contain a copy of the state.
     """
-    value = read_value(directory, "meta", keys.APPLIED_KEY)
+    with closing(ReadOnlyFile(directory / DATA_FILE)) as file:
+        if file.get(keys.FORMAT_KEY, "meta") is None:
+            raise UnusableStateError(f"{directory / DATA_FILE} has no format version")
+        value = file.get(keys.APPLIED_KEY, "meta")
     return (0, 0) if value is None else keys.APPLIED.unpack(value)

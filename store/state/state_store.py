@@ -1,10 +1,10 @@
-"""The state store: topics, consumer groups, ConsumeQueues, consumer offsets and the key index.
+"""The state store: topics, consumer groups, queue bounds, consumer offsets and the message index.
 
-`StateStore` serves reads, and `write_batch.WriteBatch` makes changes. Each batch is one LMDB
-transaction that includes the applied index, so an entry takes effect exactly once across crashes.
-The in-memory tables change only after the commit. `keys` documents the layouts.
+`StateStore` serves reads, and `write_batch.WriteBatch` makes changes. Every LMDB transaction
+includes the applied index, so an entry takes effect exactly once across crashes. `keys` documents
+the layouts.
 
-Durability: a committed batch survives a process crash. If the page cache may have been lost (see
+Durability: a flushed batch survives a process crash. If the page cache may have been lost (see
 `clean_shutdown`), `open` discards the state, which is then rebuilt from a snapshot and the log.
 
 Not thread-safe: use a store only on the event loop.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,10 +24,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dledger.errors import (
-    Corruption,
-    CorruptRecordError,
     DiskFailureError,
+    DiskFullError,
     OffsetOutOfRangeError,
+    StoreClosedError,
+    StoreError,
     invariant,
 )
 from dledger.model import GroupConfig, QueueUnit, TopicConfig
@@ -37,13 +39,15 @@ from store.state.feature_tables import RowReader
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
+    MAP_BYTES_MAX,
     LmdbEnvironment,
-    ReadCursor,
     UnusableStateError,
     WriteTransaction,
     store_errors,
 )
-from store.state.memory_tables import StateTables
+from store.state.memory_tables import StateTables, UnwrittenRows
+from store.state.message_index import MessageIndex
+from store.state.migration import migrate
 from store.state.producer_state import (
     PRODUCER_KEY,
     DuplicateStatus,
@@ -55,83 +59,14 @@ from store.state.snapshots import NEW_DATA_FILE, replace_data_file
 from store.state.timer_table import TimerReader
 from store.state.write_batch import DATABASE_NAMES, WriteBatch
 
-DATABASE: Final = "key_index"
-KEY_ENTRIES_SCANNED_MAX: Final = 65_536
-
-
-def find(
-    environment: LmdbEnvironment,
-    stem: bytes,
-    *,
-    retained_offset: int,
-    begin_ms: int,
-    end_ms: int,
-    limit: int,
-) -> list[int]:
-    """Return the physical offsets of the messages with a key, newest first.
-
-    At most `KEY_ENTRIES_SCANNED_MAX` index entries are scanned.
-
-    Args:
-        environment: The environment that contains the index.
-        stem: The key's index prefix, from `keys.key_stem`.
-        retained_offset: Skip messages below this physical offset, which have expired.
-        begin_ms, end_ms: Inclusive range of store timestamps.
-        limit: Maximum number of results.
-    """
-    found: list[int] = []
-    with environment.read() as transaction:
-        cursor = transaction.cursor(environment.databases[DATABASE])
-        positioned = _last_with_prefix(cursor, stem)
-        for _ in range(KEY_ENTRIES_SCANNED_MAX):
-            if not positioned or len(found) >= limit:
-                break
-            index_key, value = cursor.item()
-            if not index_key.startswith(stem):
-                break
-            physical_offset = keys.PHYSICAL_OFFSET.unpack_from(index_key, len(stem))[0]
-            if physical_offset < retained_offset:
-                break  # all older entries have expired too
-            if begin_ms <= keys.STORE_TIMESTAMP.unpack(value)[0] <= end_ms:
-                found.append(physical_offset)
-            positioned = cursor.prev()
-    return found
-
-
-def highest_unique_key(
-    environment: LmdbEnvironment, topic_id: int, prefix: bytes, length: int
-) -> bytes:
-    """Return a topic's highest unique key with this prefix and length, or b"".
-
-    Args:
-        environment: The environment that contains the index.
-        topic_id: The topic's id.
-        prefix: The prefix of the keys.
-        length: The key length in bytes, at most `keys.KEY_BYTES_MAX`.
-    """
-    stem = keys.STEM_HEAD.pack(topic_id, keys.KIND_UNIQUE, length) + prefix
-    with environment.read() as transaction:
-        cursor = transaction.cursor(environment.databases[DATABASE])
-        # Keys are UTF-8, which never contains the byte 0xFF.
-        if cursor.prev() if cursor.set_range(stem + b"\xff") else cursor.last():
-            index_key = cursor.key()
-            if index_key.startswith(stem):
-                return bytes(index_key[keys.STEM_HEAD.size : keys.STEM_HEAD.size + length])
-    return b""
-
-
-def _last_with_prefix(cursor: ReadCursor, prefix: bytes) -> bool:
-    """Seek to the last key that can consist of `prefix` and an 8-byte offset."""
-    after = prefix + b"\xff" * (keys.PHYSICAL_OFFSET.size + 1)
-    return cursor.prev() if cursor.set_range(after) else cursor.last()
-
-
 _logger = logging.getLogger(__name__)
 
 MARK_FILE: Final = "state.mark"
+INDEX_DIRECTORY: Final = "index"
 MAP_BYTES: Final = 1 << 30
-MAP_BYTES_MAX: Final = 1 << 40
 UNITS_READ_MAX: Final = 100_000
+CANDIDATES_MAX: Final = 65_536  # per step of a key lookup
+_RECENT_CANDIDATES_MAX: Final = 32
 
 _decode_topic = msgspec.msgpack.Decoder(TopicConfig).decode
 _decode_group = msgspec.msgpack.Decoder(GroupConfig).decode
@@ -150,7 +85,12 @@ class StateStatistics(NamedTuple):
 
 
 class StateStore:
-    """A replica's state in one LMDB environment. Create instances with `open`."""
+    """A replica's state in one LMDB environment, and its message index. Create it with `open`.
+
+    Attributes:
+        index: The message index. After `open` and `replace` it may be behind the applied index, and
+            must be completed from the log.
+    """
 
     def __init__(self, path: Path, environment: LmdbEnvironment, cache_id: str) -> None:
         self._path = path
@@ -159,8 +99,10 @@ class StateStore:
         self._batch_open = False
         self._closed = False
         self.rows = RowReader(environment)
-        # Invariant: matches the last committed transaction.
+        # Invariant: equals the last LMDB transaction plus `_unwritten`.
         self._tables = _load_tables(environment)
+        self._unwritten = UnwrittenRows()
+        self.index = MessageIndex(path / INDEX_DIRECTORY, self._tables.applied_index)
         self.timers = TimerReader(environment)
 
     @classmethod
@@ -176,9 +118,10 @@ class StateStore:
     ) -> StateStore:
         """Open or create the store.
 
-        A store that is untrusted (see the module docstring), unreadable or of another format
-        version is discarded and restored from a snapshot. Its applied index is then the snapshot's,
-        or 0 without a snapshot. After a crash, the next call repeats these steps.
+        A store that is untrusted (see the module docstring), unreadable or of a newer format
+        is discarded and restored from a snapshot. Its applied index is then the snapshot's, or 0
+        without a snapshot. An older format is converted. After a crash, the next call repeats these
+        steps.
 
         Args:
             path: A directory used only by the store, created if missing. The caller must have
@@ -194,7 +137,7 @@ class StateStore:
             DiskFailureError: The directory is unusable.
 
         Cost:
-            Proportional to the number of topics and queues, not of messages.
+            Proportional to the number of topics, queues and index files.
         """
         path = Path(path)
         with store_errors(path):
@@ -214,6 +157,9 @@ class StateStore:
             write_mark(path / MARK_FILE, CleanMark(cache_id, clean=False))
 
         def opened() -> StateStore:
+            # An empty file is left by a crash while LMDB created it.
+            if (path / DATA_FILE).exists() and (path / DATA_FILE).stat().st_size:
+                migrate(path / DATA_FILE)
             environment = LmdbEnvironment(
                 path,
                 database_names=DATABASE_NAMES,
@@ -257,15 +203,25 @@ class StateStore:
         self._closed = True
         try:
             if clean:
+                self._write_memory()
                 self._environment.sync()
         except DiskFailureError:
             self.distrust()
             raise
         finally:
+            self.index.close()
             self._environment.close()
         if clean:
             with store_errors(self._path):
                 write_mark(self._path / MARK_FILE, CleanMark(self._cache_id, clean=True))
+
+    def _write_memory(self) -> None:
+        """Write out everything that the next start would otherwise rebuild from the log."""
+        with suppress(DiskFullError):
+            self.flush()
+            self.index.roll(self.index.last_index + 1)
+            with suppress(StoreError):
+                self.index.seal()
 
     def distrust(self) -> None:
         """Force the next start to rebuild the state. Call after a disk failure.
@@ -338,32 +294,17 @@ class StateStore:
         The result is shorter at the end of the queue, and empty if `start` is the maximum offset.
 
         Raises:
-            OffsetOutOfRangeError: `start` is outside `[min, max]`.
-            CorruptRecordError: Units within the queue's bounds are missing.
-
-        Cost:
-            About a microsecond per 32 units.
+            OffsetOutOfRangeError: `start` is outside `[min, max]`, or this replica's log does not
+                have the messages, as while it catches up with an installed snapshot.
+            DiskFailureError: An index file is damaged.
         """
         offset_min, offset_max = self.queue_bounds(topic_id, queue_id)
         if not offset_min <= start <= offset_max:
             raise OffsetOutOfRangeError(start, offset_min, offset_max)
         stop = min(start + max(0, min(count, UNITS_READ_MAX)), offset_max)
-        if stop == start:
-            return b""
-        first_chunk, skipped = divmod(start, keys.CHUNK_UNITS)
-        last_chunk = (stop - 1) // keys.CHUNK_UNITS
-        database = self._environment.databases["consume_queue"]
-        pack = keys.CHUNK_KEY.pack
-        with self._environment.read() as transaction:
-            chunks = [
-                transaction.get(pack(topic_id, queue_id, chunk), b"", db=database)
-                for chunk in range(first_chunk, last_chunk + 1)
-            ]
-        size = (stop - start) * keys.UNIT_BYTES
-        begin = skipped * keys.UNIT_BYTES
-        units = (chunks[0] if len(chunks) == 1 else b"".join(chunks))[begin : begin + size]
-        if len(units) != size:
-            raise CorruptRecordError(str(self._path / DATA_FILE), start, Corruption.TRUNCATED_BODY)
+        units = self.index.read((topic_id, queue_id), start, stop)
+        if len(units) != (stop - start) * keys.UNIT_BYTES:
+            raise OffsetOutOfRangeError(start, offset_min, offset_max)
         return units
 
     def read_units(self, topic_id: int, queue_id: int, start: int, count: int) -> list[QueueUnit]:
@@ -426,54 +367,37 @@ class StateStore:
     # --- key index --------------------------------------------------------------------------
 
     def find_by_key(
-        self,
-        topic_id: int,
-        key: str,
-        *,
-        unique: bool,
-        begin_ms: int = 0,
-        end_ms: int = 1 << 62,
-        limit: int = 32,
-    ) -> list[int]:
-        """Return the physical offsets of the messages with a key, newest first.
+        self, topic_id: int, key: str, *, unique: bool, begin_ms: int = 0, end_ms: int = 1 << 62
+    ) -> Iterator[list[int]]:
+        """Yield the physical offsets that may have a key, newest first, in short steps.
 
-        Keys longer than 64 bytes are matched by hash, so the caller must check the messages.
+        The caller must check each message's topic, key and store timestamp. See
+        `MessageIndex.find`.
 
         Args:
             topic_id: The topic's id.
             key: A unique key or a user key.
             unique: Whether `key` is a unique key.
-            begin_ms: Earliest store timestamp.
-            end_ms: Latest store timestamp.
-            limit: Maximum number of results. At most 65,536 index entries are scanned.
+            begin_ms, end_ms: The inclusive range of store timestamps that the caller wants.
         """
-        encoded = key.encode()
-        if not encoded or topic_id not in self._tables.topic_names or limit <= 0:
-            return []
-        stem = keys.key_stem(topic_id, encoded, unique=unique)
-        return find(
-            self._environment,
-            stem,
-            retained_offset=self._tables.retained_offset,
-            begin_ms=begin_ms,
-            end_ms=end_ms,
-            limit=limit,
+        stem = keys.key_stem(topic_id, key.encode(), unique=unique)
+        return self.index.find(
+            topic_id, stem, begin_ms=begin_ms, end_ms=end_ms, count_max=CANDIDATES_MAX
         )
 
-    def highest_unique_key(self, topic_id: int, prefix: str, length: int) -> str:
-        """Return a topic's highest unique key with this prefix and length, or "".
+    def find_recent(self, topic_id: int, unique_key: str) -> list[int]:
+        """Return the physical offsets of recent messages that may have a unique key.
 
-        `length` is in bytes and at most 64. Keys of expired messages may still be found. Keys of
-        messages that are not yet in a queue are not.
+        The caller must check the messages. See `MessageIndex.find_recent`.
         """
-        found = highest_unique_key(self._environment, topic_id, prefix.encode(), length)
-        return found.decode(errors="replace")
+        stem = keys.key_stem(topic_id, unique_key.encode(), unique=True)
+        return self.index.find_recent(topic_id, stem, _RECENT_CANDIDATES_MAX)
 
     # --- writing ----------------------------------------------------------------------------
 
     @contextmanager
     def write(self) -> Iterator[WriteBatch]:
-        """Yield a batch and commit it in one transaction when the block ends.
+        """Yield a batch and commit it when the block ends.
 
         An exception in the block or a failed commit leaves the store unchanged.
 
@@ -481,16 +405,30 @@ class StateStore:
             DiskFullError: The commit found no space. Nothing was written.
             DiskFailureError: The disk failed, and the replica must stop.
 
-        Durability: in the page cache on return.
+        Durability: none before `flush`.
         """
         invariant(not self._batch_open, "two write batches at once")
+        if self._closed:
+            raise StoreClosedError(f"the state in {self._path} is closed")
         self._batch_open = True
         try:
-            batch = WriteBatch(self._environment, self._tables)
+            batch = self._new_batch()
             yield batch
             self._tables = batch.commit()
         finally:
             self._batch_open = False
+
+    def flush(self) -> None:
+        """Write the batches that LMDB does not have yet. Raises like `write`.
+
+        Durability: in the page cache on return.
+        """
+        invariant(not self._batch_open, "cannot flush during a write batch")
+        if self._unwritten.exists:
+            self._tables = self._new_batch().commit(flush=True)
+
+    def _new_batch(self) -> WriteBatch:
+        return WriteBatch(self._environment, self._tables, self._unwritten, self.index)
 
     # --- copies -----------------------------------------------------------------------------
 
@@ -500,6 +438,7 @@ class StateStore:
 
         The copy is a consistent view of one moment during that call. Writes continue meanwhile.
         """
+        self.flush()
         self._environment.begin_copy()
         try:
             yield self._environment.copy_to
@@ -511,7 +450,7 @@ class StateStore:
         self._environment.release_pages()
 
     def replace(self) -> None:
-        """Switch to the data file that `snapshots.copy_checked` has prepared.
+        """Switch to the data file that `snapshots.copy_checked` and `migrate` have prepared.
 
         The `rows.on_replaced` callbacks run before this method returns.
 
@@ -525,6 +464,7 @@ class StateStore:
             self._environment.replace_file(lambda: replace_data_file(self._path))
         _check_format(self._environment)
         self._tables = _load_tables(self._environment)
+        self._unwritten = UnwrittenRows()
         self.rows.replaced()
 
     # --- inspection -------------------------------------------------------------------------
@@ -542,37 +482,26 @@ class StateStore:
             map_bytes=self._environment.map_bytes,
         )
 
+    def snapshot_bytes(self) -> int:
+        """Return the approximate size of a snapshot that would be taken now."""
+        return self._environment.live_bytes()
+
     def digest(self) -> str:
         """Return a hash of the visible state, for comparing replicas.
 
-        Rows that are waiting for garbage collection are excluded.
-
-        Cost: reads the whole state.
+        Cost: reads the whole state. The message index is not part of it.
         """
-        hasher = hashlib.sha256()
-        live = self._tables.topic_names
+        hasher, tables = hashlib.sha256(), self._tables
+        # These tables are written behind, so take them from memory.
+        written_behind = ("meta", "queues", "producer_lanes")
+        meta = msgspec.structs.replace(tables, topics={}, topic_names={}, groups={}, bounds={})
+        meta.producers = OrderedDict(sorted(tables.producers.items()))
+        hasher.update(msgspec.msgpack.encode(meta))
+        hasher.update(msgspec.msgpack.encode(sorted(tables.bounds.items())))
         for name in DATABASE_NAMES:
-            if name == "garbage":
-                continue
-            hasher.update(b"\0" + name.encode() + b"\0")
-            by_topic = name in ("consume_queue", "key_index")
-            for key, value in self._range(name, b""):
-                if by_topic and keys.TOPIC_ID.unpack_from(key)[0] not in live:
-                    continue
-                if by_topic and self._is_trimmed(name, key):
-                    continue
-                hasher.update(b"%d,%d:" % (len(key), len(value)))
-                hasher.update(key)
-                hasher.update(value)
+            if name not in written_behind:
+                hasher.update(msgspec.msgpack.encode((name, list(self._range(name, b"")))))
         return hasher.hexdigest()
-
-    def _is_trimmed(self, database_name: str, key: bytes) -> bool:
-        if database_name == "key_index":
-            offset = keys.PHYSICAL_OFFSET.unpack_from(key, len(key) - keys.PHYSICAL_OFFSET.size)[0]
-            return bool(offset < self._tables.retained_offset)
-        topic_id, queue_id, chunk = keys.CHUNK_KEY.unpack(key)
-        low, _ = self.queue_bounds(topic_id, queue_id)
-        return bool(chunk < low // keys.CHUNK_UNITS)
 
     def __repr__(self) -> str:
         tables = self._tables
@@ -632,13 +561,6 @@ def _load_tables(environment: LmdbEnvironment) -> StateTables:
             topic_id, queue_id = keys.QUEUE_KEY.unpack(key)
             offset_min, offset_max = keys.QUEUE_BOUNDS.unpack(value)
             tables.bounds[topic_id, queue_id] = (offset_min, offset_max)
-        left = [key for key, _ in transaction.cursor(databases["garbage"])]
-        size = keys.TOPIC_ID.size
-        tables.garbage = tuple(keys.TOPIC_ID.unpack(key)[0] for key in left if len(key) == size)
-        for key in left:
-            if len(key) == keys.QUEUE_KEY.size:
-                topic_id, queue_id = keys.QUEUE_KEY.unpack(key)
-                tables.trimmed += ((topic_id, queue_id),)
         digest = transaction.get(keys.DIGEST_KEY, db=databases["meta"])
         if digest is not None:
             tables.digest = digest[: keys.DIGEST_BYTES]

@@ -1,19 +1,17 @@
-"""A batch of state changes that is buffered in memory and committed as one LMDB transaction.
+"""A batch of state changes that is buffered in memory and committed atomically.
 
-Buffering has three benefits. A transaction that runs out of map or disk space can be retried or
-dropped without an undo step. Units and index entries of many log entries reach LMDB sorted, through
-one cursor. The in-memory tables change only after a successful commit.
+A transaction that runs out of map or disk space can thus be retried or dropped without an undo
+step. The in-memory tables and the message index change only after a successful commit.
 
-Deleting a topic removes its configuration, queue bounds and consumer offsets immediately. Its
-ConsumeQueue and key index, possibly millions of rows, merely become unreachable, because topic ids
-are never reused. Later transactions delete them incrementally, as they do the rows of expired
-messages (`garbage_collection`).
+A batch that only stores messages changes nothing but in-memory tables. It is *written behind*: LMDB
+gets its changes with the next batch that needs a transaction, or at the next `StateStore.flush`. A
+transaction dirties about 30 KB, far more than a few small messages add to the log. LMDB is always
+at some applied index, from which a restart replays the log.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from struct import Struct
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -22,9 +20,10 @@ from dledger.errors import invariant
 from dledger.model import GroupConfig, TopicConfig
 from store.state import keys, timer_table
 from store.state.feature_tables import ROW_DATABASES, RowChanges
-from store.state.garbage_collection import CleanupProgress, clean, delete_prefix
+from store.state.index_buffer import IndexChanges
 from store.state.lmdb_env import Database, LmdbEnvironment, ReadCursor, WriteTransaction
-from store.state.memory_tables import StateTables
+from store.state.memory_tables import StateTables, UnwrittenRows
+from store.state.message_index import MessageIndex
 from store.state.producer_state import (
     DeduplicationLimits,
     ProducerStateChanges,
@@ -37,11 +36,8 @@ DATABASE_NAMES: Final = (
     "topics",
     "subscription_groups",
     "queues",
-    "consume_queue",
     "consumer_offsets",
-    "key_index",
     "producer_lanes",
-    "garbage",
     *timer_table.DATABASE_NAMES,
     *ROW_DATABASES,
 )
@@ -60,18 +56,6 @@ class ConsumerOffset(NamedTuple):
     queue_offset: int
 
 
-class _PendingUnits:
-    """ConsumeQueue units to be appended to one queue."""
-
-    __slots__ = ("first", "offset_min", "parts", "stop")
-
-    def __init__(self, offset_min: int, first: int) -> None:
-        self.offset_min = offset_min
-        self.first = first
-        self.stop = first
-        self.parts: list[Buffer] = []
-
-
 class WriteBatch:
     """State changes that are committed atomically. Created by `StateStore.write`.
 
@@ -79,8 +63,16 @@ class WriteBatch:
     validated its names: 1 to 255 bytes of UTF-8.
     """
 
-    def __init__(self, environment: LmdbEnvironment, tables: StateTables) -> None:
+    def __init__(
+        self,
+        environment: LmdbEnvironment,
+        tables: StateTables,
+        unwritten: UnwrittenRows,
+        index: MessageIndex,
+    ) -> None:
         self._environment = environment
+        self._unwritten = unwritten
+        self._index = index
         self._base = tables
         self._tables = msgspec.structs.replace(tables)
         self._changed_topics: set[str] = set()
@@ -88,11 +80,10 @@ class WriteBatch:
         self._dead_topics: list[int] = []
         self._dead_offset_groups: list[bytes] = []
         self._offsets: dict[bytes, bytes] = {}
-        self._pending_units: dict[tuple[int, int], _PendingUnits] = {}
-        self._minimums: dict[tuple[int, int], int] = {}
-        self._index_pairs: list[tuple[bytes, bytes]] = []
+        self._bounds: dict[tuple[int, int], tuple[int, int]] = {}  # of the changed queues
+        self._is_trimmed = False
+        self._indexed = IndexChanges()
         self._producers = ProducerStateChanges(tables.producers)
-        self._bytes_estimate = 0
         self.timers = timer_table.TimerChanges(environment)
         self.rows = RowChanges(environment)
 
@@ -141,12 +132,8 @@ class WriteBatch:
         del self._tables.topic_names[topic_id]
         self._changed_topics.add(name)
         self._dead_topics.append(topic_id)
-        self._tables.garbage = (*self._tables.garbage, topic_id)
-        self._pending_units = {
-            queue: run for queue, run in self._pending_units.items() if queue[0] != topic_id
-        }
-        self._minimums = {
-            queue: minimum for queue, minimum in self._minimums.items() if queue[0] != topic_id
+        self._bounds = {
+            queue: bounds for queue, bounds in self._bounds.items() if queue[0] != topic_id
         }
         self._offsets = {
             key: value
@@ -239,31 +226,24 @@ class WriteBatch:
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
         """Return a queue's minimum and maximum offset."""
         queue = (topic_id, queue_id)
-        run = self._pending_units.get(queue)
-        low, high = self._base.bounds.get(queue, (0, 0))
-        if run is not None:
-            low, high = run.offset_min, run.stop
-        return self._minimums.get(queue, low), high
+        return self._bounds.get(queue) or self._base.bounds.get(queue, (0, 0))
 
     def queue_ids(self, topic_id: int) -> list[int]:
         """Return the sorted ids of a topic's queues that have ever had messages."""
-        found = {
-            queue_id
-            for of, queue_id in (*self._base.bounds, *self._pending_units)
-            if of == topic_id
-        }
-        return sorted(found)
+        return sorted(
+            {queue_id for of, queue_id in (*self._base.bounds, *self._bounds) if of == topic_id}
+        )
 
     def begin_queue(self, topic_id: int, queue_id: int, offset: int) -> None:
-        """Set the first offset of an unused queue. `offset` must be at a chunk boundary."""
+        """Set the first offset of an unused queue."""
         invariant(
-            self.queue_bounds(topic_id, queue_id) == (0, 0) and not offset % keys.CHUNK_UNITS,
-            "a queue's first offset requires an unused queue and a chunk boundary",
+            self.queue_bounds(topic_id, queue_id) == (0, 0),
+            "only an unused queue can be given a first offset",
             topic_id=topic_id,
             queue_id=queue_id,
             offset=offset,
         )
-        self._pending_units[topic_id, queue_id] = _PendingUnits(offset, offset)
+        self._bounds[topic_id, queue_id] = (offset, offset)
 
     def append_units(
         self, topic_id: int, queue_id: int, first_offset: int, units: Buffer
@@ -279,40 +259,32 @@ class WriteBatch:
         Returns:
             The queue's new maximum offset, or None if the topic does not exist.
         """
+        queue = (topic_id, queue_id)
+        # The index takes the units of a deleted topic too, as it does when it is rebuilt.
+        self._indexed.units.append((queue, first_offset, units))
         if topic_id not in self._tables.topic_names:
             return None
-        queue = (topic_id, queue_id)
-        run = self._pending_units.get(queue)
-        if run is None:
-            run = self._pending_units[queue] = _PendingUnits(*self._base.bounds.get(queue, (0, 0)))
-        size = len(units)
-        count = size // keys.UNIT_BYTES
-        if first_offset != run.stop or count * keys.UNIT_BYTES != size or not size:
+        low, high = self._bounds.get(queue) or self._base.bounds.get(queue, (0, 0))
+        count, rest = divmod(len(units), keys.UNIT_BYTES)
+        if first_offset != high or rest or not count:
             invariant(  # behind the `if` to keep the call off the hot path
                 False,
                 "queue offsets not contiguous",
                 topic_id=topic_id,
                 queue_id=queue_id,
                 first_offset=first_offset,
-                expected=run.stop,
-                units_bytes=size,
+                expected=high,
+                units_bytes=len(units),
             )
-        run.parts.append(units)
-        run.stop += count
-        self._bytes_estimate += 2 * size + _CHANGE_ESTIMATE_BYTES
-        return run.stop
+        self._bounds[queue] = (low, high + count)
+        return high + count
 
     def trim_queue(self, topic_id: int, queue_id: int, offset_min: int) -> None:
         """Raise a queue's minimum offset, at most to its maximum. Never lower it."""
-        queue = (topic_id, queue_id)
-        if topic_id not in self._tables.topic_names:
-            return
-        low, high = self._base.bounds.get(queue, (0, 0))
-        run = self._pending_units.get(queue)
-        low = self._minimums.get(queue, low)
-        offset_min = min(offset_min, high if run is None else run.stop)
-        if offset_min > low:
-            self._minimums[queue] = offset_min
+        low, high = self.queue_bounds(topic_id, queue_id)
+        if topic_id in self._tables.topic_names and min(offset_min, high) > low:
+            self._bounds[topic_id, queue_id] = (min(offset_min, high), high)
+            self._is_trimmed = True
 
     @property
     def level(self) -> int:
@@ -329,7 +301,7 @@ class WriteBatch:
             self._tables.retained_offset = physical_offset
 
     def put_keys(self, key_bytes: int, records: Buffer) -> None:
-        """Add packed key index entries whose keys all have the same length.
+        """Add packed key records whose keys all have the same length.
 
         Args:
             key_bytes: Length of each index key.
@@ -342,14 +314,7 @@ class WriteBatch:
             key_bytes=key_bytes,
             records_bytes=len(records),
         )
-        pairs = Struct(f"{key_bytes}s{keys.KEY_VALUE_BYTES}s").iter_unpack(records)
-        self.put_index(list(pairs))
-
-    def put_index(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Add key index entries, given as (index key, store timestamp)."""
-        self._index_pairs += pairs
-        # Nearly sequential keys share pages, but each scattered key dirties its own page.
-        self._bytes_estimate += 768 * len(pairs) + _CHANGE_ESTIMATE_BYTES
+        self._indexed.keys[key_bytes].append(records)
 
     @property
     def digest(self) -> bytes:
@@ -396,73 +361,84 @@ class WriteBatch:
 
     # --- commit -----------------------------------------------------------------------------
 
-    def commit(self) -> StateTables:
-        """Write all changes in one transaction and return the new in-memory tables.
+    def commit(self, *, flush: bool = False) -> StateTables:
+        """Make all changes take effect and return the new in-memory tables.
+
+        Args:
+            flush: Write to LMDB even if the batch could be written behind.
 
         Raises:
-            DiskFullError: Nothing was written.
+            DiskFullError: Nothing has changed.
         """
-        small = len(self._changed_topics) + len(self._changed_groups) + len(self._dead_topics)
-        small += len(self._minimums)
-        estimate = self._bytes_estimate + _CHANGE_ESTIMATE_BYTES * (8 + small)
-        # Producer ids are random, so each producer state row dirties its own page.
-        estimate += 256 * len(self._offsets) + _CHANGE_ESTIMATE_BYTES * len(self._producers.changed)
-        estimate += self.timers.bytes_estimate
-        estimate += self.rows.bytes_estimate
-        new_bounds = self._new_bounds()
-        tables = self._tables
-        databases = self._environment.databases
-        cleaned = CleanupProgress(tables.garbage, tables.trimmed, tables.sweep)
-
-        def bounds_of(queue: tuple[int, int]) -> tuple[int, int]:
-            return new_bounds.get(queue) or self._base.bounds.get(queue, (0, 0))
-
-        def operations(transaction: WriteTransaction) -> None:
-            nonlocal cleaned
-            self._execute(transaction, new_bounds)
-            cleaned = clean(
-                transaction,
-                databases,
-                tables,
-                self._minimums,
-                bounds_of,
-                index_put_count=len(self._index_pairs),
-            )
-
-        self._environment.write(operations, bytes_estimate=estimate)
-        # Update shared in-memory state only after the commit, so that a batch that failed on a full
-        # disk can be applied again.
-        tables.garbage, tables.trimmed, tables.sweep = cleaned
+        unwritten, tables = self._unwritten, self._tables
+        if flush or self._needs_transaction():
+            self._write()
+            unwritten.exists = False
+            unwritten.bounds.clear()
+            unwritten.producers.clear()
+        else:
+            unwritten.exists = True
+            unwritten.bounds.update(self._bounds)
+            unwritten.producers.update(self._producers.changed)
+        # Update shared in-memory state only after the transaction, so that a batch that failed on a
+        # full disk can be applied again.
         self._producers.apply()
         bounds = self._base.bounds
-        bounds.update(new_bounds)
+        bounds.update(self._bounds)
         if self._dead_topics:
             dead = set(self._dead_topics)
             for queue in [queue for queue in bounds if queue[0] in dead]:
                 del bounds[queue]
-        return self._tables
+        # An index that is behind the state gets these entries from the log, after the earlier ones.
+        if self._index.last_index == self._base.applied_index:
+            self._index.add(self._indexed, tables.applied_index, tables.applied_term)
+        return tables
 
-    def _new_bounds(self) -> dict[tuple[int, int], tuple[int, int]]:
-        """Return the new bounds of every queue that this batch has changed."""
-        changed = {queue: (run.offset_min, run.stop) for queue, run in self._pending_units.items()}
-        for queue, minimum in self._minimums.items():
-            _, high = changed.get(queue) or self._base.bounds.get(queue, (0, 0))
-            changed[queue] = (minimum, high)
-        return changed
+    def _needs_transaction(self) -> bool:
+        """Return whether the batch does more than store messages."""
+        tables, base = self._tables, self._base
+        return bool(
+            self._offsets
+            or self.rows.bytes_estimate
+            or self.timers.bytes_estimate
+            or self._changed_topics
+            or self._changed_groups
+            or self._dead_offset_groups
+            or self._is_trimmed
+            or (tables.level, tables.retained_offset) != (base.level, base.retained_offset)
+        )
 
-    def _execute(
-        self,
-        transaction: WriteTransaction,
-        new_bounds: dict[tuple[int, int], tuple[int, int]],
-    ) -> None:
+    def _write(self) -> None:
+        """Write this batch and those written behind in one transaction."""
+        dead = set(self._dead_topics)
+        bounds = [
+            (keys.QUEUE_KEY.pack(*queue), keys.QUEUE_BOUNDS.pack(*offsets))
+            for queue, offsets in sorted((self._unwritten.bounds | self._bounds).items())
+            if queue[0] not in dead
+        ]
+        producers = self._unwritten.producers | self._producers.changed
+        # Producer ids are random, so each producer state row dirties its own page.
+        pages = 8 + len(self._changed_topics) + len(self._changed_groups) + len(producers)
+        estimate = _CHANGE_ESTIMATE_BYTES * pages + 256 * (len(self._offsets) + len(bounds))
+        estimate += self.timers.bytes_estimate + self.rows.bytes_estimate
+
+        def operations(transaction: WriteTransaction) -> None:
+            self._put_tables(transaction)
+            databases = self._environment.databases
+            transaction.cursor(databases["queues"]).putmulti(bounds)
+            _put_rows(transaction, databases["producer_lanes"], producers)
+            self._put_meta(transaction)
+
+        self._environment.write(operations, bytes_estimate=estimate)
+
+    def _put_tables(self, transaction: WriteTransaction) -> None:
         databases = self._environment.databases
         for topic_id in self._dead_topics:
-            transaction.put(keys.TOPIC_ID.pack(topic_id), b"", db=databases["garbage"])
-            _delete_topic_pairs(transaction, databases["queues"], topic_id)
+            _delete_prefix(transaction.cursor(databases["queues"]), keys.TOPIC_ID.pack(topic_id))
             self._delete_topic_offsets(transaction, topic_id)
         for group in self._dead_offset_groups:
             cursor = transaction.cursor(databases["consumer_offsets"])
-            delete_prefix(cursor, keys.group_prefix(group), None)
+            _delete_prefix(cursor, keys.group_prefix(group))
         _put_table(transaction, databases["topics"], self._changed_topics, self._tables.topics)
         _put_table(
             transaction,
@@ -470,84 +446,25 @@ class WriteBatch:
             self._changed_groups,
             self._tables.groups,
         )
-        if self._pending_units:
-            self._put_units(transaction)
-        if new_bounds:
-            pairs = [
-                (keys.QUEUE_KEY.pack(*queue), keys.QUEUE_BOUNDS.pack(*bounds))
-                for queue, bounds in sorted(new_bounds.items())
-            ]
-            transaction.cursor(databases["queues"]).putmulti(pairs)
-        for queue in self._minimums:
-            transaction.put(keys.QUEUE_KEY.pack(*queue), b"", db=databases["garbage"])
-        if self._index_pairs:
-            _put_index(transaction.cursor(databases["key_index"]), self._index_pairs)
         self.timers.execute(transaction)
         if self._offsets:
             offsets = sorted(self._offsets.items())
             transaction.cursor(databases["consumer_offsets"]).putmulti(offsets)
         self.rows.execute(transaction)
-        if self._producers.changed:
-            self._put_producer_state(transaction)
-        meta = databases["meta"]
+
+    def _put_meta(self, transaction: WriteTransaction) -> None:
         tables = self._tables
-        if tables.next_topic_id != self._base.next_topic_id:
-            next_id = keys.TOPIC_ID.pack(tables.next_topic_id)
-            transaction.put(keys.NEXT_TOPIC_ID_KEY, next_id, db=meta)
-        if tables.level != self._base.level:
-            transaction.put(keys.LEVEL_KEY, keys.LEVEL.pack(tables.level), db=meta)
-        if tables.retained_offset != self._base.retained_offset:
-            retained = keys.RETAINED.pack(tables.retained_offset)
-            transaction.put(keys.RETAINED_KEY, retained, db=meta)
-        if (tables.digest, tables.checkpoints) != (self._base.digest, self._base.checkpoints):
-            packed = [keys.CHECKPOINT.pack(*checkpoint) for checkpoint in tables.checkpoints]
-            transaction.put(keys.DIGEST_KEY, b"".join([tables.digest, *packed]), db=meta)
+        checkpoints = [keys.CHECKPOINT.pack(*checkpoint) for checkpoint in tables.checkpoints]
         # Invariant: the applied index is committed in the same transaction as the entries' effects.
         # Replay after a crash then neither skips nor repeats an entry.
-        if tables.applied_index != self._base.applied_index:
-            applied = keys.APPLIED.pack(tables.applied_index, tables.applied_term)
-            transaction.put(keys.APPLIED_KEY, applied, db=meta)
-
-    def _put_units(self, transaction: WriteTransaction) -> None:
-        database = self._environment.databases["consume_queue"]
-        chunks: list[tuple[bytes, bytes]] = []
-        pack = keys.CHUNK_KEY.pack
-        size = keys.CHUNK_BYTES
-        for (topic_id, queue_id), run in sorted(self._pending_units.items()):
-            if not run.parts:
-                continue
-            chunk, held = divmod(run.first, keys.CHUNK_UNITS)
-            key = pack(topic_id, queue_id, chunk)
-            units = b"".join(run.parts)
-            if held:
-                tail = transaction.get(key, b"", db=database)
-                if len(tail) != held * keys.UNIT_BYTES:
-                    invariant(
-                        False,
-                        "last ConsumeQueue chunk does not match the queue's maximum",
-                        topic_id=topic_id,
-                        queue_id=queue_id,
-                        offset_max=run.first,
-                        tail_bytes=len(tail),
-                    )
-                units = tail + units
-            chunks.append((key, units[:size]))
-            if len(units) > size:
-                chunks.extend(
-                    (pack(topic_id, queue_id, chunk + at // size), units[at : at + size])
-                    for at in range(size, len(units), size)
-                )
-        transaction.cursor(database).putmulti(chunks)
-
-    def _put_producer_state(self, transaction: WriteTransaction) -> None:
-        database = self._environment.databases["producer_lanes"]
-        kept: list[tuple[bytes, bytes]] = []
-        for key, row in sorted(self._producers.changed.items()):
-            if row is None:
-                transaction.delete(key, db=database)
-            else:
-                kept.append((key, row))
-        transaction.cursor(database).putmulti(kept)
+        rows = [
+            (keys.APPLIED_KEY, keys.APPLIED.pack(tables.applied_index, tables.applied_term)),
+            (keys.DIGEST_KEY, b"".join([tables.digest, *checkpoints])),
+            (keys.LEVEL_KEY, keys.LEVEL.pack(tables.level)),
+            (keys.NEXT_TOPIC_ID_KEY, keys.TOPIC_ID.pack(tables.next_topic_id)),
+            (keys.RETAINED_KEY, keys.RETAINED.pack(tables.retained_offset)),
+        ]
+        transaction.cursor(self._environment.databases["meta"]).putmulti(rows)
 
     def _delete_topic_offsets(self, transaction: WriteTransaction, topic_id: int) -> None:
         cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
@@ -555,7 +472,7 @@ class WriteBatch:
         found = cursor.first()
         while found:
             group = keys.group_prefix(keys.split_consumer_offset_key(cursor.key())[0])
-            delete_prefix(cursor, group + topic, None)
+            _delete_prefix(cursor, group + topic)
             found = cursor.set_range(group + b"\xff" * keys.QUEUE_KEY.size)
 
     def _own_topics(self) -> None:
@@ -582,19 +499,25 @@ def _put_table(
             transaction.put(name.encode(), _encode(config), db=database)
 
 
-def _put_index(cursor: ReadCursor, pairs: list[tuple[bytes, bytes]]) -> None:
-    """Insert key index entries, whose keys must be distinct, in key order.
+def _put_rows(
+    transaction: WriteTransaction, database: Database, rows: Mapping[bytes, bytes | None]
+) -> None:
+    """Put rows, and delete those whose value is None."""
+    kept: list[tuple[bytes, bytes]] = []
+    for key, row in sorted(rows.items()):
+        if row is None:
+            transaction.delete(key, db=database)
+        else:
+            kept.append((key, row))
+    transaction.cursor(database).putmulti(kept)
 
-    If all keys sort after the existing keys, use LMDB's append mode, which skips the search and
-    fills pages completely.
-    """
-    pairs.sort()
-    is_behind = not cursor.last() or cursor.key() < pairs[0][0]
-    cursor.putmulti(pairs, append=is_behind)
 
-
-def _delete_topic_pairs(transaction: WriteTransaction, database: Database, topic_id: int) -> None:
-    delete_prefix(transaction.cursor(database), keys.TOPIC_ID.pack(topic_id), None)
+def _delete_prefix(cursor: ReadCursor, prefix: bytes) -> None:
+    """Delete the rows whose keys start with `prefix`."""
+    cursor.set_range(prefix)
+    # A delete moves the cursor to the next row. After the last row, the key is empty.
+    while cursor.key().startswith(prefix):
+        cursor.delete()
 
 
 def _check_name(name: str) -> None:

@@ -185,7 +185,7 @@ class OurReplica:
     def wake(self) -> None:
         pass
 
-    def open_snapshot(self) -> None:
+    def open_snapshot(self, peer_id: str) -> None:
         return None
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> Writer:

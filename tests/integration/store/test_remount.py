@@ -65,6 +65,7 @@ def apply(path: Path, index: int, *, clean: bool) -> None:
     store = StateStore.open(path)
     with store.write() as batch:
         batch.set_applied(index, 1)
+    store.flush()
     store.close(clean=clean)
 
 

@@ -56,7 +56,5 @@ def test_killed_while_applying(tmp_path: Path) -> None:
         assert applied >= reported
         expected = sum(n % 50 + 1 for n in range(2, applied, 2))
         assert store.queue_bounds(1, 0) == (0, expected)
-        assert len(store.read_unit_bytes(1, 0, 0, expected)) == expected * 20
         assert store.consumer_offset("g", "t", 0) == applied
-        assert len(store.find_by_key(1, f"{applied - 1}-0", unique=True)) == 1
         store.close(clean=False)

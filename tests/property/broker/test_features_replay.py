@@ -49,7 +49,7 @@ from broker.replicated.transaction_table import (
 )
 from dledger.model import TopicConfig
 from store.state.feature_tables import GROUP_TIME
-from tests.support.state_machine import LogEntry, Machine
+from tests.support.state_machine import LogEntry, Machine, content
 
 HALF, REAL = 1, 2
 clients = st.sampled_from(["a", "b"])
@@ -198,9 +198,9 @@ def test_state_does_not_depend_on_batching_or_crashes(
             replayed += two.machine.apply(log[start : at + size])[at - start :]
             at = min(at + size, len(log))
             if is_killed:
-                two.reopen()
+                two.reopen(log[:at])
         assert replayed == results
-        assert two.store.digest() == one.store.digest()
+        assert content(two.store) == content(one.store)
         assert two.store.rows.scan(GROUP_TIME, b"") == rows.scan(GROUP_TIME, b"")
         one.store.close()
         two.store.close()

@@ -25,6 +25,7 @@ from dledger.model import GroupConfig, TopicConfig
 from store.state.producer_state import DeduplicationLimits
 from store.state.state_store import StateStore
 from store.state.timer_table import timer_key
+from tests.support.state_machine import content, recover
 
 
 class LogEntry(NamedTuple):
@@ -216,7 +217,7 @@ def test_state_does_not_depend_on_batching_or_crashes(
     with tempfile.TemporaryDirectory() as whole, tempfile.TemporaryDirectory() as cut:
         store = opened(whole)
         results = BrokerStateMachine(store).apply(log)
-        digest = store.digest()
+        expected = content(store)
         assert store.applied_index == len(log)
         store.close()
 
@@ -232,7 +233,8 @@ def test_state_does_not_depend_on_batching_or_crashes(
             if killed:
                 store.close(clean=False)
                 store = opened(cut)
+                recover(store, log[:at])
             assert store.applied_index == at
-        assert store.digest() == digest
+        assert content(store) == expected
         assert replayed == results
         store.close()

@@ -15,6 +15,7 @@ from dledger.model import GroupConfig, QueueUnit, TopicConfig
 from store.state import keys
 from store.state.state_store import StateStore
 from store.state.write_batch import ConsumerOffset, WriteBatch
+from tests.support.state_machine import find_by_key
 
 names = st.sampled_from(["a", "b", "ab"])
 groups = st.sampled_from(["g", "gg", "h"])
@@ -136,7 +137,7 @@ class StateStoreModel(RuleBasedStateMachine):
             return
         topic_id = model.topics[name].topic_id
         position = model.position
-        model.position += 1
+        self.append(name, 0, 1)  # the message that has the key
         model.keys.setdefault((topic_id, word, unique), []).append(position)
         stem = keys.key_stem(topic_id, word.encode(), unique=unique)
         record = stem + keys.KEY_TAIL.pack(position, 1000 + position)
@@ -164,9 +165,18 @@ class StateStoreModel(RuleBasedStateMachine):
         self.pending = deepcopy(self.model)
         self.changes = []
 
+    @rule(seal=st.booleans())
+    def roll(self, seal: bool) -> None:
+        self.store.index.roll(self.model.applied + 1)
+        if seal:
+            self.store.index.seal()
+
     @rule(clean=st.booleans())
     def reopen(self, clean: bool) -> None:
         digest = self.store.digest()
+        if not clean:  # this model has no log from which to recover the rest
+            self.store.flush()
+            self.roll(seal=True)
         self.store.close(clean=clean)
         self.store = self.opened()
         assert self.store.digest() == digest
@@ -191,9 +201,11 @@ class StateStoreModel(RuleBasedStateMachine):
                 assert store.read_units(topic_id, queue_id, 0, 9999) == rows
                 start = len(rows) // 2
                 assert store.read_units(topic_id, queue_id, start, 33) == rows[start : start + 33]
+            if store.topic_by_id(topic_id) is None:
+                continue
             for word in ("k", "kk", "K" * 80):
                 for unique in (True, False):
-                    found = store.find_by_key(topic_id, word, unique=unique, limit=10**6)
+                    found = find_by_key(store, topic_id, word, unique=unique)
                     assert found == model.keys.get((topic_id, word, unique), [])[::-1]
 
     def teardown(self) -> None:

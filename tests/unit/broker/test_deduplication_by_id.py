@@ -1,4 +1,4 @@
-"""Tests for deduplication by message id, which mostly avoids key index lookups."""
+"""Tests for deduplication by message id."""
 
 import asyncio
 import random
@@ -19,20 +19,13 @@ class Store:
 
     def __init__(self):
         self.keys = {}
-        self.lookups = 0
 
     def put(self, key):
         self.keys[key] = len(self.keys) * 1000 + 1
 
-    def find_by_key(self, topic_id, key, *, unique):
-        assert (topic_id, unique) == (TOPIC, True)
-        self.lookups += 1
-        return [self.keys[key]] if key in self.keys else []
-
-    def highest_unique_key(self, topic_id, beginning, length):
+    def find_recent(self, topic_id, key):
         assert topic_id == TOPIC
-        alike = [key for key in self.keys if key.startswith(beginning) and len(key) == length]
-        return max(alike, default="")
+        return [self.keys[key]] if key in self.keys else []
 
     def view(self, physical_offset):
         [key] = [key for key, at in self.keys.items() if at == physical_offset]
@@ -70,28 +63,8 @@ async def outcomes(calls):
     return calls
 
 
-def test_increasing_ids_need_no_index_lookup():
-    async def run():
-        store = Store()
-        ids = MessageIdDeduplicator(store, store)
-        for number in range(1, 100):
-            for process in (1, 2):
-                message_id = known(official(process, number))
-                assert not ids.deduplicate(message_id, None)
-                attempt = ids.begin(message_id)
-                store.put(message_id.unique_key)
-                ids.end(attempt, 0, [0], None)
-        assert store.lookups == 0
-        assert not ids.deduplicate(known("odd"), None)
-        assert store.lookups == 1
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("processes_max", [1, 100])
 @pytest.mark.parametrize("seed", range(30))
-def test_each_id_is_stored_once_in_any_arrival_order(monkeypatch, seed, processes_max):
-    monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", processes_max)
+def test_each_id_is_stored_once_in_any_arrival_order(seed):
     chance = random.Random(seed)
 
     async def run():
@@ -165,39 +138,3 @@ def test_nothing_is_stored_while_an_attempt_may_still_be_applied(monkeypatch):
         assert not ids.deduplicate(message_id, None)
 
     asyncio.run(run())
-
-
-@pytest.mark.parametrize("state", ["in flight", "overdue", "applied after a lower id"])
-def test_an_id_is_recognised_after_the_cache_of_highest_ids_overflows(monkeypatch, state):
-    monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", 2)
-
-    async def run():
-        store = Store()
-        ids = MessageIdDeduplicator(store, store)
-        message_id = known(official(0, 2))
-        assert not ids.deduplicate(message_id, None)
-        attempt = ids.begin(message_id)
-        if state == "overdue":
-            ids.end(attempt, -1, [], CommitTimeoutError("slow"))
-        for process in range(1, 10):
-            assert not ids.deduplicate(known(official(process, 1)), None)
-        if state == "applied after a lower id":
-            assert not ids.deduplicate(known(official(0, 1)), None)
-            store.put(message_id.unique_key)
-            ids.end(attempt, 0, [0], None)
-        assert ids.deduplicate(message_id, lambda *_: None)
-
-    asyncio.run(run())
-
-
-def test_the_cache_of_highest_ids_stays_bounded(monkeypatch):
-    monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", 4)
-    store = Store()
-    ids = MessageIdDeduplicator(store, store)
-    for process in range(100):
-        message_id = known(official(process, 1))
-        assert not ids.deduplicate(message_id, None)
-        attempt = ids.begin(message_id)
-        if process >= 10:  # the first ten stay in flight
-            ids.end(attempt, -1, [], NotLeaderError())
-        assert len(ids._highest) <= 10 + 4

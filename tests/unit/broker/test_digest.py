@@ -45,6 +45,7 @@ class Replica:
         )
 
     def restart(self) -> None:
+        self.store.flush()
         self.store.close(clean=False)
         self.open()
 

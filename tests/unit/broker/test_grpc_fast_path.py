@@ -13,10 +13,7 @@ KEY = "01" + "A" * 16 + "0" * 16
 class Index:
     """An empty key index, as if no entry had been applied."""
 
-    def highest_unique_key(self, _topic_id, _beginning, _length):
-        return ""
-
-    def find_by_key(self, _topic_id, _key, *, unique):
+    def find_recent(self, _topic_id, _key):
         return []
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from broker.append.appender import Appender, AppenderConfig
+from broker.disk.indexer import recover_index
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.state_machine import BrokerStateMachine
@@ -21,6 +22,7 @@ from dledger.message import decode_stored, encode_stored
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 from tests.support.raft_group import RaftGroup
+from tests.support.state_machine import find_by_key
 from tests.support.virtual_loop import run_virtual
 
 QUEUES = 3
@@ -64,6 +66,8 @@ class Cluster:
     async def start(self, replica: str) -> None:
         store = StateStore.open(self.directory / replica, map_bytes=1 << 20, boot_id=lambda: "b")
         self.stores[replica] = store
+        if store.applied_index:
+            recover_index(self.group.logs[replica], store)
         self.group.machines[replica] = BrokerStateMachine(store)  # type: ignore[assignment]
         await self.group.start([replica])
         node = self.group.nodes[replica]
@@ -136,7 +140,7 @@ class Cluster:
                 text = message.body.decode()
                 assert text not in found
                 found[text] = (queue_id, offset, at)
-                assert store.find_by_key(topic.topic_id, text, unique=True) == [at]
+                assert find_by_key(store, topic.topic_id, text, unique=True) == [at]
         return found
 
 

@@ -37,7 +37,6 @@ from store.log.config import StoreConfig
 from store.log.group_commit import InlineSyncWorker
 from store.log.segment import SegmentRange
 from store.state import keys
-from store.state.garbage_collection import INDEX_SWEPT_MIN
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 from tests.support.brokers import config_for
@@ -138,15 +137,6 @@ def fill(store: StateStore, count: int) -> int:
     return topic.topic_id
 
 
-def no_ops(store: StateStore, count: int) -> None:
-    for _ in range(count):
-        apply(store, b"\x01")
-
-
-def pairs(store: StateStore, name: str) -> int:
-    return sum(1 for _ in store._range(name, b""))
-
-
 def test_minimum_offsets_never_decrease(store: StateStore) -> None:
     topic_id = fill(store, 100)
     apply(store, encode_trim_queues([(topic_id, 0, 40), (99, 0, 5), (topic_id, 7, 5)]))
@@ -169,73 +159,6 @@ def test_an_emptied_queue_continues_at_its_maximum_offset(store: StateStore) -> 
         batch.set_applied(store.applied_index + 1, 1)
     assert store.queue_bounds(topic_id, 0) == (70, 71)
     assert store.read_units(topic_id, 0, 70, 5)[0].physical_offset == 7000
-
-
-def test_trimmed_rows_are_removed_incrementally_across_a_restart(tmp_path: Path) -> None:
-    store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
-    topic_id = fill(store, 32 * 1500)
-    apply(store, encode_trim_queues([(topic_id, 0, 32 * 1400 + 5)]))
-    apply(store, encode_trim_log(100 * (32 * 1400 + 5)))
-    assert store.retained_offset == 100 * (32 * 1400 + 5)
-    digest = store.digest()
-    assert 100 < pairs(store, "consume_queue") <= 1500 - 512
-    found = store.find_by_key(topic_id, "key", unique=False, limit=100_000)
-    assert len(found) == 32 * 100 - 5
-    store.close(clean=False)
-    store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
-    assert store.queue_bounds(topic_id, 0) == (32 * 1400 + 5, 32 * 1500)
-    no_ops(store, 60)
-    assert pairs(store, "consume_queue") == 100
-    assert pairs(store, "key_index") == 32 * 100 - 5
-    assert pairs(store, "garbage") == 0
-    # Only the applied index differs: the digest already excluded the trimmed rows.
-    with store.write() as batch:
-        batch.set_applied(store.applied_index - 60, 1)
-    assert store.digest() == digest
-    store.close()
-
-
-@pytest.mark.parametrize("put_count", [500, 4000])
-def test_the_key_index_stays_bounded_under_continuous_retention(
-    store: StateStore, put_count: int
-) -> None:
-    """A sweep outlasts the retention interval, with small and with large transactions."""
-    apply(store, encode_put_topic(TopicConfig(name="t")))
-    live = 20 * put_count
-    most = written = 0
-    while written < 8 * live:
-        with store.write() as batch:
-            for producer in (b"a", b"m", b"z"):
-                stem = keys.key_stem(1, producer, unique=True)
-                for n in range(put_count // 3):
-                    offset = 100 * (written + 3 * n)
-                    batch.put_keys(len(stem) + 8, stem + keys.KEY_TAIL.pack(offset, 5))
-            written += put_count
-            batch.set_retained(100 * max(0, written - live))
-            batch.set_applied(store.applied_index + 1, 1)
-        most = max(most, pairs(store, "key_index"))
-    assert live * 0.95 < most < 1.7 * live
-
-
-def test_a_sweep_is_repeated_if_retention_advances_during_it(store: StateStore) -> None:
-    count = 3 * INDEX_SWEPT_MIN
-    fill(store, count)
-    apply(store, encode_trim_log(100 * 5))
-    apply(store, encode_trim_log(100 * (count - 7)))
-    assert pairs(store, "key_index") > count - 10
-    no_ops(store, 10)
-    assert pairs(store, "key_index") == 7
-
-
-def test_deleting_a_topic_removes_all_rows_of_a_trimmed_queue(store: StateStore) -> None:
-    topic_id = fill(store, 32 * 3)
-    apply(store, encode_trim_queues([(topic_id, 0, 64)]))
-    from broker.replicated.commands import encode_delete_topic
-
-    apply(store, encode_trim_queues([(topic_id, 0, 70)]), encode_delete_topic("t"))
-    no_ops(store, 3)
-    assert pairs(store, "consume_queue") == pairs(store, "garbage") == 0
-    assert store.queue_bounds(topic_id, 0) == (0, 0)
 
 
 def follower(
@@ -532,6 +455,7 @@ def test_the_first_snapshot_is_taken_when_the_first_segment_is_full(
     async def run() -> None:
         snapshotter = leader.retention._snapshotter
         snapshots = snapshotter._stores.snapshots
+        leader.raise_level()
         taking = asyncio.create_task(snapshotter.run(3600))
         leader.append(messages(0))
         await asyncio.sleep(0.05)

@@ -19,6 +19,7 @@ from broker.disk.maintenance_thread import InlineMaintenance
 from broker.disk.snapshot_install import Installer
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores, open_stores
+from broker.replicated.feature_levels import NEWEST
 from dledger.clock import ManualClock
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
 from dledger.raft.interfaces import SnapshotWriter
@@ -31,7 +32,7 @@ from store.state.state_store import StateStore
 from tests.support.brokers import config_for
 from tests.support.waiting import until
 
-FIRST = encode_record(500_000, 900, 3, b"first")
+FIRST = encode_record(500_000, 900, 3, b"\x01first")
 APPLIED = 903
 REPLICA = {"id": "a", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}
 
@@ -82,12 +83,14 @@ class Replica:
 
     def append(self, first: int, last: int, term: int) -> None:
         for index in range(first, last + 1):
-            self.stores.log.append(index, term, b"entry")
+            self.stores.log.append(index, term, b"\x01entry")
         self.stores.log.sync()
 
     def apply(self, index: int, term: int) -> None:
         with self.stores.store.write() as batch:
+            batch.raise_level(NEWEST)
             batch.set_applied(index, term)
+        self.stores.store.flush()
 
     async def receive(self) -> SnapshotWriter:
         writer = self.installer.receive(

@@ -31,7 +31,11 @@ KEPT = {
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
     "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),
-    "disk/snapshot_scheduler.py:Snapshotter": ("its own copies", "_is_checked _took_s"),
+    "disk/snapshot_scheduler.py:Snapshotter": (
+        "its own copies",
+        "_idle_index _is_checked _offset_end",
+    ),
+    "disk/indexer.py:Indexer": ("the outcome of its last write", "_is_failing"),
     "cluster/registration.py:Registrar": (
         NOTIFIED,
         "_body _tasks _topics_changed_ms _users_version",

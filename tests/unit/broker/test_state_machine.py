@@ -22,6 +22,7 @@ from dledger.errors import DiskFullError, InvariantError
 from dledger.model import GroupConfig, TopicConfig
 from store.state.lmdb_env import LmdbEnvironment
 from store.state.state_store import StateStore
+from tests.support.state_machine import find_by_key
 
 
 class LogEntry(NamedTuple):
@@ -125,7 +126,7 @@ def test_messages_extend_their_queues_and_the_key_index(replica: Replica) -> Non
     assert store.queue_bounds(1, 7) == (0, 1)
     assert replica.effects[0].queues == {(1, 0): 43, (1, 7): 1}
     assert [unit.size_bytes for unit in store.read_units(1, 0, 0, 99)] == [100] * 43
-    assert len(store.find_by_key(1, "k", unique=True)) == 4
+    assert len(find_by_key(store, 1, "k", unique=True)) == 4
 
 
 def test_messages_of_a_deleted_topic_are_skipped(replica: Replica) -> None:
@@ -145,16 +146,6 @@ def test_messages_of_a_deleted_topic_are_skipped(replica: Replica) -> None:
     assert store.queue_bounds(2, 0) == (0, 1)
     assert store.queue_bounds(3, 0) == (0, 1)
     assert replica.effects[0].queues == {(2, 0): 1, (3, 0): 1}
-
-
-def test_index_records_of_a_deleted_topic_are_not_stored(replica: Replica) -> None:
-    """The topic's cleanup has already run, so these records would never be removed."""
-    replica.apply(encode_put_topic(A), encode_put_topic(B), encode_delete_topic("a"))
-    replica.apply(messages((1, 0, 0, 5), (2, 0, 0, 1), key=b"k"))
-    environment = replica.store._environment
-    with environment.read() as transaction:
-        entries = transaction.stat(environment.databases["key_index"])["entries"]
-    assert entries == 1
 
 
 @pytest.mark.parametrize(

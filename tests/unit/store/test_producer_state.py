@@ -132,6 +132,7 @@ def test_producer_state_is_persisted_and_deleted_with_its_topic(tmp_path: Path) 
         batch.record_sends([send(1, 2)], limits=LIMITS, index=3, timestamp_ms=0)
         raise RuntimeError
     assert store.find_send(1, 1, 0, 2, 1) is DuplicateStatus.NO
+    store.flush()
     store.close(clean=False)
 
     store = opened()

@@ -114,7 +114,7 @@ def test_an_aborted_snapshot_is_retried_with_a_larger_map(tmp_path: Path) -> Non
             store=store,
             snapshots=snapshots,
             copying=asyncio.Lock(),
-            log=SimpleNamespace(synced_index=0),
+            log=SimpleNamespace(synced_index=0, offset_end=0),
         )
         maintenance = MaintenanceThread()
         info = await Snapshotter(stores, maintenance).take()  # type: ignore[arg-type]

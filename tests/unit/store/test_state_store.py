@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from dledger.errors import (
-    CorruptRecordError,
     DiskFailureError,
     DiskFullError,
     InvariantError,
@@ -17,8 +16,8 @@ from dledger.errors import (
     StoreClosedError,
 )
 from dledger.model import GroupConfig, QueueUnit, TopicConfig
-from store.state import garbage_collection, keys
-from store.state.garbage_collection import GARBAGE_REMOVED_MAX
+from store.state import keys
+from store.state.feature_tables import LOCKS
 from store.state.lmdb_env import DATA_FILE, LmdbEnvironment, WriteTransaction
 from store.state.state_store import MARK_FILE, StateStore
 from store.state.write_batch import ConsumerOffset, WriteBatch
@@ -52,6 +51,10 @@ def put_key(
 ) -> None:
     stem = keys.key_stem(topic_id, key.encode(), unique=unique)
     batch.put_keys(len(stem) + 8, stem + keys.KEY_TAIL.pack(at, ms))
+
+
+def found(store: StateStore, topic_id: int, key: str, *, unique: bool = False) -> list[int]:
+    return [at for step in store.find_by_key(topic_id, key, unique=unique) for at in step]
 
 
 def pair_count(store: StateStore, name: str) -> int:
@@ -171,19 +174,19 @@ def test_units_for_an_unknown_topic_are_rejected(store: StateStore) -> None:
         assert batch.append_units(1, 0, 0, packed(units(0, 1))) is None
 
 
-def test_missing_chunks_are_reported(store: StateStore) -> None:
+def test_an_index_that_is_behind_the_state_reports_its_units_as_missing(tmp_path: Path) -> None:
+    store = opened(tmp_path)
     with store.write() as batch:
-        topic_id = batch.put_topic(TopicConfig(name="a")).topic_id
-        append(batch, topic_id, 0, 0, 70)
-
-    def lose(transaction: WriteTransaction) -> None:
-        database = store._environment.databases["consume_queue"]
-        transaction.delete(keys.CHUNK_KEY.pack(topic_id, 0, 1), db=database)
-
-    store._environment.write(lose, bytes_estimate=0)
-    assert store.read_units(topic_id, 0, 0, 32) == units(0, 32)
-    with pytest.raises(CorruptRecordError):
-        store.read_units(topic_id, 0, 0, 33)
+        fill(batch)
+    store.close(clean=False)
+    store = opened(tmp_path)
+    with store.write() as batch:
+        fill(batch)
+    assert (store.applied_index, store.index.last_index) == (2, 0)
+    for start in (0, 5):
+        with pytest.raises(OffsetOutOfRangeError):
+            store.read_units(1, 0, start, 1)
+    store.close()
 
 
 # --- consumer offsets ---------------------------------------------------------------------------
@@ -256,27 +259,24 @@ def test_deleting_a_group(store: StateStore, delete_offsets: bool) -> None:
 # --- key index ----------------------------------------------------------------------------------
 
 
-def test_keys_are_found_newest_first_and_by_time(store: StateStore) -> None:
+def test_keys_are_found_newest_first(store: StateStore) -> None:
     with store.write() as batch:
         topic_id = batch.put_topic(TopicConfig(name="a")).topic_id
         other = batch.put_topic(TopicConfig(name="b")).topic_id
-        for at in (1, 255, 256, 70_000, 2**40):
+        append(batch, topic_id, 0, 0, 1)
+        for at in (1, 255, 256, 70_000, 2**39):
             put_key(batch, topic_id, "k", at, 1000 + at % 1000)
             put_key(batch, topic_id, "kk", at + 1, 5)
             put_key(batch, topic_id, "k", at + 2, 6, unique=True)
             put_key(batch, other, "k", at + 3, 7)
         put_key(batch, topic_id, "\xff" * 40, 9, 9)
-    found = store.find_by_key(topic_id, "k", unique=False)
-    assert found == [2**40, 70_000, 256, 255, 1]
-    assert store.find_by_key(topic_id, "k", unique=False, limit=2) == found[:2]
-    assert store.find_by_key(topic_id, "k", unique=False, begin_ms=1256) == [2**40, 256]
-    assert store.find_by_key(topic_id, "k", unique=False, end_ms=1001) == [70_000, 1]
-    assert store.find_by_key(topic_id, "k", unique=True, limit=1) == [2**40 + 2]
-    assert store.find_by_key(topic_id, "\xff" * 40, unique=False) == [9]
+    assert found(store, topic_id, "k") == [2**39, 70_000, 256, 255, 1]
+    assert found(store, topic_id, "k", unique=True) == [2**39 + 2, 70_002, 258, 257, 3]
+    assert store.find_recent(topic_id, "k") == found(store, topic_id, "k", unique=True)
+    assert found(store, topic_id, "\xff" * 40) == [9]
     for missing in ("", "x", "kkk"):
-        assert store.find_by_key(topic_id, missing, unique=False) == []
-    assert store.find_by_key(77, "k", unique=False) == []
-    assert store.find_by_key(topic_id, "k", unique=False, limit=0) == []
+        assert found(store, topic_id, missing) == []
+    assert found(store, 77, "k") == []
 
 
 @pytest.mark.parametrize("length", [63, 64, 65, 5000])
@@ -284,11 +284,12 @@ def test_long_keys(store: StateStore, length: int) -> None:
     first, second = "x" * length, "x" * (length - 1) + "y"
     with store.write() as batch:
         topic_id = batch.put_topic(TopicConfig(name="a")).topic_id
+        append(batch, topic_id, 0, 0, 1)
         put_key(batch, topic_id, first, 1, 1)
         put_key(batch, topic_id, second, 2, 1)
         put_key(batch, topic_id, first, 3, 1)
-    assert store.find_by_key(topic_id, first, unique=False) == [3, 1]
-    assert store.find_by_key(topic_id, second, unique=False) == [2]
+    assert found(store, topic_id, first) == [3, 1]
+    assert found(store, topic_id, second) == [2]
 
 
 def test_raw_and_hashed_keys_do_not_collide() -> None:
@@ -304,54 +305,41 @@ def test_malformed_key_records_raise_invariant_error(
         batch.put_keys(key_bytes, bytes(size))
 
 
-# --- deleted topics -----------------------------------------------------------------------------
+# --- writing behind -----------------------------------------------------------------------------
 
 
-def test_rows_of_a_deleted_topic_are_removed_incrementally(tmp_path: Path) -> None:
+def test_messages_reach_lmdb_with_the_next_flush_or_transaction(tmp_path: Path) -> None:
+    def store_messages(first: int) -> None:
+        with store.write() as batch:
+            append(batch, 1, 1, first, 5)
+            batch.set_applied(store.applied_index + 1, 7)
+
+    def after_crash() -> StateStore:
+        store.close(clean=False)
+        return opened(tmp_path)
+
     store = opened(tmp_path)
-    count = 2 * GARBAGE_REMOVED_MAX
     with store.write() as batch:
-        a = batch.put_topic(TopicConfig(name="a")).topic_id
-        b = batch.put_topic(TopicConfig(name="b")).topic_id
-        for topic_id in (a, b):
-            for number in range(count):
-                put_key(batch, topic_id, f"{number}", number, 1)
-            append(batch, topic_id, 0, 0, 100)
-            append(batch, topic_id, 1, 0, 1)
+        fill(batch)
+    store_messages(0)
+    store = after_crash()
+    assert (store.applied_index, store.queue_bounds(1, 1)) == (1, (0, 0))
+    store_messages(0)
+    store.flush()
+    store = after_crash()
+    assert (store.applied_index, store.queue_bounds(1, 1)) == (2, (0, 5))
+    store_messages(5)
+    with store.write() as batch:
+        batch.put_consumer_offsets([ConsumerOffset("g", "a", 1, 10)])
+        batch.set_applied(4, 7)
+    store = after_crash()
+    assert (store.applied_index, store.queue_bounds(1, 1)) == (4, (0, 10))
+    store_messages(10)
     with store.write() as batch:
         batch.delete_topic("a")
-    assert store.queue_bounds(a, 0) == (0, 0)
-    assert store.find_by_key(a, "1", unique=False) == []
-    expected_digest = store.digest()
-    assert count < pair_count(store, "key_index") < 2 * count
-    store.close(clean=False)
-    store = opened(tmp_path)
-    for _ in range(3):
-        with store.write():
-            pass
-    assert pair_count(store, "key_index") == count
-    assert pair_count(store, "consume_queue") == 5
-    assert pair_count(store, "garbage") == 0
-    assert store.digest() == expected_digest
-    assert store.read_units(b, 0, 0, 200) == units(0, 100)
+    store = after_crash()
+    assert not store.queues
     store.close()
-
-
-def test_units_below_the_minimum_offset_are_removed_incrementally(
-    store: StateStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(garbage_collection, "GARBAGE_REMOVED_MAX", 2)
-    with store.write() as batch:
-        topic_id = batch.put_topic(TopicConfig(name="a")).topic_id
-        append(batch, topic_id, 0, 0, 10 * keys.CHUNK_UNITS)
-    with store.write() as batch:
-        batch.trim_queue(topic_id, 0, 9 * keys.CHUNK_UNITS)
-    assert pair_count(store, "consume_queue") == 8
-    for _ in range(4):
-        with store.write():
-            pass
-    assert pair_count(store, "consume_queue") == 1
-    assert pair_count(store, "garbage") == 0
 
 
 # --- transactions -------------------------------------------------------------------------------
@@ -415,16 +403,18 @@ def test_a_failed_commit_leaves_everything_as_it_was(
     assert store.queue_bounds(1, 0) == (0, 10)
 
 
-def test_a_batch_is_run_again_when_the_map_must_grow(tmp_path: Path) -> None:
+def test_a_batch_is_run_again_when_the_map_must_grow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LmdbEnvironment, "_reserve_space", lambda *_: None)
     store = opened(tmp_path)
     with store.write() as batch:
         topic_id = batch.put_topic(TopicConfig(name="a")).topic_id
         for number in range(30_000):
-            put_key(batch, topic_id, f"{number:060}", number, 1)
+            batch.rows.put(LOCKS, b"%060d" % number, b"")
         append(batch, topic_id, 0, 0, 40)
-        batch._bytes_estimate = 0
     assert store.statistics().map_bytes > 1 << 20
-    assert pair_count(store, "key_index") == 30_000
+    assert pair_count(store, LOCKS) == 30_000
     assert store.read_units(topic_id, 0, 0, 99) == units(0, 40)
     store.close()
 
@@ -557,26 +547,9 @@ def test_an_empty_store_is_small_on_disk(tmp_path: Path) -> None:
 
 def test_layouts_are_golden() -> None:
     assert keys.UNIT.pack(2**40, 300, -2).hex() == "00000100000000000000012cfffffffffffffffe"
-    assert keys.CHUNK_KEY.pack(1, 2, 3).hex() == "00000001000000020000000000000003"
     assert keys.consumer_offset_key(b"ab", 1, 2).hex() == "0261620000000100000002"
     assert keys.key_stem(7, b"k1", unique=True).hex() == "0000000701026b31"
     assert keys.key_stem(7, b"k1", unique=False).hex() == "0000000702026b31"
     assert keys.key_stem(7, b"k" * 65, unique=False).hex() == (
         "00000007822027a33ab5f962e81b85ecfb44e4571282b63a5b66f71dcee1dfd51eebbcdf8e18"
     )
-
-
-def test_highest_unique_key_with_a_prefix(store: StateStore) -> None:
-    with store.write() as batch:
-        topic = batch.put_topic(TopicConfig(name="t")).topic_id
-        other = batch.put_topic(TopicConfig(name="u")).topic_id
-        for at, key in enumerate(["a1", "a3", "a2", "b1", "a10", "c1"]):
-            put_key(batch, topic, key, at, 1, unique=True)
-        put_key(batch, topic, "a9", 9, 1)  # a user key, not a unique key
-        put_key(batch, other, "a8", 9, 1, unique=True)
-    assert store.highest_unique_key(topic, "a", 2) == "a3"
-    assert store.highest_unique_key(topic, "a", 3) == "a10"
-    assert store.highest_unique_key(topic, "c", 2) == "c1"
-    assert store.highest_unique_key(topic, "d", 2) == ""
-    assert store.highest_unique_key(other, "a", 2) == "a8"
-    assert store.highest_unique_key(99, "a", 2) == ""

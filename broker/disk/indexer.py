@@ -1,0 +1,210 @@
+"""Recovery and upkeep of the message index (`store.state.message_index`).
+
+Applying an entry normally adds it to the index. The index is behind the state, and is completed
+from the log, in these cases:
+
+* After a crash, which loses the buffers that were not sealed.
+* After a snapshot installation, while the log catches up with the state.
+* After an upgrade or a restore, or when an index file was damaged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from broker.disk.maintenance_thread import Maintenance
+from broker.replicated.messages_command import decode_messages
+from broker.replicated.state_machine import Entry, messages_of
+from dledger.errors import DiskFailureError, DiskFullError
+from store.filesystem import FileSystem
+from store.log.commit_log import CommitLog
+from store.state.index_buffer import IndexBuffer, IndexChanges
+from store.state.index_file import write_index_file
+from store.state.message_index import MessageIndex
+from store.state.state_store import StateStore
+
+logger = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 1.0
+PROGRESS_S: Final = 5.0
+ENTRIES_PER_READ: Final = 1000
+_BYTES_PER_READ: Final = 4 << 20
+
+
+def changes_of(entries: Iterable[Entry]) -> IndexChanges:
+    """Return the ConsumeQueue units and key records of log entries. No I/O."""
+    changes = IndexChanges()
+    for entry in entries:
+        body = messages_of(entry.body)
+        if body is not None:
+            command = decode_messages(body)
+            for topic_id, queue_id, first, units in command.runs:
+                changes.units.append(((topic_id, queue_id), first, units))
+            for key_bytes, records in command.key_groups:
+                changes.keys[key_bytes].append(records)
+    return changes
+
+
+def _read(log: CommitLog, first: int, last: int) -> Iterator[tuple[IndexChanges, int, int]]:
+    """Yield the entries [first, last] in steps: their changes, last index and last term."""
+    while first <= last:
+        entries = log.read_entries(first, min(ENTRIES_PER_READ, last + 1 - first), _BYTES_PER_READ)
+        yield changes_of(entries), entries[-1].index, entries[-1].term
+        first += len(entries)
+
+
+def _missing(log: CommitLog, store: StateStore) -> Iterator[tuple[IndexChanges, int, int]]:
+    """Yield the applied entries that are in the log but not yet in the index. See `_read`."""
+    if store.index.last_index + 1 < log.first_index:
+        store.index.roll(log.first_index)
+    return _read(log, store.index.last_index + 1, min(store.applied_index, log.durable_index))
+
+
+def recover_index(log: CommitLog, store: StateStore) -> None:
+    """Make the index cover all applied entries in the log. Blocks, and logs its progress.
+
+    Every finished file is kept, so an interrupted call does not start from the beginning again.
+
+    Raises:
+        CorruptRecordError: The log is damaged.
+        DiskFullError: There is no space to replace a damaged index file.
+    """
+    index, progress = store.index, _Progress(store.applied_index)
+    _remove(index.detach_before(log.first_index))
+    # By Raft's log matching, if the newest file belongs to this log, the older ones do too.
+    while (files := index.files) and log.term_at(files[-1].last_index) != files[-1].last_term:
+        index.load(files[-1].first_index - 1)
+    gaps = _gaps(index, log.first_index)
+    for first, last in gaps:
+        _rebuild(index.directory, _read(log, first, last), first, progress)
+    if gaps:
+        index.load(store.applied_index)
+    has_space = True
+    for step in _missing(log, store):
+        index.add(*step)
+        # A replica must start even with a full disk, or retention could never free it.
+        if has_space:
+            try:
+                index.seal()
+            except (DiskFullError, DiskFailureError) as error:
+                logger.warning("cannot write an index file, keeping it in memory: error=%s", error)
+                has_space = False
+        progress.reached(index.last_index)
+
+
+def _gaps(index: MessageIndex, first_index: int) -> list[tuple[int, int]]:
+    """Return the ranges of entries that are missing before an index file."""
+    gaps = []
+    for covered in index.files:
+        if covered.first_index > first_index:
+            gaps.append((first_index, covered.first_index - 1))
+        first_index = covered.last_index + 1
+    return gaps
+
+
+def _rebuild(
+    directory: Path, steps: Iterable[tuple[IndexChanges, int, int]], first: int, progress: _Progress
+) -> None:
+    """Write the index files for a gap that starts with the entry `first`."""
+    buffer = IndexBuffer(first)
+    for step in steps:
+        if buffer.is_full:
+            write_index_file(directory, buffer)
+            buffer = IndexBuffer(buffer.range.last_index + 1)
+        buffer.add(*step)
+        progress.reached(buffer.range.last_index)
+    write_index_file(directory, buffer)
+
+
+class _Progress:
+    """Periodic log lines during a long rebuild."""
+
+    def __init__(self, last_index: int) -> None:
+        self._last_index = last_index
+        self._logged_at = time.monotonic()
+
+    def reached(self, index: int) -> None:
+        if time.monotonic() - self._logged_at >= PROGRESS_S:
+            self._logged_at = time.monotonic()
+            logger.info(
+                "rebuilding the message index from the log: index=%d last_index=%d",
+                index,
+                self._last_index,
+            )
+
+
+class Indexer:
+    """The service that flushes the state, and completes, seals and deletes parts of the index."""
+
+    def __init__(
+        self,
+        log: CommitLog,
+        store: StateStore,
+        maintenance: Maintenance,
+        fs: FileSystem,
+        free_bytes_min: int,
+    ) -> None:
+        """Create it before Raft starts, so that the index catches up before entries are applied.
+
+        Sealing a buffer must leave `free_bytes_min` free.
+        """
+        self._log = log
+        self._store = store
+        self._maintenance = maintenance
+        self._fs = fs
+        self._free_bytes_min = free_bytes_min
+        self._is_failing = False
+        log.subscribe_durable(self._catch_up)
+
+    def _catch_up(self, _durable_index: int = 0) -> None:
+        index = self._store.index
+        if index.last_index < self._store.applied_index:
+            for step in _missing(self._log, self._store):
+                index.add(*step)
+
+    async def run(self) -> None:
+        """Call `run_once` every second, forever."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await self.run_once()
+
+    async def run_once(self) -> None:
+        """Do all pending work. Work that finds no disk space is left for the next call."""
+        index = self._store.index
+        self._catch_up()
+        if expired := index.detach_before(self._log.first_index):
+            await self._maintenance.run(partial(_remove, expired))
+        with contextlib.suppress(DiskFullError):
+            self._store.flush()
+        while (buffer := index.sealable) is not None and self._has_space_for(buffer):
+            try:
+                summary = await self._maintenance.run(
+                    partial(write_index_file, index.directory, buffer)
+                )
+            except (DiskFullError, DiskFailureError) as error:
+                # LMDB can report a full disk as an I/O error. A failed disk also stops the log.
+                if not self._is_failing:
+                    logger.warning("cannot write an index file, will retry: error=%s", error)
+                self._is_failing = True
+                return
+            self._is_failing = False
+            index.sealed(buffer, summary)
+
+    def _has_space_for(self, buffer: IndexBuffer) -> bool:
+        # The last free bytes are for the snapshot and the commands that retention needs.
+        free_bytes = self._fs.free_bytes(self._store.index.directory)
+        return free_bytes - 2 * buffer.size_bytes >= self._free_bytes_min
+
+
+def _remove(paths: Iterable[Path]) -> None:
+    """Delete expired index files. One that remains is deleted at the next start."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            path.unlink()

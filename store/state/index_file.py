@@ -1,0 +1,177 @@
+"""Index files: immutable LMDB files with the ConsumeQueue units and keys of a range of entries.
+
+A file is named after its first log entry. It is written once, in key order, and synced before it
+gets that name. It can be rebuilt from the log.
+
+    "k", bucket u16                          -> the bucket's slots (see `index_buffer`)
+    "q", topic id, queue id, end offset u64  -> up to 203 units, which end at that queue offset
+    "s"                                      -> msgpack of `Summary`
+
+Every value ends with its CRC-32, because LMDB has no checksums.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from struct import Struct
+from typing import Final
+
+import msgspec
+
+from dledger.checksum import crc32
+from dledger.errors import DiskFailureError
+from store.durable_io import sync_directory
+from store.state import keys
+from store.state.index_buffer import Buffer, IndexBuffer, IndexRange, Queue
+from store.state.lmdb_env import ReadOnlyFile, UnusableStateError, store_errors, write_sorted
+
+VERSION: Final = 1
+SUFFIX: Final = ".mdb"
+UNITS_PER_VALUE: Final = 203  # with the checksum, they fill one page
+EXTENT: Final = Struct(">IIQQQ")  # topic id, queue id, first and end offset, size of the messages
+
+_BUCKET_KEY: Final = Struct(">cH")
+_UNITS_KEY: Final = Struct(">cIIQ")
+_SUMMARY_KEY: Final = b"s"
+_CRC_BYTES: Final = 4
+# Mapped pages count toward the process's RSS until the file is closed.
+_READS_PER_OPEN: Final = 256
+
+
+class Summary(msgspec.Struct, array_like=True):
+    """The content of an index file: its part of the log, and one `EXTENT` for each run."""
+
+    version: int
+    range: IndexRange
+    extents: bytes
+
+
+def path_of(directory: Path, first_index: int) -> Path:
+    """Return the path of the index file that starts with a log entry."""
+    return directory / f"{first_index:020d}{SUFFIX}"
+
+
+def write_index_file(directory: Path, buffer: IndexBuffer) -> Summary:
+    """Write a buffer that no longer changes. Blocks, and may be called on any thread.
+
+    Raises:
+        DiskFullError, DiskFailureError: No file was written.
+
+    Durability: synced on return.
+    """
+    extents = (
+        EXTENT.pack(*queue, run.first, run.stop, run.message_bytes())
+        for queue, runs in buffer.runs.items()
+        for run in runs
+    )
+    summary = Summary(VERSION, buffer.range, b"".join(extents))
+    path = path_of(directory, buffer.range.first_index)
+    temporary = path.with_suffix(".new")
+    with store_errors(path):
+        try:
+            rows = ((key, _with_crc(value)) for key, value in _rows(buffer, summary))
+            # A value wastes at most one page, and a small one at most its own size.
+            size_max = 3 * (buffer.size_bytes + 4 * len(summary.extents)) + (16 << 20)
+            write_sorted(temporary, rows, size_max)
+            temporary.replace(path)
+        except Exception:
+            with contextlib.suppress(OSError):
+                temporary.unlink()
+            raise
+        sync_directory(directory)
+    return summary
+
+
+def _rows(buffer: IndexBuffer, summary: Summary) -> Iterator[tuple[bytes, Buffer]]:
+    for number in sorted(buffer.buckets):
+        yield _BUCKET_KEY.pack(b"k", number), buffer.buckets[number]
+    for queue in sorted(buffer.runs):
+        for run in buffer.runs[queue]:
+            for first in range(run.first, run.stop, UNITS_PER_VALUE):
+                stop = min(first + UNITS_PER_VALUE, run.stop)
+                yield _UNITS_KEY.pack(b"q", *queue, stop), run.slice(first, stop)
+    yield _SUMMARY_KEY, msgspec.msgpack.encode(summary)
+
+
+def read_summary(path: Path) -> Summary | None:
+    """Return a file's summary, or None if the file is damaged or has another version."""
+    try:
+        with contextlib.closing(ReadOnlyFile(path)) as file:
+            data = _without_crc(file.get(_SUMMARY_KEY) or b"")
+        summary = msgspec.msgpack.decode(data, type=Summary)
+    except (UnusableStateError, msgspec.DecodeError):
+        return None
+    is_named = path == path_of(path.parent, summary.range.first_index)
+    return summary if summary.version == VERSION and is_named else None
+
+
+class IndexFile:
+    """A reader of one index file, which it opens on demand.
+
+    Reading a damaged file deletes it and raises `DiskFailureError`. The next start rebuilds it.
+    """
+
+    __slots__ = ("_file", "_reads", "path", "range")
+
+    def __init__(self, path: Path, covered: IndexRange) -> None:
+        self.path = path
+        self.range = covered
+        self._file: ReadOnlyFile | None = None
+        self._reads = 0
+
+    def read(self, queue: Queue, start: int, stop: int) -> bytes:
+        """Return at least one of the units [start, stop), which must all be in the file."""
+        wanted = _UNITS_KEY.pack(b"q", *queue, start + 1)
+        try:
+            key, value = self._opened().first_from(wanted)
+            units = _without_crc(value)
+        except UnusableStateError as error:
+            raise self._damaged(str(error)) from error
+        first = int.from_bytes(key[-8:]) - len(units) // keys.UNIT_BYTES
+        if key[:-8] != wanted[:-8] or first > start:
+            raise self._damaged(f"queue offset {start} is missing")
+        return units[(start - first) * keys.UNIT_BYTES : (stop - first) * keys.UNIT_BYTES]
+
+    def bucket(self, number: int) -> bytes:
+        """Return the slots of a bucket."""
+        try:
+            value = self._opened().get(_BUCKET_KEY.pack(b"k", number))
+            return b"" if value is None else _without_crc(value)
+        except UnusableStateError as error:
+            raise self._damaged(str(error)) from error
+
+    def close(self) -> None:
+        """Close the file until the next read."""
+        if self._file is not None:
+            self._file.close()
+            self._file, self._reads = None, 0
+
+    def _opened(self) -> ReadOnlyFile:
+        self._reads += 1
+        if self._reads > _READS_PER_OPEN:
+            self.close()
+        if self._file is None:
+            self._file = ReadOnlyFile(self.path)
+        return self._file
+
+    def _damaged(self, reason: str) -> DiskFailureError:
+        self.close()
+        with contextlib.suppress(OSError):
+            self.path.unlink()
+        return DiskFailureError(
+            f"the index file {self.path} is damaged ({reason}); "
+            "restart the replica, which rebuilds the file from the log"
+        )
+
+
+def _with_crc(value: Buffer) -> bytes:
+    return b"".join((value, crc32(value).to_bytes(_CRC_BYTES)))
+
+
+def _without_crc(value: bytes) -> bytes:
+    data = value[:-_CRC_BYTES]
+    if crc32(data).to_bytes(_CRC_BYTES) != value[-_CRC_BYTES:]:
+        raise UnusableStateError("bad checksum")
+    return data
