@@ -17,13 +17,13 @@ for messaging.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
 import msgspec
 from opentelemetry import metrics, propagate, trace
-from opentelemetry.context import Context, attach, detach
+from opentelemetry.context import _SUPPRESS_INSTRUMENTATION_KEY, Context, attach, detach, get_value
 from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import Link, Span, SpanKind, TracerProvider
 from opentelemetry.util.types import AttributeValue
@@ -46,6 +46,11 @@ _DELAYS: Final = (
     Property.TIMER_DELAY_MS,
     Property.TIMER_DELIVER_MS,
 )
+# The histogram buckets that the semantic conventions advise. The default ones suit milliseconds.
+_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10)
+# The context keys that `suppress_instrumentation` and the SDK's exporters set. The API has no
+# public name for them.
+_SUPPRESSION_KEYS: Final = (_SUPPRESS_INSTRUMENTATION_KEY, "suppress_instrumentation")
 _DIGITS_END: Final = 18  # the sum of two shorter numbers fits in 64 bits
 _Attributes = dict[str, AttributeValue]
 
@@ -79,8 +84,14 @@ class OpenTelemetry:
         meter = metrics.get_meter(_NAME, "", meter_provider, _SCHEMA)
         self._sent = meter.create_counter("messaging.client.sent.messages", "{message}")
         self._consumed = meter.create_counter("messaging.client.consumed.messages", "{message}")
-        self._operation_s = meter.create_histogram("messaging.client.operation.duration", "s")
-        self._process_s = meter.create_histogram("messaging.process.duration", "s")
+        self._operation_s = meter.create_histogram(
+            "messaging.client.operation.duration",
+            "s",
+            explicit_bucket_boundaries_advisory=_BOUNDS_S,
+        )
+        self._process_s = meter.create_histogram(
+            "messaging.process.duration", "s", explicit_bucket_boundaries_advisory=_BOUNDS_S
+        )
 
     @contextmanager
     def sending(self, work: Outgoing) -> Iterator[None]:
@@ -88,23 +99,24 @@ class OpenTelemetry:
 
         A batch also gets one span per message.
         """
+        if _is_suppressed():
+            yield
+            return
         is_batch = len(work.messages) != 1
         attributes = _describe("send", [message.topic for message in work.messages])
         attributes["messaging.client.id"] = work.client_id
-        kind, links = SpanKind.PRODUCER, list[Link]()
         if is_batch:
-            kind = SpanKind.CLIENT
             links = self._create(work)
+            name = _name("send", attributes)
+            span = self._tracer.start_span(name, None, SpanKind.CLIENT, attributes, links)
         else:
             attributes |= _describe_message(work.messages[0])
             if work.is_half:
                 attributes["messaging.rocketmq.message.type"] = "transaction"
-        span = self._tracer.start_span(_name("send", attributes), None, kind, attributes, links)
-        if not is_batch:
-            work.messages = [_with_context(work.messages[0], span)]
-        with self._measured(span, attributes, self._operation_s):
+            span, message = self._produce("send", work.messages[0], attributes)
+            work.messages = [message]
+        with _measured(span, attributes, self._operation_s, self._sent, len(work.messages)):
             yield
-            self._sent.add(len(work.messages), _metric_attributes(attributes))
             if work.results and span.is_recording():
                 result = work.results[0]
                 span.set_attributes(_server_attributes(result.offset_message_id))
@@ -115,6 +127,9 @@ class OpenTelemetry:
     @contextmanager
     def handling(self, work: Incoming) -> Iterator[None]:
         """Record a `process` span around a handler, or a `receive` span if there is no handler."""
+        if _is_suppressed():
+            yield
+            return
         operation = "process" if work.has_handler else "receive"
         attributes = _describe(operation, [message.topic for message in work.messages])
         attributes["messaging.client.id"] = work.client_id
@@ -129,21 +144,21 @@ class OpenTelemetry:
                 parent = context_of(message)
         links = [Link(found) for message in work.messages if (found := _sender(message))]
         kind = SpanKind.CONSUMER if work.has_handler else SpanKind.CLIENT
-        self._consumed.add(len(work.messages), _metric_attributes(attributes))
         duration = self._process_s if work.has_handler else self._operation_s
         span = self._tracer.start_span(
             _name(operation, attributes), parent, kind, attributes, links
         )
         with ExitStack() as stack:
-            stack.enter_context(self._measured(span, attributes, duration))
+            fail = stack.enter_context(
+                _measured(span, attributes, duration, self._consumed, len(work.messages))
+            )
             if parent is not None:  # attach the sender's baggage as well
                 stack.enter_context(_attached(parent))
             stack.enter_context(trace.use_span(span, record_exception=False))
             yield
             for message in work.messages:
                 if message.rejection is not None:  # set by `nack`
-                    span.set_attribute("error.type", "nack")
-                    span.set_status(trace.StatusCode.ERROR, _text(message.rejection.reason))
+                    fail("nack", message.rejection.reason)
 
     def _create(self, work: Outgoing) -> list[Link]:
         """Record a span for each message of a batch, and return links to these spans."""
@@ -151,32 +166,27 @@ class OpenTelemetry:
         messages: list[Message] = []
         for message in work.messages:
             attributes = _describe("create", [message.topic]) | _describe_message(message)
-            name = _name("create", attributes)
-            span = self._tracer.start_span(name, None, SpanKind.PRODUCER, attributes)
+            span, traced = self._produce("create", message, attributes)
             span.end()
             links.append(Link(span.get_span_context()))
-            messages.append(_with_context(message, span))
+            messages.append(traced)
         work.messages = messages
         return links
 
-    @contextmanager
-    def _measured(
-        self, span: Span, attributes: _Attributes, duration: metrics.Histogram
-    ) -> Iterator[None]:
-        """End the span when the block exits, recording the duration and any error."""
-        began = time.perf_counter()
-        few = _metric_attributes(attributes)
-        try:
-            yield
-        except BaseException as error:
-            few["error.type"] = type(error).__qualname__
-            span.set_attribute("error.type", type(error).__qualname__)
-            span.record_exception(error)
-            span.set_status(trace.StatusCode.ERROR, str(error))
-            raise
-        finally:
-            span.end()
-            duration.record(time.perf_counter() - began, few)
+    def _produce(
+        self, operation: str, message: Message, attributes: _Attributes
+    ) -> tuple[Span, Message]:
+        """Start a producer span, and return it with the message that carries its context.
+
+        A forwarded message already has a context. The span links to it, and also continues it if no
+        span is active.
+        """
+        earlier = _sender(message)
+        parent = None if earlier is None or _is_active() else context_of(message)
+        links = [] if earlier is None else [Link(earlier)]
+        name = _name(operation, attributes)
+        span = self._tracer.start_span(name, parent, SpanKind.PRODUCER, attributes, links)
+        return span, _with_context(message, trace.set_span_in_context(span, parent))
 
 
 def instrument(
@@ -218,7 +228,7 @@ class Instrumentor:
         uninstrument()
 
 
-def context_of(message: ReceivedMessage) -> Context:
+def context_of(message: Message | ReceivedMessage) -> Context:
     """Return the trace context in which a message was sent.
 
     Use it to create your own span in a consumer loop:
@@ -226,7 +236,8 @@ def context_of(message: ReceivedMessage) -> Context:
         with tracer.start_as_current_span("bill", context=context_of(message)):
             ...
     """
-    carrier: Mapping[str, str] = message.properties
+    # The producer rejects other values, but only after the hooks have run.
+    carrier = {name: text for name, text in message.properties.items() if isinstance(text, str)}
     if _TRACEPARENT not in carrier and Property.TRACE_CONTEXT in carrier:
         carrier = {**carrier, _TRACEPARENT: carrier[Property.TRACE_CONTEXT]}
     return propagate.extract(carrier, Context())
@@ -239,11 +250,15 @@ def _is_ours(hook: object) -> bool:
     return isinstance(getattr(hook, "__self__", None), OpenTelemetry)
 
 
+def _is_suppressed() -> bool:
+    return any(map(get_value, _SUPPRESSION_KEYS))
+
+
 def _is_active() -> bool:
     return trace.get_current_span().get_span_context().is_valid
 
 
-def _sender(message: ReceivedMessage) -> trace.SpanContext | None:
+def _sender(message: Message | ReceivedMessage) -> trace.SpanContext | None:
     found = trace.get_current_span(context_of(message)).get_span_context()
     return found if found.is_valid else None
 
@@ -257,19 +272,52 @@ def _attached(context: Context) -> Iterator[None]:
         detach(token)
 
 
-def _with_context(message: Message, span: Span) -> Message:
-    """Add a span's trace context to a message's properties.
+@contextmanager
+def _measured(
+    span: Span,
+    attributes: _Attributes,
+    duration: metrics.Histogram,
+    counter: metrics.Counter,
+    message_count: int,
+) -> Iterator[Callable[[str, str], None]]:
+    """End the span when the block exits, and record the duration and the number of messages.
 
-    Do nothing if the message already has a trace context or the properties would become too large.
+    Yields:
+        A function that marks the operation as failed, with an error type and a description.
     """
-    own = message.properties
-    if _TRACEPARENT in own or Property.TRACE_CONTEXT in own:
-        return message
+    began = time.perf_counter()
+    few = _metric_attributes(attributes)
+
+    def fail(error_type: str, description: str) -> None:
+        few["error.type"] = error_type
+        span.set_attribute("error.type", error_type)
+        span.set_status(trace.StatusCode.ERROR, _text(description))
+
+    try:
+        yield fail
+    except BaseException as error:
+        span.record_exception(error)
+        fail(type(error).__qualname__, str(error))
+        raise
+    finally:
+        span.end()
+        duration.record(time.perf_counter() - began, few)
+        counter.add(message_count, few)
+
+
+def _with_context(message: Message, context: Context) -> Message:
+    """Put a trace context into a message's properties, in place of an earlier one.
+
+    Do nothing if the properties would become too large.
+    """
     fields: dict[str, str] = {}
-    propagate.inject(fields, trace.set_span_in_context(span))
+    propagate.inject(fields, context)
     fields = {name: value for name, value in fields.items() if value}
+    replaced = set(fields)
     if _TRACEPARENT in fields:
         fields[Property.TRACE_CONTEXT] = fields[_TRACEPARENT]
+        replaced |= {Property.TRACE_CONTEXT, "tracestate"}
+    own = {name: value for name, value in message.properties.items() if name not in replaced}
     taken = _size({**own, Property.TAGS: message.tags, Property.KEYS: " ".join(_keys(message))})
     for dispensable in ("baggage", "tracestate", ""):
         if taken + _size(fields) <= PROPERTIES_BYTES_MAX - _RESERVED_BYTES:
@@ -368,6 +416,7 @@ def _metric_attributes(attributes: _Attributes) -> _Attributes:
     names = (
         "messaging.system",
         "messaging.operation.name",
+        "messaging.operation.type",
         "messaging.destination.name",
         "messaging.consumer.group.name",
     )

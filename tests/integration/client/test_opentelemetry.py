@@ -3,6 +3,9 @@
 import asyncio
 import subprocess
 import sys
+import tomllib
+from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 from opentelemetry import baggage, context
@@ -15,7 +18,7 @@ from opentelemetry.trace import SpanKind, format_trace_id
 
 from dledger import AsyncProducer, Message, Producer
 from dledger import opentelemetry as ours
-from dledger.client.hooks import EVERYWHERE
+from dledger.client.hooks import EVERYWHERE, Incoming, Outgoing
 from tests.support.consuming import consumer, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
 
@@ -181,11 +184,73 @@ def test_the_instrumentor_traces_and_measures_all_clients():
     metrics = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
     found = {metric.name: len(metric.data.data_points) for metric in metrics}
     assert found == {
-        "messaging.client.sent.messages": 1,
+        "messaging.client.sent.messages": 2,  # one is an error
         "messaging.client.consumed.messages": 1,
         "messaging.client.operation.duration": 3,  # one is an error
     }
     meters.shutdown()
+
+
+def test_metrics_have_buckets_for_seconds_and_the_error_type():
+    reader = InMemoryMetricReader()
+    meters = MeterProvider([reader])
+    hooks = ours.OpenTelemetry(meter_provider=meters)
+    with running(0) as cluster:
+        cluster.create_topic("t", 1)
+        with Producer(nameserver=cluster.nameserver, hooks=[hooks.sending]) as producer:
+            producer.send(Message("t", b"x"))
+            with pytest.raises(Exception, match="surrogate") as refused:
+                producer.send(Message("t", b"x", tags="\ud800"))
+        with sync_consumer(cluster, hooks=[hooks.handling]) as messages:
+            messages.run(lambda message: message.nack(60) or messages.stop())
+    metrics = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    meters.shutdown()
+    points = {metric.name.removeprefix("messaging."): metric.data.data_points for metric in metrics}
+    errors = {name: {p.attributes.get("error.type") for p in each} for name, each in points.items()}
+    assert errors == {
+        "client.sent.messages": {None, refused.type.__name__},
+        "client.operation.duration": {None, refused.type.__name__},
+        "client.consumed.messages": {"nack"},
+        "process.duration": {"nack"},
+    }
+    for name in ("client.operation.duration", "process.duration"):
+        assert points[name][0].explicit_bounds[:3] == (0.005, 0.01, 0.025)
+
+
+@pytest.mark.parametrize("key", [context._SUPPRESS_INSTRUMENTATION_KEY, "suppress_instrumentation"])
+def test_nothing_is_recorded_or_injected_while_instrumentation_is_suppressed(spans, key):
+    message = Message("t", b"x")
+    outgoing = Outgoing(messages=[message], group="g", client_id="c")
+    incoming = Incoming(messages=[], group="g", client_id="c", has_handler=True)
+    token = context.attach(context.set_value(key, True))
+    with spans.hooks.sending(outgoing), spans.hooks.handling(incoming):
+        pass
+    context.detach(token)
+    assert (spans.ended(), outgoing.messages) == ([], [Message("t", b"x")])
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["single", "batch"])
+@pytest.mark.parametrize("in_handler", [True, False])
+def test_a_forwarded_message_gets_the_context_of_its_new_send(spans, count, in_handler):
+    carried = {"traceparent": AGENT, "TRACE_CONTEXT": AGENT, "tracestate": "a=b", "tenant": "7"}
+    work = Outgoing(
+        messages=[Message("t", b"x", properties=carried)] * count, group="g", client_id="c"
+    )
+    handler = spans.tracer.start_as_current_span("handler") if in_handler else nullcontext()
+    with handler as active, spans.hooks.sending(work):
+        pass
+    span = spans.find("send t" if count == 1 else "create t")[0]
+    earlier, sent = int(AGENT[36:52], 16), work.messages[0].properties
+    assert span.parent.span_id == (active.context.span_id if in_handler else earlier)
+    assert [link.context.span_id for link in span.links] == [earlier]
+    assert int(sent["traceparent"][36:52], 16) == span.context.span_id
+    assert (sent["TRACE_CONTEXT"], sent["tenant"]) == (sent["traceparent"], "7")
+    assert ("tracestate" in sent) is not in_handler
+
+
+def test_the_distribution_has_the_extra_that_older_auto_instrumentation_asks_for():
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    assert project["optional-dependencies"]["instruments"] == []
 
 
 def test_opentelemetry_is_not_imported_unless_used():
