@@ -10,7 +10,8 @@ from types import ModuleType
 
 # Modules that released versions had directly in this package, with their names in `cluster`.
 _MOVED = {
-    **{name: name for name in ("layout", "probe", "processes", "status", "supervisor")},
+    **{name: name for name in ("layout", "probe", "processes", "status")},
+    "supervisor": "processes",
     "members": "membership",
 }
 

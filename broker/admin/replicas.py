@@ -32,8 +32,14 @@ class ReplicaProcessor:
     async def transfer_leader(self, connection: Connection, command: Command) -> None:
         """Transfer leadership to another replica."""
         target = command.header(TransferLeaderHeader).replica_id or None
+        config = self._context.config
+        if target is None and len(self._context.raft.configuration.voters) == 1:
+            raise InvalidParameterError(
+                f"{config.replica_id} is the only voting replica of {config.broker_name}, so no "
+                "other can lead: add one with `dledger broker-group add-replica`"
+            )
         leader = await self._context.raft.transfer_leadership(target)
-        if leader == self._context.config.replica_id:
+        if leader == config.replica_id:
             # A deposed leader may still believe that it leads, so confirm with a majority.
             await self._context.raft.read_barrier()
         response = TransferLeaderResponse(replica_id=leader or "")

@@ -22,6 +22,11 @@ if TYPE_CHECKING:
 
 _SCOPES = ("session", "package", "module", "class", "function")
 _SIZES = ("1", "3", "5")
+_NUMBERS = {
+    "dledger_replicas": ("number of replicas per broker group: 1, 3 or 5", 3),
+    "dledger_groups": ("number of broker groups in dledger_cluster", 1),
+    "dledger_queues": ("number of queues in dledger_topic", 4),
+}
 _TOPIC_NAME_MAX = 100
 _COUNTER = itertools.count(1)
 
@@ -31,15 +36,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini(
         "dledger_cluster_scope", "scope of the fixture dledger_cluster", default="session"
     )
-    parser.addini("dledger_replicas", "number of replicas per broker group: 1, 3 or 5", default="3")
-    parser.addini("dledger_groups", "number of broker groups in dledger_cluster", default="1")
-    parser.addini("dledger_queues", "number of queues in dledger_topic", default="4")
+    for name, (text, default) in _NUMBERS.items():
+        parser.addini(name, text, type=_number_type(), default=default)
     parser.addini(
         "dledger_settings",
         "broker.toml settings, one per line: transactions.check_interval_s = 1",
         type="linelist",
         default=[],
     )
+
+
+def _number_type() -> Any:
+    """Return the type of a numeric setting. From pytest 9 on, `[tool.pytest]` enforces it."""
+    if pytest.version_tuple >= (9, 2):
+        return int | str
+    return "int" if pytest.version_tuple >= (9,) else "string"
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -49,7 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(
             f"dledger_cluster_scope must be one of {', '.join(_SCOPES)}, not {scope!r}"
         )
-    replicas = str(config.getini("dledger_replicas"))
+    replicas = _text(config, "dledger_replicas")
     if replicas not in _SIZES:
         raise pytest.UsageError(f"dledger_replicas must be 1, 3 or 5, not {replicas!r}")
     _number(config, "dledger_groups")
@@ -61,8 +72,15 @@ def _scope(fixture_name: str, config: pytest.Config) -> str:
     return str(config.getini("dledger_cluster_scope"))
 
 
+def _text(config: pytest.Config, name: str) -> str:
+    try:
+        return str(config.getini(name))
+    except (TypeError, ValueError) as error:
+        raise pytest.UsageError(f"{name} must be an integer: {error}") from None
+
+
 def _number(config: pytest.Config, name: str) -> int:
-    text = str(config.getini(name))
+    text = _text(config, name)
     if not text.isascii() or not text.isdigit() or int(text) < 1:
         raise pytest.UsageError(f"{name} must be an integer of at least 1, not {text!r}")
     return int(text)

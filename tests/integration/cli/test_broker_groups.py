@@ -278,3 +278,8 @@ def test_a_topic_that_becomes_read_only_gives_up_its_delayed_messages(two: Opera
     assert [timer[0] for timer in two.timers("broker-a")] == ["t"]
     two.cluster.stop("broker-b-0")
     assert "broker-b was not retired" in two.run("broker-group forget broker-b")
+
+
+def test_a_single_replica_has_no_successor_to_lead(one: Operator) -> None:
+    said = one.run("broker-group transfer-leader broker-a", code=1)
+    assert "broker-a-0 is the only voting replica" in said

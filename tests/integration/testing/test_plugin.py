@@ -45,6 +45,13 @@ def test_cluster_scope_and_size_are_configurable(pytester):
     result.assert_outcomes(passed=2)
 
 
+def test_numbers_are_accepted_in_pyproject_toml(pytester):
+    table = "pytest" if pytest.version_tuple >= (9,) else "pytest.ini_options"
+    pytester.makepyprojecttoml(f"[tool.{table}]\ndledger_replicas = 1\ndledger_queues = 2\n")
+    pytester.makepyfile("def test_it(dledger_cluster): assert len(dledger_cluster.replicas()) == 1")
+    pytester.runpytest_subprocess("-p", "no:cacheprovider").assert_outcomes(passed=1)
+
+
 def test_an_invalid_setting_is_named_in_the_error(pytester):
     for setting, text in (
         ("dledger_replicas = 4", "dledger_replicas must be 1, 3 or 5, not '4'"),
