@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dledger.errors import ConfigError
+from dledger.runtime.text_files import decode_text
 from dledger.units import example, parse_quantity
 
 T = TypeVar("T")
@@ -141,11 +142,11 @@ def expand_path(path: str | Path) -> Path:
         return plain
 
 
-def read_toml(path: str | Path) -> dict[str, object]:
-    """Read and parse a TOML file.
+def read_config_text(path: str | Path) -> str:
+    """Read a configuration file, with any byte-order mark and line ends.
 
     Raises:
-        ConfigError: The file is unreadable, too large or not valid TOML.
+        ConfigError: The file is unreadable, too large or not text.
     """
     try:
         with open(path, "rb") as file:
@@ -156,8 +157,20 @@ def read_toml(path: str | Path) -> dict[str, object]:
     if len(raw) > FILE_BYTES_MAX:
         raise ConfigError("config file", str(path), f"must be at most {FILE_BYTES_MAX} bytes")
     try:
-        return tomllib.loads(raw.decode("utf-8-sig"))  # Windows editors may write a BOM
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        return decode_text(raw)
+    except ValueError as error:
+        raise ConfigError("config file", str(path), str(error)) from error
+
+
+def read_toml(path: str | Path) -> dict[str, object]:
+    """Read and parse a TOML file.
+
+    Raises:
+        ConfigError: The file is unreadable, too large or not valid TOML.
+    """
+    try:
+        return tomllib.loads(read_config_text(path))
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError("config file", str(path), f"is not valid TOML: {error}") from error
 
 

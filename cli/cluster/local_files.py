@@ -27,7 +27,8 @@ from cli.cluster.layout import (
     without_nones,
 )
 from cli.errors import CommandError, UsageError
-from dledger.config import read_toml, render_toml
+from dledger.config import read_config_text, read_toml, render_toml
+from dledger.errors import ConfigError
 from dledger.runtime.private_files import make_folder, write_atomic
 
 FORMAT_VERSION = 1
@@ -114,12 +115,12 @@ def follow_move(directory: Path, layout: LocalLayout) -> None:
             return
         for _, replica in layout.replicas():
             home = directory / replica.id
-            text = (home / "broker.toml").read_text(encoding="utf-8")
+            text = read_config_text(home / "broker.toml")
             named = Path(tomllib.loads(text)["data_directory"])
             if _was_previous_path(named, home, written_in):
                 write_atomic(home / "broker.toml", _with_data_directory(text, home).encode())
         save_layout(directory, layout, new_replicas=[])
-    except (OSError, ValueError, KeyError) as error:
+    except (OSError, ValueError, KeyError, ConfigError) as error:
         raise CommandError(
             f"cannot update the cluster's files after the move to {directory}: {error}"
         ) from error
@@ -148,7 +149,7 @@ def add_grpc_ports(
             if replica.grpc_port is not None:
                 continue
             path = directory / replica.id / "broker.toml"
-            text = path.read_text(encoding="utf-8")
+            text = read_config_text(path)
             port = tomllib.loads(text).get("grpc_port")
             if port is None:
                 port = next(each for each in range(port_after, 65_536) if is_free(each))
@@ -160,7 +161,7 @@ def add_grpc_ports(
             replicas = tuple(changed if each is replica else each for each in group.replicas)
             layout = with_replicas(layout, group, replicas)
         save_layout(directory, layout, new_replicas=[])
-    except (OSError, ValueError, StopIteration) as error:
+    except (OSError, ValueError, StopIteration, ConfigError) as error:
         raise CommandError(f"cannot add ports for gRPC in {directory}: {error}") from error
     return layout
 
@@ -266,6 +267,13 @@ def _variables(prefix: str, settings: Mapping[str, Any]) -> Iterator[str]:
             yield variable
 
 
+def _read_settings(path: Path) -> dict[str, object]:
+    try:
+        return read_toml(path)
+    except ConfigError as error:
+        raise CommandError(f"cannot read {path}: it {error.rule}") from error
+
+
 def _inherited(
     directory: Path, layout: LocalLayout, group: GroupLayout, new_replicas: Collection[str]
 ) -> dict[str, Any]:
@@ -277,7 +285,9 @@ def _inherited(
         path = directory / replica.id / "broker.toml"
         if replica.id not in new_replicas and path.exists():
             left_out = _OWN_SETTINGS if other is group else _OWN_SETTINGS | {"preferred_leader"}
-            return {name: value for name, value in read_toml(path).items() if name not in left_out}
+            return {
+                name: value for name, value in _read_settings(path).items() if name not in left_out
+            }
     return {}
 
 
@@ -295,15 +305,8 @@ def _shared_address(
     shared address.
     """
     for other in group.replicas:
-        if other.id in new_replicas:
-            continue
         path = directory / other.id / "broker.toml"
-        try:
-            settings = tomllib.loads(path.read_text(encoding="utf-8"))
-        except FileNotFoundError:
-            continue
-        except ValueError as error:
-            raise CommandError(f"cannot read {path}: {error}") from error
-        address: str | None = settings.get("shared_address")
-        return address
+        if other.id not in new_replicas and path.exists():
+            address = _read_settings(path).get("shared_address")
+            return None if address is None else str(address)
     return f"127.0.0.2:{group.replicas[0].address.rpartition(':')[2]}"

@@ -14,7 +14,7 @@ from tomlkit.items import Table
 
 from broker.cluster.plan import ClusterPlan
 from cli.errors import CommandError
-from dledger.config import build_config
+from dledger.config import build_config, read_config_text
 from dledger.errors import ConfigError
 from dledger.runtime.private_files import PUBLIC, write_atomic
 
@@ -34,7 +34,7 @@ def change_plan(path: Path, changes: Mapping[str, str]) -> list[str]:
         ConfigError: A name or value is invalid.
         CommandError: The setting cannot be edited without changing the rest of the plan.
     """
-    text = path.read_text(encoding="utf-8")
+    text = read_config_text(path)
     for name, value in changes.items():
         text = _with_setting(text, name, None if value == DEFAULT else _parse_value(value))
     try:

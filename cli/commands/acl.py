@@ -20,6 +20,7 @@ from cli.shell_quoting import command_line
 from dledger.access.audit import FILE_NAME
 from dledger.access.policies import Action, Kind, RequiredPermission, Rule, decide, make_rule
 from dledger.config import expand_path
+from dledger.runtime.text_files import decode_text
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -293,7 +294,9 @@ def missing(
     since each has its own logs.
     """
     logs = files or _own_logs()
-    lines = [line for file in logs for line in file.read_text(errors="replace").splitlines()]
+    lines = [
+        line for file in logs for line in decode_text(file.read_bytes(), "replace").splitlines()
+    ]
     users = {user.name: _effective_rules(user) for user in read_users(nameserver)}
     wanted, others = still_missing(read_denials(lines), users)
     if json_output:

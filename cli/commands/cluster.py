@@ -24,7 +24,7 @@ from cli.options import (
     use_plan_credentials,
 )
 from cli.output import print_json, print_line, print_notice, print_table
-from dledger.config import build_config, expand_path, read_toml
+from dledger.config import build_config, expand_path, read_config_text, read_toml
 from dledger.runtime.private_files import PUBLIC, make_folder, write_file
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ def init(
     if str(output) == "-":
         print_line(text.rstrip())
         return
-    if output.exists() and output.read_text(encoding="utf-8") != text and not force:
+    if output.exists() and read_config_text(output) != text and not force:
         raise UsageError(
             f"{output} already contains a different cluster plan; replace it with --force"
         )

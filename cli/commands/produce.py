@@ -13,10 +13,11 @@ import typer
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
 from cli.output import is_interactive, print_json, print_line, print_notice
-from cli.streams.input import Input, LineSplitter, open_input
-from cli.streams.message_parser import MessageParser
+from cli.streams.input import Input, open_input
+from cli.streams.message_parser import MessageParser, check_json_lines
 from cli.streams.send_report import INTERRUPTED, ProduceCounts
 from cli.streams.shutdown import ShutdownSignals
+from cli.streams.text_lines import TextLines, check_encoding
 from cli.streams.wait_notices import report_waits
 from dledger.codes import MESSAGE_BODY_BYTES_MAX
 from dledger.errors import InvalidParameterError, MessageRejectedError
@@ -38,6 +39,7 @@ class ProduceJob:
         queue: Send all messages to the queue with this ID.
         priority: The priority of every message, in a topic with priorities.
         is_whole: Send the entire input as one message.
+        encoding: The input's encoding, or None to detect it.
         batch: The maximum number of messages per request.
         timeout_s: The send timeout of a message, including retries.
         keep_going: Continue reading after a send has failed.
@@ -48,6 +50,7 @@ class ProduceJob:
     queue: int | None = None
     priority: int | None = None
     is_whole: bool = False
+    encoding: str | None = None
     batch: int = 2000
     timeout_s: float = 60.0
     keep_going: bool = False
@@ -92,7 +95,19 @@ Format = Annotated[
         ),
     ),
 ]
-Whole = Annotated[bool, typer.Option("--whole", help="Send the whole input as one message.")]
+Whole = Annotated[
+    bool, typer.Option("--whole", help="Send the whole input as one message, byte for byte.")
+]
+Encoding = Annotated[
+    str | None,
+    typer.Option(
+        "--encoding",
+        help=(
+            "Encoding of the input, such as cp1252; text is sent as UTF-8. `binary` keeps the "
+            "bytes of each line. Default: UTF-8, or what a byte-order mark names."
+        ),
+    ),
+]
 Batch = Annotated[
     int, typer.Option("--batch", min=1, max=10_000, help="Maximum messages per request.")
 ]
@@ -118,6 +133,7 @@ def produce(
     priority: ProducePriority = None,
     format_: Format = "raw",
     whole: Whole = False,
+    encoding: Encoding = None,
     batch: Batch = 2000,
     timeout: Timeout = 60.0,
     keep_going: KeepGoing = False,
@@ -135,6 +151,7 @@ def produce(
         raise UsageError("give one of --queue, --shard-key and --priority")
     if format_ not in ("raw", "json"):
         raise UsageError(f"--format must be raw or json, not {format_}")
+    check_encoding(encoding)
     _check_topic(topic)
     form = MessageParser(
         topic=topic,
@@ -151,6 +168,7 @@ def produce(
         queue=queue,
         priority=priority,
         is_whole=whole,
+        encoding=encoding,
         batch=batch,
         timeout_s=timeout,
         keep_going=keep_going,
@@ -162,6 +180,8 @@ def produce(
             print_json({"topic": topic, **counts.to_json()})
         else:
             print_line(counts.to_text())
+        if counts.empty and not whole:
+            print_notice(f"warning: {counts.empty:,} empty lines were sent as empty messages")
         if counts.first_error:
             print_notice(f"error: {counts.first_error}")
         if counts.exit_code == INTERRUPTED:
@@ -227,7 +247,12 @@ async def send_lines(
     data read from a pipe cannot be read again.
     """
     limit = MESSAGE_BODY_BYTES_MAX
-    splitter = LineSplitter(limit * _JSON_GROWTH if job.form.is_json else limit, job.is_whole)
+    splitter = TextLines(
+        limit * _JSON_GROWTH if job.form.is_json else limit,
+        encoding=job.encoding,
+        is_whole=job.is_whole,
+        warn=print_notice,
+    )
     reader = Input(source)
     stopped = asyncio.create_task(_stop(reader, stopping), name="stop")
     try:
@@ -235,7 +260,7 @@ async def send_lines(
         while data:
             data = await reader.read()
             if data is None and splitter.is_within_line:
-                data = await reader.rest_of_line() if not job.is_whole else None
+                data = await reader.rest_of_line(splitter.line_end) if not job.is_whole else None
                 if data is None:
                     counts.lines += 1
                     counts.record_failure(
@@ -244,8 +269,7 @@ async def send_lines(
                     return
             if data is None:
                 return
-            lines = splitter.feed(data) if data else splitter.finish()
-            if not await _send_all(job, producer, counts, lines):
+            if not await _send_all(job, producer, counts, splitter.feed(data)):
                 return
     except CommandError as error:  # lines already read are still sent
         counts.first_error = counts.first_error or str(error)
@@ -266,6 +290,14 @@ async def _send_all(
     """Send lines and return whether to continue reading."""
     counts.taken = len(lines)
     for line in lines:
+        if job.form.is_json and line is not None and not job.is_whole:
+            if not line.strip():
+                counts.lines += 1
+                counts.blank += 1
+                counts.taken -= 1
+                continue
+            if counts.lines == counts.blank:
+                check_json_lines(line)
         await producer.wait_room()
         if counts.gave_up and not job.keep_going:
             counts.input_left = True
@@ -289,6 +321,7 @@ def _send(
     except MessageRejectedError as error:
         counts.record_failure(number, error)
         return
+    counts.empty += not line
     future = producer.send(
         outgoing.message,
         queue=job.queue,

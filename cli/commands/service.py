@@ -20,7 +20,7 @@ from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
 from cli.errors import CommandError, UsageError
 from cli.options import PLAN_PATHS, JsonOption
 from cli.output import print_json, print_line, print_notice
-from dledger.config import expand_path
+from dledger.config import expand_path, read_config_text
 from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def install(
             print_line(f"# {UNIT_FOLDER / name}\n{text}")
         print_line(f"# instances: {' '.join(instances)}")
         return
-    plan_text = path.read_text(encoding="utf-8")
+    plan_text = read_config_text(path)
     _check_absolute_path(plan_text)
     for text in plan.advice():
         print_notice(f"warning: {text}")
@@ -244,9 +244,9 @@ def _check_not_edited(installed: Path, text: str, source: Path) -> None:
     """
     if not installed.exists():
         return
-    held = installed.read_text(encoding="utf-8")
+    held = read_config_text(installed)
     before = _as_installed(installed)
-    if held == text or (before.exists() and before.read_text(encoding="utf-8") == held):
+    if held == text or (before.exists() and read_config_text(before) == held):
         return
     lines = difflib.unified_diff(
         held.splitlines(), text.splitlines(), str(installed), str(source), n=1, lineterm=""
@@ -266,7 +266,7 @@ def _as_installed(path: Path) -> Path:
 def _write(path: Path, text: str) -> None:
     """Write a world-readable file if its content differs."""
     _make_public_folder(path.parent)
-    if not path.exists() or path.read_text(encoding="utf-8") != text:
+    if not path.exists() or read_config_text(path) != text:
         write_atomic(path, text.encode(), PUBLIC)
         print_notice(f"{path} was written")
     elif path.stat().st_mode & PUBLIC != PUBLIC:  # copied here with a stricter mode

@@ -68,12 +68,12 @@ class Input:
             return None
         return await _in_thread(self._read)
 
-    async def rest_of_line(self) -> bytes | None:
-        """Read the rest of the current line, up to and including its newline.
+    async def rest_of_line(self, end: bytes) -> bytes | None:
+        """Read the rest of the current line, up to and including the bytes `end`.
 
         Return None on timeout. The bytes read so far are then discarded.
         """
-        return await _in_thread(self._read_line)
+        return await _in_thread(lambda: self._read_line(end))
 
     def _read(self) -> bytes | None:
         ready, _, _ = select.select([self._descriptor, self._stop_read_fd], [], [])
@@ -81,10 +81,10 @@ class Input:
             return None
         return os.read(self._descriptor, _READ_BYTES)
 
-    def _read_line(self) -> bytes | None:
+    def _read_line(self, end: bytes) -> bytes | None:
         line = bytearray()
         give_up = time.monotonic() + _LINE_S_MAX
-        while not line.endswith(b"\n"):
+        while not line.endswith(end):
             if time.monotonic() > give_up:
                 return None
             if not select.select([self._descriptor], [], [], _BYTE_TIMEOUT_S)[0]:

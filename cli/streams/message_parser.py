@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from cli.errors import CommandError
 from dledger.errors import MessageRejectedError
 from dledger.message import RESERVED_PROPERTIES, Message
 
@@ -96,6 +97,26 @@ class MessageParser:
             shard_key=_field(content, "shard_key", str, self.shard_key),
             delay=delay,
         )
+
+
+def check_json_lines(first_line: bytes) -> None:
+    """Refuse an input whose first line shows that it is another kind of JSON than JSON Lines.
+
+    Some of its lines could be valid by themselves, so skipping the others would send a part.
+
+    Raises:
+        CommandError: The input is an array, has objects over several lines or is quoted as CSV.
+    """
+    line = first_line.strip()
+    if line.startswith(b"["):
+        found = "a JSON array; convert it with `jq -c '.[]'`"
+    elif line == b"{" or (line.startswith(b"{") and line.endswith((b",", b"[", b"{"))):
+        found = "objects over several lines or with commas between them; `jq -c .` joins lines"
+    elif line.startswith(b'"{""'):
+        found = "JSON in the quotes of a CSV file; save it as plain text"
+    else:
+        return
+    raise CommandError(f"--format json expects one object per line, but the input has {found}")
 
 
 def _parsed(line: bytes) -> dict[str, Any]:

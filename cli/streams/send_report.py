@@ -24,6 +24,8 @@ class ProduceCounts:
 
     Attributes:
         acknowledged: Lines stored on a majority.
+        blank: Blank lines between JSON objects, which are skipped.
+        empty: Lines that were sent as messages without a body.
         failed: Lines definitely not stored.
         unknown: Lines that were not acknowledged but may be stored.
         resent: Lines acknowledged after an attempt with an unknown outcome.
@@ -35,6 +37,8 @@ class ProduceCounts:
 
     lines: int = 0
     acknowledged: int = 0
+    blank: int = 0
+    empty: int = 0
     failed: LineSet = field(default_factory=LineSet)
     unknown: LineSet = field(default_factory=LineSet)
     resent: int = 0
@@ -93,7 +97,7 @@ class ProduceCounts:
 
     def print_interim_summary(self) -> int:
         """Print the counts while sends are still in flight, and return the exit code."""
-        unknown = self.lines - self.acknowledged - self.failed.count
+        unknown = self.lines - self.blank - self.acknowledged - self.failed.count
         text = f"\nacknowledged {self.acknowledged:,}, unknown {unknown:,}"
         if self.failed.count:
             text += f", failed {self.failed.count:,}"

@@ -9,6 +9,7 @@ from typing import Final
 
 from dledger.errors import ConfigError
 from dledger.runtime.private_files import is_secret
+from dledger.runtime.text_files import decode_text
 
 TOKEN_MIN: Final = 8
 _FILE_BYTES_MAX: Final = 4096
@@ -59,9 +60,11 @@ class TokenFile:
                 rule = f"can be read by others; run: chmod 600 {self._path}"
                 raise ConfigError(name, value, rule)
             with self._path.open("rb") as file:
-                token = file.read(_FILE_BYTES_MAX).strip()
+                token = decode_text(file.read(_FILE_BYTES_MAX)).strip().encode()
         except OSError as error:
             raise ConfigError(name, value, f"cannot be read: {error.strerror}") from error
+        except ValueError as error:
+            raise ConfigError(name, value, str(error)) from error
         if len(token) < TOKEN_MIN:
             raise ConfigError(name, value, f"must hold a token of at least {TOKEN_MIN} characters")
         return token

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from dledger.errors import ConfigError
+from dledger.runtime.text_files import WIDE_RULE, is_wide
 from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
@@ -144,6 +145,9 @@ def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | No
             rule = f"does not belong to the certificate {certificate}"
             raise ConfigError("tls.key", str(key or certificate), rule) from error
         rule = "must contain a certificate and its key in PEM, unless the key is set separately"
+        for name, path in (("tls.certificate", certificate), ("tls.key", key)):
+            if path is not None and is_wide(path):
+                raise ConfigError(name, str(path), WIDE_RULE) from error
         raise ConfigError("tls.certificate", str(certificate), rule) from error
     except OSError as error:
         missing = next((p for p in (certificate, key) if p and not os.access(p, os.R_OK)), None)
@@ -154,7 +158,7 @@ def _load_ca(context: ssl.SSLContext, ca: Path) -> None:
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
-        rule = "must contain CA certificates in PEM"
+        rule = WIDE_RULE if is_wide(ca) else "must contain CA certificates in PEM"
         raise ConfigError("tls.ca", str(ca), rule) from error
     except OSError as error:
         raise _unreadable("tls.ca", ca, error) from error

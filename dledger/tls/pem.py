@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dledger.errors import ConfigError
+from dledger.runtime.text_files import WIDE_RULE, is_wide
 
 FILE_BYTES_MAX = 1024 * 1024
 
@@ -50,6 +51,8 @@ def read_certificates(path: Path) -> list[Certificate]:
     try:
         found = x509.load_pem_x509_certificates(content)
     except ValueError as error:
+        if is_wide(path):
+            raise ConfigError("file", str(path), WIDE_RULE) from error
         rule = (
             "holds a private key and no certificate"
             if b"PRIVATE KEY" in content
