@@ -27,6 +27,11 @@ class WriteGate:
     A rejected write has no effect, because nothing was proposed. Free space is polled about once a
     second. The log itself rejects entries that do not fit; this check only reserves space for the
     state, the vote file and the process's log output.
+
+    Attributes:
+        reserved_bytes: Additional space that compaction needs. Set by retention.
+        is_disk_short: Whether messages that are kept until consumed take so much of the disk that
+            their topics must accept no more. Set by retention.
     """
 
     def __init__(self, raft: RaftView, *, disk_free_min_bytes: int, pending_bytes_max: int) -> None:
@@ -35,6 +40,8 @@ class WriteGate:
         self._pending_bytes_max = pending_bytes_max
         self._disk_error: str | None = None
         self.free_bytes = 2 * disk_free_min_bytes  # assume enough until the first poll
+        self.reserved_bytes = 0
+        self.is_disk_short = False
 
     @property
     def is_disk_full(self) -> bool:
@@ -75,16 +82,20 @@ class WriteGate:
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""
         self.free_bytes = free_bytes
-        if free_bytes < self._disk_free_min_bytes:
+        minimum = self._disk_free_min_bytes
+        if self.reserved_bytes:
+            # A new segment must leave twice the minimum, even if it is for moved messages.
+            minimum = 2 * minimum + self.reserved_bytes
+        if free_bytes < minimum:
             if self._disk_error is None:
                 logger.warning(
                     "disk nearly full, writes are refused: free_bytes=%d disk_free_min_bytes=%d",
                     free_bytes,
-                    self._disk_free_min_bytes,
+                    minimum,
                 )
             self._disk_error = (
-                f"disk full: {free_bytes} bytes are free, store.disk_free_min_bytes = "
-                f"{self._disk_free_min_bytes} must remain; writes are refused until there is space"
+                f"disk full: {free_bytes} bytes are free, but {minimum} must remain "
+                "(store.disk_free_min_bytes); writes are refused until there is space"
             )
         elif self._disk_error is not None:
             logger.info("disk has space again, writes are accepted: free_bytes=%d", free_bytes)
