@@ -38,6 +38,7 @@ from broker.runtime.statistics import Counters
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
 from broker.topics.catalog import Catalog
+from broker.topics.task_queues import TaskQueues
 from broker.wiring import (
     BrokerNotReadyError,
     Services,
@@ -619,5 +620,5 @@ class Broker:
             self._fs,
             PeerStatusClient(services.client, services.context.address_of).wall_clocks,
         )
-        self._retention = RetentionSchedule(retention)
+        self._retention = RetentionSchedule(retention, TaskQueues(services.context))
         self._tasks.spawn(self._retention.run(self.config.timing.retention_check_s), "retention")

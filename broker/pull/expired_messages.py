@@ -19,7 +19,7 @@ from broker.messages.retention_policy import policy_of
 from broker.replicated.messages_command import EncodedMessage
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.errors import DLedgerError
-from dledger.message import decode_stored, encode_properties
+from dledger.message import decode_stored, encode_properties, pack_host
 from dledger.model import GroupConfig, MessageModel, TopicConfig
 
 REASON: Final = "expired"
@@ -29,11 +29,9 @@ COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
 class ExpiredMessages:
     """Source of expiry filters for scans, and handler of the messages that they reject."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, *, store_host: bytes) -> None:
-        """`store_host` is the packed broker address used in message IDs."""
+    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
         self._context = context
         self._catalog = catalog
-        self._store_host = store_host
 
     def filter_for(self, group: str, topic: TopicConfig | None) -> ExpiryFilter | None:
         """Return a filter for one scan, or None if nothing in the topic expires for the group.
@@ -112,6 +110,7 @@ class ExpiredMessages:
             reason=REASON,
             now_ms=self._context.clock.wall_ms(),
         )
+        store_ip, _, store_port = message.store_host.rpartition(":")
         return copy_of(
             message,
             topic=back.topic,
@@ -119,5 +118,5 @@ class ExpiredMessages:
             reconsume_times=message.reconsume_times,
             properties=back.properties,
             raw=encode_properties(back.properties),
-            store_host=self._store_host,
+            store_host=pack_host(store_ip.strip("[]"), int(store_port)),
         )

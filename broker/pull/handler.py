@@ -25,7 +25,9 @@ from broker.context import FATAL_ERRORS, BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
+from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.pull.admission import check_group, count_fetched, read_limits, readable_topic
+from broker.pull.expired_messages import ExpiredMessages
 from broker.replicated.offset_resets import PendingResets
 from broker.runtime.long_polls import ParkedPull
 from broker.topics.catalog import Catalog
@@ -52,6 +54,10 @@ _UNIT = Struct(">qiq")
 
 # A predicate on the message at (physical offset, size).
 Test = Callable[[int, int], bool]
+
+
+def _both(first: Test, second: Test) -> Test:
+    return lambda at, size: first(at, size) and second(at, size)
 
 
 class Selection:
@@ -177,7 +183,7 @@ class Outcome(NamedTuple):
     """The result of a pull.
 
     If `must_confirm` is set, it may be sent only after a majority has confirmed this replica's
-    leadership.
+    leadership. `expiry` is set if the result skips expired messages.
     """
 
     code: ResponseCode
@@ -188,6 +194,7 @@ class Outcome(NamedTuple):
     slices: Sequence[tuple[int, int]] = ()
     message_count: int = 0
     must_confirm: bool = False
+    expiry: ExpiryFilter | None = None
 
 
 class PullProcessor:
@@ -209,6 +216,7 @@ class PullProcessor:
         self._catalog = catalog
         self._commit_offset = commit_offset
         self._resets = resets
+        self._expired = ExpiredMessages(context, catalog)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
         self._grown: dict[tuple[int, int], int] = {}
@@ -230,7 +238,8 @@ class PullProcessor:
 
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
-                log or has installed a snapshot that is ahead of its log.
+                log or has installed a snapshot that is ahead of its log, or because the pull
+                must dead-letter expired messages.
             DLedgerError: The request was rejected.
         """
         header = command.header(PullMessageHeader)
@@ -239,6 +248,8 @@ class PullProcessor:
         pull = self._admit(connection, command, header)
         self._complete_reset(pull)
         outcome = self._evaluate(pull, pull.offset)
+        if outcome.expiry is not None and outcome.expiry.dead_letters:
+            self._context.gate.check()
         if outcome.must_confirm:
             name = f"confirm-{connection.id}-{command.opaque}"
             self._context.tasks.spawn(self._confirm(pull), name)
@@ -365,7 +376,7 @@ class PullProcessor:
     def _rerun(self, parked: ParkedPull) -> None:
         pull: Pull = parked.request
         outcome = self._evaluate(pull, parked.offset)
-        if outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED):
+        if outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED) or outcome.expiry:
             self._respond(pull, outcome)
         else:
             self._park(pull, max(parked.offset, outcome.next_offset))
@@ -446,15 +457,18 @@ class PullProcessor:
             self._context, pull.group, pull.count_max, pull.bytes_max
         )
         key = (pull.topic_id, pull.queue_id, start, bounds, pull.count_max, pull.bytes_max)
-        plain = pull.codes is None and pull.sql is None
+        expiry = self._expired.filter_for(pull.group, store.topic(pull.topic))
+        plain = pull.codes is None and pull.sql is None and expiry is None
         if plain and self._selected is not None and self._selected[0] == key:
             return self._selected[1]
-        outcome = self._select(pull, start, bounds)
+        outcome = self._select(pull, start, bounds, expiry)
         if plain:
             self._selected = key, outcome
         return outcome
 
-    def _select(self, pull: Pull, start: int, bounds: tuple[int, int]) -> Outcome:
+    def _select(
+        self, pull: Pull, start: int, bounds: tuple[int, int], expiry: ExpiryFilter | None
+    ) -> Outcome:
         """Select messages from `start`, which must be within `bounds`."""
         store = self._context.store
         offset_min, offset_max = bounds
@@ -462,11 +476,13 @@ class PullProcessor:
         stop = offset_max
         step = pull.count_max
         test = None if pull.sql is None else self._tester(pull.sql)
+        if expiry is not None:
+            test = expiry.passes if test is None else _both(test, expiry.passes)
         if pull.codes is not None or test is not None:
             stop = min(stop, start + (MESSAGES_TESTED_MAX if test else UNITS_SCANNED_MAX))
-            step = UNITS_PER_READ
+            step = UNITS_PER_READ if expiry is None else UNITS_PER_CHECK
         while selection.next_offset < stop and not selection.is_full:
-            if selection.count >= pull.count_max:
+            if selection.count >= pull.count_max or (expiry is not None and expiry.is_full):
                 break
             wanted = min(step, stop - selection.next_offset, UNITS_PER_READ)
             units = store.read_unit_bytes(
@@ -485,6 +501,7 @@ class PullProcessor:
             offset_max,
             selection.slices,
             selection.count,
+            expiry=expiry if expiry is not None and expiry.expired else None,
         )
 
     def _tester(self, sql: SqlFilter) -> Test:
@@ -524,7 +541,28 @@ class PullProcessor:
         else:
             self._respond(pull, outcome)
 
+    async def _dead_letter_expired(
+        self, pull: Pull, outcome: Outcome, expiry: ExpiryFilter
+    ) -> None:
+        """Dead-letter the expired messages that a result skips, and then send the result."""
+        try:
+            await self._expired.dead_letter(pull.group, expiry.expired)
+            self._send(pull, outcome)
+        except DLedgerError as error:
+            pull.connection.reply_error(pull.command, error)
+            if isinstance(error, FATAL_ERRORS):
+                raise
+
     def _respond(self, pull: Pull, outcome: Outcome) -> None:
+        if outcome.expiry is not None and outcome.expiry.dead_letters:
+            storing = self._dead_letter_expired(pull, outcome, outcome.expiry)
+            self._context.tasks.spawn(storing, "dead-letter-expired")
+        else:
+            self._send(pull, outcome)
+
+    def _send(self, pull: Pull, outcome: Outcome) -> None:
+        if outcome.expiry is not None:
+            self._expired.count(pull.group, pull.topic, len(outcome.expiry.expired))
         body: list[memoryview] = []
         if outcome.code == ResponseCode.SUCCESS:
             read = self._context.log.read

@@ -23,12 +23,15 @@ from broker.delays.admission import Delays, parked
 from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
+from broker.messages.expiry import has_ttl
 from broker.messages.half_messages import is_half
 from broker.messages.priorities import PRIORITY_ATTRIBUTES, names_priority, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.topic_orders import TopicOrders
 from broker.send.admission import topic_rejection
+from broker.send.backlog_limits import BacklogLimits
+from broker.send.message_ttl import TtlTopics
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
 from broker.transactions.service import TransactionService
@@ -149,6 +152,8 @@ class SendProcessor:
         self._lock_clock = lock_clock
         self._store_host = store_host
         self._redirect = redirect
+        self._ttl_topics = TtlTopics(context)
+        self.backlogs = BacklogLimits(context)
         self._queues = QueueChoice(context.topic_orders)
         self._warned_topics: set[str] = set()
         self.fast_path = RemotingFastPath(context, encoder, store_host=store_host, fail=self._fail)
@@ -213,6 +218,9 @@ class SendProcessor:
             if names_priority(header.properties, _batch_of(command, header)):
                 self._warn_ignored_priority(topic.name)
         if not is_batch and is_half(header.sys_flag, header.properties):
+            self.backlogs.check(topic, 1, len(command.body))
+            if has_ttl(header.properties.encode(errors="replace")):
+                self._ttl_topics.mark(topic)
             now_s = self._context.clock.monotonic()
             self._context.quotas.send(topic, 1, len(command.body), now_s)
             self._open(connection, command, header, topic, queue_id)
@@ -241,10 +249,18 @@ class SendProcessor:
             message_id = MessageId(
                 topic.name, encoder.unique_key, topic.topic_id, is_timed=is_timed
             )
-        if parking is not None:
-            encoder = parked(encoder, parking)
         context = self._context
         count = len(encoder.messages)
+        backlog = None
+        if topic.attributes and not (
+            identity is not None
+            and context.appender.has_seen(target.topic_id, target_queue, identity)
+        ):
+            backlog = self.backlogs.check(topic, count, encoder.size_bytes)
+        if encoder.has_ttl:
+            self._ttl_topics.mark(topic)
+        if parking is not None:
+            encoder, backlog = parked(encoder, parking), None
         began_s = context.clock.monotonic()
         context.quotas.send(topic, count, len(command.body), began_s)
         store_host = self._store_host
@@ -254,6 +270,8 @@ class SendProcessor:
         def appended(
             queue_offset: int, physical_offsets: list[int], error: DLedgerError | None
         ) -> None:
+            if backlog is not None:
+                backlog.end_send(count, encoder.size_bytes, is_stored=not (error or repeats))
             if error is not None:
                 self._fail(connection, command, error)
                 return
@@ -283,6 +301,8 @@ class SendProcessor:
             )
         else:
             repeats = appender.append_once(target, target_queue, messages, appended, message_id)
+        if backlog is not None:
+            backlog.begin_send(count, encoder.size_bytes)
 
     def _warn_ignored_priority(self, topic: str) -> None:
         if topic not in self._warned_topics and len(self._warned_topics) < _WARNED_TOPICS_MAX:

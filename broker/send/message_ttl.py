@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from broker.context import BrokerContext
 from broker.messages.expiry import HAS_MESSAGE_TTL, may_expire
-from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.replicated.metadata_commands import AddTopicAttribute
+from broker.topics.automatic_attributes import encode_with_attribute
 from dledger.codes import TTL_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.model import TopicConfig
@@ -24,6 +23,7 @@ class TtlTopics:
 
         Raises:
             MessageRejectedError: Some replica would ignore the TTL.
+            TopicChangingError: The topic is being changed.
             DLedgerError: As for `RaftNode.propose`.
         """
         topic_id, context = topic.topic_id, self._context
@@ -36,8 +36,6 @@ class TtlTopics:
                 f"property {TTL_PROPERTY} requires feature level {Level.FOURTH_RELEASE:d}, but the "
                 f"broker group is at level {context.store.level}: upgrade all its replicas first"
             )
-        command = AddTopicAttribute(topic_id, topic.name, HAS_MESSAGE_TTL, "true")
-        context.raft.propose(
-            encode_entry(command), lambda _result, _error: self._in_flight.discard(topic_id)
-        )
+        command = encode_with_attribute(context, topic, HAS_MESSAGE_TTL, "true")
+        context.raft.propose(command, lambda _result, _error: self._in_flight.discard(topic_id))
         self._in_flight.add(topic_id)

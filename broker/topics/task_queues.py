@@ -15,9 +15,8 @@ import msgspec
 
 from broker import system_topics
 from broker.context import BrokerContext
-from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.replicated.metadata_commands import AddTopicAttribute
+from broker.topics.automatic_attributes import encode_with_attribute
 from broker.topics.consumption import Consumption
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.message import ReceivedMessage, decode_stored, inflate
@@ -65,15 +64,18 @@ class TaskQueues:
         """Inspect the topics that are not classified yet. Call before each retention pass.
 
         Raises:
-            DLedgerError: As for `RaftNode.submit`.
+            DLedgerError: A queue may be unmarked. The call can be retried.
         """
         context, store = self._context, self._context.store
         if not context.raft.is_serving or store.level < Level.FOURTH_RELEASE:
             return
         self._others = set(filter(store.topic_by_id, self._others))
         consumption: Consumption | None = None
-        for topic in list(store.topics.values()):
-            message = self._newest(topic) if self._is_unclassified(topic) else None
+        for name in list(store.topics):
+            topic = store.topic(name)
+            if topic is None or not self._is_unclassified(topic):
+                continue
+            message = self._newest(topic)
             if message is None:
                 continue
             if not (inflate(message) and is_task(message)):
@@ -110,6 +112,6 @@ class TaskQueues:
         return None
 
     async def _keep(self, topic: TopicConfig) -> None:
-        command = AddTopicAttribute(topic.topic_id, topic.name, KEEP_UNTIL_CONSUMED, "true")
-        await self._context.raft.submit(encode_entry(command))
+        command = encode_with_attribute(self._context, topic, KEEP_UNTIL_CONSUMED, "true")
+        await self._context.raft.submit(command)
         logger.info("task queue is now kept until consumed: topic=%s", topic.name)

@@ -74,6 +74,13 @@ CHECKS: Final[Mapping[str, Check]] = {
         "members of a consumer group have different subscriptions",
         "not all consumer groups could be checked",
     ),
+    "retention": Check(
+        (
+            "unconsumed messages are in the last quarter of their retention; a topic refuses "
+            "sends because of its backlog"
+        ),
+        "unconsumed messages are past half of their retention",
+    ),
     "rights": Check("", "your user lacks permission to check a nameserver or a replica"),
 }
 

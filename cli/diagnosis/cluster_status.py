@@ -15,12 +15,14 @@ from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
 from cli.diagnosis.agreement import CHECK, compare_groups
 from cli.diagnosis.checks import Finding, Level, Members, Observation, Routes, diagnose
+from cli.diagnosis.retention import retention_findings
 from cli.shell_quoting import command_line
 from dledger.codes import BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
 from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.admin import decode_differences
 from dledger.remoting.bodies.migration import Metadata, decode_body
+from dledger.remoting.bodies.retention import RetentionRisks, decode_retention_risks
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
@@ -39,6 +41,7 @@ class ClusterStatus:
         remembered: Broker groups that have registered in the past.
         subscription_errors: Errors that prevented checking some consumer groups.
         auth_errors: Authentication and authorization errors, by nameserver address.
+        risks: The retention warnings of each broker group whose leader reported them.
         agreement: The findings of `check_agreement`, if it was run.
     """
 
@@ -48,6 +51,7 @@ class ClusterStatus:
     remembered: frozenset[str] = frozenset()
     subscription_errors: Sequence[str] = ()
     auth_errors: Mapping[str, str] = field(default_factory=dict)
+    risks: Mapping[str, RetentionRisks] = field(default_factory=dict)
     agreement: Sequence[Finding] = ()
 
     @property
@@ -77,7 +81,7 @@ class ClusterStatus:
             self.subscription_errors,
             auth_errors=self.auth_errors,
         )
-        return [*found, *self.agreement]
+        return [*found, *retention_findings(self.risks), *self.agreement]
 
 
 async def collect_status(
@@ -99,9 +103,10 @@ async def collect_status(
     if all(routes is None for routes in known.values()):
         return ClusterStatus(nameservers=known, auth_errors=auth_errors)
     replicas = await _observe_all(remoting, _replica_groups(known, planned))
-    (differences, subscription_errors), remembered = await asyncio.gather(
+    (differences, subscription_errors), remembered, risks = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
         _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE),
+        _risks(remoting, [each for each in replicas if each.serves]),
     )
     return ClusterStatus(
         nameservers=known,
@@ -109,6 +114,7 @@ async def collect_status(
         differences=differences,
         remembered=remembered,
         subscription_errors=subscription_errors,
+        risks=risks,
         auth_errors=auth_errors,
     )
 
@@ -259,6 +265,19 @@ async def _differences(
             for group, members in body.groups.items():
                 found[group] = {member.client_id: member.topics for member in members}
     return found, subscription_errors
+
+
+async def _risks(
+    remoting: RemotingClient, leaders: Sequence[Observation]
+) -> dict[str, RetentionRisks]:
+    """Return the retention warnings by broker group. Older versions have none to report."""
+    code = RequestCode.GET_RETENTION_RISKS
+    responses = await asyncio.gather(*(_request(remoting, each.address, code) for each in leaders))
+    return {
+        leader.group: decode_retention_risks(response.body)
+        for leader, response in zip(leaders, responses, strict=True)
+        if isinstance(response, Command)
+    }
 
 
 def _responding(nameservers: Mapping[str, Routes | None]) -> list[str]:

@@ -26,7 +26,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from dledger.checksum import crc32
-from dledger.codes import PROPERTIES_BYTES_MAX, MessageFlag
+from dledger.codes import PROPERTIES_BYTES_MAX, TTL_PROPERTY, MessageFlag
 from dledger.errors import InvalidParameterError, MessageRejectedError, RemoteProtocolError
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
 from dledger.message.ids import format_host, offset_message_id, pack_host
@@ -84,6 +84,21 @@ class Message(msgspec.Struct):
     keys: Sequence[str] = ()
     properties: dict[str, str] = {}
     flag: int = 0
+
+    def with_ttl(self, ttl: float | datetime.timedelta) -> Message:
+        """Return a copy that consumers skip unless they receive it within `ttl` seconds.
+
+        The time counts from when the message enters its topic, so for a delayed message from its
+        due time. It replaces the topic's default.
+
+        Raises:
+            InvalidParameterError: The time is not positive, or is too large.
+        """
+        seconds = ttl.total_seconds() if isinstance(ttl, datetime.timedelta) else ttl
+        if not 0 < seconds < 2**31:
+            raise InvalidParameterError(f"a time to live of {seconds} s is out of range")
+        properties = {**self.properties, TTL_PROPERTY: str(max(1, round(seconds * 1000)))}
+        return msgspec.structs.replace(self, properties=properties)
 
 
 class Rejection(msgspec.Struct, frozen=True, kw_only=True):

@@ -115,6 +115,14 @@ class ReplicaHost:
             return broker.raft.term if broker.raft.is_serving else None
         return None
 
+    @property
+    def is_upgraded(self) -> bool:
+        """Whether the broker group has reached the newest feature level."""
+        broker = self._broker
+        with contextlib.suppress(DLedgerError):
+            return broker is not None and broker.store.level >= max(broker.raft.levels.values())
+        return False
+
     def has_topic(self, name: str) -> bool:
         """Return whether this replica has applied the creation of a topic."""
         broker = self._broker

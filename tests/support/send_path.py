@@ -16,6 +16,7 @@ from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.feature_levels import NEWEST
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Statistics
+from broker.runtime.topic_orders import TopicOrders
 from broker.send.handler import SendProcessor
 from dledger.clock import ManualClock
 from dledger.errors import FlowControlError, LeadershipLostError, MessageRejectedError
@@ -138,6 +139,7 @@ class Side:
             config=SimpleNamespace(broker_name="b", cluster_name="c"),
             appender=self.appender,
             quotas=Quotas(),
+            topic_orders=TopicOrders(),
             statistics=self.statistics,
             counters=SimpleNamespace(deduplicated=0),
             authorizer=None,

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from broker.append.deduplication import MessageIdDeduplicator
 from broker.replicated.messages_command import EncodedMessage
+from broker.runtime.topic_orders import TopicOrders
 from broker.send.grpc_fast_path import GrpcFastPath, SingleMessage
 from tests.unit.broker.test_appender import TOPIC, run_pending, scripted
 
@@ -31,6 +32,7 @@ def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
             statistics=SimpleNamespace(stored=lambda *_, **__: None),
         )
         intake = SimpleNamespace(compose=lambda *_: EncodedMessage(bytes(100), 0, KEY.encode()))
+        context.topic_orders = TopicOrders()
         sends = GrpcFastPath(context, intake, ids)
         message = SingleMessage(KEY, "", "", "", "", 0, b"body")
 

@@ -1,0 +1,259 @@
+"""Refusal of sends to topics whose backlog is at its limit or cannot be kept. Leader only.
+
+A topic's *backlog* is its messages in this broker group that some consumer group has not
+acknowledged. Measuring it reads the groups' offsets, so a send normally adds to the last
+measurement, and measures again only if that sum is over the limit. A background task keeps the
+measurements and the index of consumer groups fresh. Until it has built that index, all stored
+messages count.
+
+Delayed and transactional messages are checked when they are sent, and count once they are in the
+topic. Retries and dead letters are never refused, because consumers need them to make progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Final
+
+from broker.context import BrokerContext
+from broker.messages.retention_policy import RetentionPolicy, policy_of
+from broker.topics.consumption import Consumption
+from dledger import retention
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.errors import DiskFullError, FlowControlError
+from dledger.model import TopicConfig
+from store.state.state_store import StateStore
+
+logger = logging.getLogger(__name__)
+
+REFRESH_S: Final = 1.0
+MEASURE_AGAIN_S: Final = 0.005  # at least; 20 times the cost of a measurement if that is more
+REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last refusal
+LOG_INTERVAL_S: Final = 10.0
+UNITS_PER_STEP: Final = 16_384  # about 10 ms
+_COST_SHARE: Final = 20
+_EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
+
+
+class BacklogFullError(FlowControlError):
+    """A topic's backlog is at its limit. Nothing was stored; retry when consumers catch up."""
+
+
+class _ByteCount:
+    """The total size of a queue's messages in `[start, stop)`, updated as that range moves."""
+
+    def __init__(self) -> None:
+        self.start = self.stop = self.size_bytes = 0
+
+    def move(self, store: StateStore, queue: tuple[int, int], start: int) -> bool:
+        """Move one step towards the range from `start` to the end. Return whether it is reached."""
+
+        def size(first: int, stop: int) -> int:
+            return sum(unit.size_bytes for unit in store.read_units(*queue, first, stop - first))
+
+        low, high = store.queue_bounds(*queue)
+        if self.start < low or start >= self.stop:
+            self.start, self.stop, self.size_bytes = start, start, 0
+        stop = min(high, self.stop + UNITS_PER_STEP)
+        self.size_bytes += size(self.stop, stop)
+        self.stop = stop
+        if start > self.start:
+            first = min(start, self.start + UNITS_PER_STEP)
+            self.size_bytes -= size(self.start, first)
+        else:
+            first = max(start, self.start - UNITS_PER_STEP)
+            self.size_bytes += size(first, self.start)
+        self.start = first
+        return (self.start, self.stop) == (start, high)
+
+
+@dataclass(slots=True)
+class Backlog:
+    """The estimated backlog of a topic with a limit.
+
+    Attributes:
+        count, size_bytes: The last measurement, plus the sends that were committed since.
+        sending_count, sending_bytes: The sends in flight.
+        group: The consumer group with the most unconsumed messages, or None if there is no group.
+        fresh_until_s: The monotonic time before which measuring again is not worth its cost.
+    """
+
+    count: int = 0
+    size_bytes: int = 0
+    sending_count: int = 0
+    sending_bytes: int = 0
+    group: str | None = None
+    fresh_until_s: float = 0.0
+    queues: dict[int, _ByteCount] = field(default_factory=dict)
+
+    def begin_send(self, count: int, size_bytes: int) -> None:
+        """Record that the appender has accepted a send."""
+        self.sending_count += count
+        self.sending_bytes += size_bytes
+
+    def end_send(self, count: int, size_bytes: int, *, is_stored: bool) -> None:
+        """Record the outcome of a send."""
+        self.begin_send(-count, -size_bytes)
+        if is_stored:
+            self.count += count
+            self.size_bytes += size_bytes
+
+    def exceeded(self, policy: RetentionPolicy, count: int, size_bytes: int) -> str | None:
+        """Describe the limit that a send would exceed, if any. An empty backlog takes any send."""
+        for name, limit, held, added in (
+            (
+                retention.BACKLOG_MESSAGES_MAX,
+                policy.backlog_messages_max,
+                self.count + self.sending_count,
+                count,
+            ),
+            (
+                retention.BACKLOG_BYTES_MAX,
+                policy.backlog_bytes_max,
+                self.size_bytes + self.sending_bytes,
+                size_bytes,
+            ),
+        ):
+            if limit is not None and held and held + added > limit:
+                return f"its backlog of {held} plus {added} would exceed {name} = {limit}"
+        return None
+
+
+class BacklogLimits:
+    """Admission control for topics that limit their backlog or keep it until it is consumed."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+        self._consumption: Consumption | None = None
+        self._backlogs: dict[int, Backlog] = {}  # by topic ID
+        self._refusals: dict[str, tuple[float, str]] = {}  # by topic: the last time and text
+        self._is_refreshing = False
+        self._quiet_until_s = 0.0
+
+    def check(self, topic: TopicConfig, count: int, size_bytes: int) -> Backlog | None:
+        """Check that a topic can take a send. Return its backlog if that is limited.
+
+        The caller must report the send to that backlog.
+
+        Raises:
+            DiskFullError: The topic is kept until consumed, and the disk is short of space.
+            BacklogFullError: The send would exceed a limit.
+        """
+        policy = policy_of(topic)
+        if topic.name.startswith(_EXEMPT):
+            return None
+        if policy.keep_until_consumed and self._is_disk_short():
+            raise DiskFullError(
+                self._refusal(topic, "the disk is nearly full, and unconsumed messages must stay")
+            )
+        if not policy.has_backlog_limit:
+            self._refusals.pop(topic.name, None)
+            return None
+        backlog = self._backlogs.get(topic.topic_id)
+        if backlog is None:
+            backlog = self._backlogs[topic.topic_id] = Backlog()
+            self._measure(topic, backlog)
+            self._start_refreshing()
+        if backlog.exceeded(policy, count, size_bytes):
+            if self._context.clock.monotonic() >= backlog.fresh_until_s:
+                self._measure(topic, backlog)
+            if reason := backlog.exceeded(policy, count, size_bytes):
+                raise BacklogFullError(self._refusal(topic, reason))
+        self._refusals.pop(topic.name, None)
+        return backlog
+
+    def refusals(self) -> list[str]:
+        """Return the latest error of each topic whose last send was refused recently."""
+        return [text for _, (_, text) in sorted(self._refusals.items())]
+
+    def _is_disk_short(self) -> bool:
+        """Return whether half of the space that retention tries to keep free is used up."""
+        store = self._context.config.store
+        least_bytes = (store.disk_free_min_bytes + store.retention_free_bytes) // 2
+        return self._context.gate.free_bytes < least_bytes
+
+    def _start_refreshing(self) -> None:
+        if not self._is_refreshing:
+            self._is_refreshing = True
+            self._context.tasks.spawn(self._keep_fresh(), "backlog-limits")
+
+    async def _keep_fresh(self) -> None:
+        """Refresh the measurements for as long as this replica leads and has any."""
+        context, term = self._context, self._context.raft.term
+        while (
+            context.raft.is_serving
+            and context.raft.term == term
+            and (self._backlogs or self._refusals)
+        ):
+            await self._refresh()
+            await asyncio.sleep(REFRESH_S)
+        self._backlogs, self._refusals = {}, {}
+        self._consumption, self._is_refreshing = None, False
+
+    async def _refresh(self) -> None:
+        context = self._context
+        since_s = context.clock.monotonic() - REPORTED_S
+        self._refusals = {name: last for name, last in self._refusals.items() if last[0] >= since_s}
+        self._consumption = await Consumption.load(context)
+        for topic_id, backlog in list(self._backlogs.items()):
+            is_exact = False
+            while not is_exact:
+                topic = context.store.topic_by_id(topic_id)
+                if topic is None or not policy_of(topic).has_backlog_limit:
+                    del self._backlogs[topic_id]
+                    break
+                is_exact = self._measure(topic, backlog)
+                await asyncio.sleep(0)
+
+    def _measure(self, topic: TopicConfig, backlog: Backlog) -> bool:
+        """Measure a backlog with bounded work. Return False if its size needs further calls."""
+        context, store = self._context, self._context.store
+        context.raft.apply_deferred()  # committed sends no longer count as in flight
+        began_s = context.clock.monotonic()
+        starts, backlog.group = self._unconsumed(topic)
+        backlog.count = sum(
+            store.queue_bounds(topic.topic_id, queue_id)[1] - start
+            for queue_id, start in enumerate(starts)
+        )
+        is_exact = True
+        if policy_of(topic).backlog_bytes_max is not None:
+            for queue_id, start in enumerate(starts):
+                counted = backlog.queues.setdefault(queue_id, _ByteCount())
+                is_exact = is_exact and counted.move(store, (topic.topic_id, queue_id), start)
+            backlog.size_bytes = sum(backlog.queues[at].size_bytes for at in range(len(starts)))
+        ended_s = context.clock.monotonic()
+        backlog.fresh_until_s = ended_s + max(MEASURE_AGAIN_S, _COST_SHARE * (ended_s - began_s))
+        return is_exact
+
+    def _unconsumed(self, topic: TopicConfig) -> tuple[list[int], str | None]:
+        """Return each queue's first unconsumed offset, and the group that is furthest behind."""
+        store = self._context.store
+        consumption = self._consumption or Consumption(store, {})
+        starts = []
+        lags: Counter[str | None] = Counter()
+        for queue_id in range(max(topic.read_queue_count, topic.write_queue_count)):
+            offset, group = consumption.first_unconsumed(topic, queue_id)
+            starts.append(offset)
+            lags[group] += store.queue_bounds(topic.topic_id, queue_id)[1] - offset
+        return starts, lags.most_common(1)[0][0]
+
+    def _refusal(self, topic: TopicConfig, reason: str) -> str:
+        """Count and log a refused send, and return the text of its error."""
+        backlog = self._backlogs.get(topic.topic_id)
+        text = f"[BACKLOG] topic {topic.name} refuses sends: {reason}"
+        if self._consumption is None:
+            self._start_refreshing()
+        else:
+            group = self._unconsumed(topic)[1] if backlog is None else backlog.group
+            text += f"; its slowest consumer group is {group}" if group else "; it has no consumer"
+        now_s = self._context.clock.monotonic()
+        if now_s >= self._quiet_until_s:
+            self._quiet_until_s = now_s + LOG_INTERVAL_S
+            logger.warning("send refused: topic=%s reason=%s", topic.name, text)
+        self._refusals[topic.name] = now_s, text
+        counts = self._context.counters.backlog_refusals
+        counts[topic.name] = counts.get(topic.name, 0) + 1
+        return text

@@ -1,0 +1,128 @@
+"""Tests of retention policies: attributes, defaults, expiry and the recognition of tasks."""
+
+import pytest
+
+from broker.messages.expiry import ExpiryFilter, has_ttl
+from broker.messages.retention_policy import RetentionPolicy, policy_of
+from broker.topics.attributes import change_attributes, check_retention
+from cli.retention_options import option_values, parse_retention
+from dledger.errors import InvalidParameterError, MessageRejectedError
+from dledger.message import encode_properties, encode_stored
+from dledger.model import TopicConfig
+from dledger.retention import ATTRIBUTES, DEAD_LETTERS_MAX, FOREVER_MS
+
+HOUR = 3_600_000
+NO_OPTIONS = dict.fromkeys(
+    (
+        *("retention", "keep_until_consumed", "backlog_messages"),
+        *("backlog_bytes", "ttl", "dead_letter_expired"),
+    )
+)
+
+
+def policy(*changes, name="t"):
+    attributes = {}
+    for text in changes:
+        attributes = change_attributes(attributes, text)
+    return policy_of(TopicConfig(name=name, attributes=attributes))
+
+
+@pytest.mark.parametrize(
+    ("changes", "retention_ms"),
+    [
+        ((), None),
+        (("+reserve.time=168",), 168 * HOUR),
+        (("+reserve.time=-1",), None),
+        (("+reserve.time=0",), None),
+        (("+retention.ms=5000",), 5000),
+        (("+retention.ms=-1",), FOREVER_MS),
+        (("+retention.ms=5000", "+reserve.time=2"), 2 * HOUR),
+        (("+reserve.time=2", "+retention.ms=5000"), 5000),
+        (("+retention.ms=a week",), None),  # stored by an older version
+    ],
+)
+def test_the_retention_is_the_one_set_last(changes, retention_ms):
+    assert policy(*changes).retention_ms == retention_ms
+
+
+def test_retries_and_dead_letters_are_kept_unless_the_topic_says_otherwise():
+    assert policy() == RetentionPolicy()
+    assert policy(name="%RETRY%g").keep_until_consumed
+    letters = policy("+retention.ms=1", name="%DLQ%g")
+    assert (letters.keep_until_consumed, letters.backlog_messages_max) == (True, DEAD_LETTERS_MAX)
+    assert not policy("+keep.until.consumed=false", name="%DLQ%g").keep_until_consumed
+
+
+@pytest.mark.parametrize("name", ATTRIBUTES)
+def test_a_new_value_must_be_valid_and_needs_the_feature_level(name):
+    valid = {name: "true" if name.endswith(("consumed", "letter")) else "5"}
+    check_retention({}, valid, 3)
+    check_retention({name: "old text"}, {name: "old text", "other": "1"}, 2)
+    with pytest.raises(InvalidParameterError, match="upgrade all its replicas"):
+        check_retention({}, valid, 2)
+    for text in ("-2", "1.5", "soon"):
+        with pytest.raises(InvalidParameterError, match=f"{name}={text} must be"):
+            check_retention({}, {name: text}, 3)
+
+
+def test_options_are_shown_as_they_are_typed():
+    given = {"retention": "30d", "backlog_messages": "7", "backlog_bytes": "10GB", "ttl": "90s"}
+    assert parse_retention(**NO_OPTIONS | given) == {
+        "retention_s": 30 * 86_400,
+        "backlog_messages_max": 7,
+        "backlog_bytes_max": 10**10,
+        "ttl_s": 90,
+    }
+    stored = policy(
+        f"+retention.ms={720 * HOUR},+backlog.messages.max=7",
+        f"+backlog.bytes.max={10**10},+message.ttl.ms=90000",
+    )
+    assert option_values(stored) == given
+
+
+@pytest.mark.parametrize(
+    ("option", "text"),
+    [("retention", "30"), ("retention", "0d"), ("ttl", "-1s"), ("backlog_bytes", "1G")],
+)
+def test_an_ambiguous_option_is_refused(option, text):
+    with pytest.raises(InvalidParameterError, match="expected"):
+        parse_retention(**NO_OPTIONS | {option: text})
+
+
+@pytest.mark.parametrize(
+    ("own", "default", "age_ms", "passes"),
+    [
+        (None, None, 10**9, True),
+        (None, 100, 99, True),
+        (None, 100, 100, False),
+        ("500", 100, 499, True),
+        ("50", 100, 50, False),
+        ("never", None, 10**9, True),
+    ],
+)
+def test_a_message_s_own_ttl_replaces_the_default(own, default, age_ms, passes):
+    stored = encode_stored(
+        topic=b"t",
+        born_host=bytes(8),
+        store_host=bytes(8),
+        body=b"x",
+        properties=encode_properties({"DL_TTL_MS": own} if own else {}),
+        store_timestamp_ms=1000,
+        **dict.fromkeys(("queue_id", "flag", "queue_offset", "physical_offset", "sys_flag"), 0),
+        **dict.fromkeys(("born_timestamp_ms", "reconsume_times", "prepared_transaction_offset"), 0),
+    )
+    expiry = ExpiryFilter(
+        lambda _at, _size: memoryview(stored),
+        now_ms=1000 + age_ms,
+        default_ttl_ms=default,
+        dead_letters=False,
+    )
+    assert expiry.passes(7, len(stored)) == passes
+    assert expiry.expired == ([] if passes else [(7, len(stored))])
+
+
+@pytest.mark.parametrize("text", ["0", "-5", "1.5", "1e3", "9" * 19])
+def test_an_invalid_ttl_is_refused(text):
+    with pytest.raises(MessageRejectedError, match="DL_TTL_MS"):
+        has_ttl(encode_properties({"DL_TTL_MS": text}))
+    assert not has_ttl(encode_properties({"MY_DL_TTL_MS": text}))
