@@ -145,7 +145,7 @@ class BacklogLimits:
         policy = policy_of(topic)
         if topic.name.startswith(_EXEMPT):
             return None
-        if policy.keep_until_consumed and self._is_disk_short():
+        if policy.keep_until_consumed and self._context.gate.is_disk_short:
             raise DiskFullError(
                 self._refusal(topic, "the disk is nearly full, and unconsumed messages must stay")
             )
@@ -168,12 +168,6 @@ class BacklogLimits:
     def refusals(self) -> list[str]:
         """Return the latest error of each topic whose last send was refused recently."""
         return [text for _, (_, text) in sorted(self._refusals.items())]
-
-    def _is_disk_short(self) -> bool:
-        """Return whether half of the space that retention tries to keep free is used up."""
-        store = self._context.config.store
-        least_bytes = (store.disk_free_min_bytes + store.retention_free_bytes) // 2
-        return self._context.gate.free_bytes < least_bytes
 
     def _start_refreshing(self) -> None:
         if not self._is_refreshing:
