@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from broker.context import BrokerContext
-from broker.replicated.pop_table import QueueRow, queue_key, valid_cursor
+from broker.replicated.pop_table import (
+    queue_key,
+    queue_row,
+    runs_of_queue,
+    unpack_bits,
+    valid_cursor,
+)
 from broker.runtime.message_reader import MessageReader
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
-from store.state.state_store import StateStore
 
 
 class FirstUnconsumed(NamedTuple):
@@ -21,42 +26,54 @@ class FirstUnconsumed(NamedTuple):
     offset: int
 
 
+class QueueLag(NamedTuple):
+    """A consumer group's unconsumed messages in one queue.
+
+    Attributes:
+        first: The offset of the first unconsumed message, or the next offset if there is none.
+        messages: The message count, excluding messages deleted by retention.
+        unacked: How many of the messages a consumer has received and still holds.
+        acked: The number of acknowledged messages above the committed offset. Pop consumers
+            acknowledge in any order, so one slow message holds the committed offset back.
+        is_popped: Whether the consumer group pops from the queue.
+    """
+
+    first: int
+    messages: int
+    unacked: int
+    acked: int = 0
+    is_popped: bool = False
+
+
 class Backlog(NamedTuple):
     """A consumer group's unconsumed messages in one topic.
 
     Attributes:
         messages: The message count, excluding messages deleted by retention.
         waiting: The first unconsumed message of each queue that has one.
+        unacked: How many of the messages a consumer has received and still holds.
     """
 
     topic: str
     group: str
     messages: int
     waiting: Collection[FirstUnconsumed]
+    unacked: int = 0
 
 
 class Backlogs:
     """Calculator of consumer backlogs, with a cache of store timestamps. Not thread-safe."""
 
-    def __init__(
-        self, store: StateStore, reader: MessageReader, has_left: Callable[[str, str], bool]
-    ) -> None:
-        """Create the calculator.
-
-        Args:
-            store: Source of consumer offsets and queue bounds.
-            reader: Source of store timestamps.
-            has_left: Returns whether a consumer group has unsubscribed from a topic.
-        """
-        self._store = store
+    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
+        self._context = context
+        self._store = context.store
         self._reader = reader
-        self._has_left = has_left
         self._known: dict[FirstUnconsumed, int] = {}
 
     def all(self, count_max: int) -> Iterator[Backlog]:
         """Yield the backlog of each consumer group and topic, at most about `count_max` of them.
 
-        Cost: two lookups per queue; no message is read.
+        Cost: a few lookups per queue, and one per unacked pop; no message is read.
         """
         count = 0
         for group in self._store.groups_with_offsets():
@@ -73,18 +90,29 @@ class Backlogs:
             group: The consumer group.
             offsets: Its committed offsets by topic and queue id.
         """
-        waiting: dict[str, list[FirstUnconsumed]] = {}
-        messages: dict[str, int] = {}
-        for (name, queue_id), offset in offsets.items():
+        found = []
+        for name in sorted({name for name, _ in offsets}):
             topic = self._store.topic(name)
-            if topic is None or self._has_left(group, name):
+            if topic is None or self._context.clients.has_left(group, name):
                 continue
-            position, behind = unread(self._store, topic, queue_id, offset)
-            messages[name] = messages.get(name, 0) + behind
-            queues = waiting.setdefault(name, [])
-            if behind:
-                queues.append(FirstUnconsumed(topic.topic_id, queue_id, position))
-        return [Backlog(name, group, messages[name], waiting[name]) for name in sorted(waiting)]
+            lags = {
+                queue_id: queue_lag(
+                    self._context, group, topic, queue_id, offsets.get((name, queue_id))
+                )
+                for queue_id in range(topic.read_queue_count)
+            }
+            # A pop stops at the first queues that fill it, so the others may have no offset yet.
+            if not any(lag.is_popped for lag in lags.values()):
+                lags = {queue: lag for queue, lag in lags.items() if (name, queue) in offsets}
+            waiting = [
+                FirstUnconsumed(topic.topic_id, queue_id, lag.first)
+                for queue_id, lag in lags.items()
+                if lag.messages
+            ]
+            messages = sum(lag.messages for lag in lags.values())
+            unacked = sum(lag.unacked for lag in lags.values())
+            found.append(Backlog(name, group, messages, waiting, unacked))
+        return found
 
     def since_ms(self, waiting: Collection[FirstUnconsumed]) -> int:
         """Return the earliest store timestamp of the given messages, or 0 if there are none.
@@ -109,34 +137,30 @@ class Backlogs:
         self._known = {each: self._known[each] for each in still if each in self._known}
 
 
-def unread(
-    store: StateStore, topic: TopicConfig, queue_id: int, offset: int | None
-) -> tuple[int, int]:
-    """Return a consumer group's next offset in a queue and its lag in messages.
+def queue_lag(
+    context: BrokerContext, group: str, topic: TopicConfig, queue_id: int, offset: int | None
+) -> QueueLag:
+    """Return a consumer group's lag in a queue.
 
     `offset` is the committed offset, or None if the group has committed none.
     """
-    offset_min, offset_max = store.queue_bounds(topic.topic_id, queue_id)
-    position = offset_min if offset is None else max(offset, offset_min)
-    return position, max(0, offset_max - position)
-
-
-def count_unacked(
-    context: BrokerContext, group: str, first: FirstUnconsumed, popped: Mapping[bytes, QueueRow]
-) -> int:
-    """Return the number of messages in a queue that were delivered but not yet committed.
-
-    The count runs from the consumer group's first unconsumed message to the last delivered one.
-
-    Args:
-        context: The broker context.
-        group: The consumer group.
-        first: The consumer group's first unconsumed message in the queue.
-        popped: The pop state of every consumer group and queue, from `queue_rows`.
-    """
-    topic_id, queue_id, at = first
-    given = context.statistics.pull_offset(group, topic_id, queue_id) or 0
-    row = popped.get(queue_key(group, topic_id, queue_id))
-    cursor = valid_cursor(row, at)
-    high = context.store.queue_bounds(topic_id, queue_id)[1]
-    return max(0, min(max(given, cursor), high) - at)
+    store = context.store
+    low, high = store.queue_bounds(topic.topic_id, queue_id)
+    position = low if offset is None else max(offset, low)
+    key = queue_key(group, topic.topic_id, queue_id)
+    row = queue_row(store.rows, key)
+    cursor = valid_cursor(row, -1 if offset is None else offset)
+    if row is None or cursor < 0:
+        pulled = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
+        return QueueLag(position, max(0, high - position), max(0, min(pulled, high) - position))
+    first = max(cursor, position)
+    messages, unacked = max(0, high - first), 0
+    now_ms = context.group_clock.now_ms()
+    for start, run in runs_of_queue(store.rows, key) if row.run_count else ():
+        deleted = max(0, low - start)
+        bits = unpack_bits(run.bits) >> deleted
+        if bits:
+            first = min(first, start + deleted + (bits & -bits).bit_length() - 1)
+            messages += bits.bit_count()
+            unacked += bits.bit_count() if run.until_ms > now_ms else 0
+    return QueueLag(first, messages, unacked, max(0, high - position - messages), is_popped=True)

@@ -8,7 +8,7 @@ from broker import system_topics
 from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluster, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.monitoring.backlogs import unread
+from broker.monitoring.backlogs import queue_lag
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import Flow, Meter, Rate
 from dledger.codes import RequestCode as Code
@@ -145,22 +145,23 @@ class StatisticsProcessor:
         self, group: str, topic: TopicConfig, queue_id: int, consumed: int | None
     ) -> OffsetWrapper:
         store = self._context.store
-        offset_max = store.queue_bounds(topic.topic_id, queue_id)[1]
+        offset_min, offset_max = store.queue_bounds(topic.topic_id, queue_id)
         # Messages deleted by retention do not count as lag.
-        position, behind = unread(store, topic, queue_id, consumed)
-        given = self._context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
+        position = max(consumed or 0, offset_min)
+        lag = queue_lag(self._context, group, topic, queue_id, consumed)
         last_ms = self._reader.store_timestamp(topic.topic_id, queue_id, position - 1)
         return OffsetWrapper(
             broker_offset=offset_max,
             consumer_offset=position,
-            # Messages between consumer_offset and pull_offset are delivered but unacked.
-            pull_offset=min(max(position, given), max(position, offset_max)),
+            # RocketMQ's tools show the distance from consumer_offset as messages in flight.
+            pull_offset=position + lag.unacked,
             last_timestamp_ms=last_ms or 0,
             waiting_since_ms=(
-                self._reader.store_timestamp(topic.topic_id, queue_id, position) or 0
-                if behind
+                self._reader.store_timestamp(topic.topic_id, queue_id, lag.first) or 0
+                if lag.messages
                 else 0
             ),
+            acked=lag.acked,
         )
 
 

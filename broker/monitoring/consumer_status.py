@@ -18,14 +18,12 @@ from broker import system_topics
 from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, count_unacked, unread
+from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, queue_lag
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import (
-    QueueRow,
     RunKey,
     queue_key,
     queue_row,
-    queue_rows,
     run_row,
     runs_by_time,
     unpack_bits,
@@ -67,7 +65,7 @@ class ConsumerStatusProcessor:
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
         self._reader = reader
-        self._backlogs = Backlogs(context.store, reader, context.clients.has_left)
+        self._backlogs = Backlogs(context, reader)
 
     @handles(
         Code.GET_BACKLOGS,
@@ -90,13 +88,12 @@ class ConsumerStatusProcessor:
             command, known, lambda name: RequiredPermission(Kind.GROUP, name, SEE)
         )
         sees_all = context.may(command, SEE_ALL)
-        popped = queue_rows(store.rows)
         retries = self._retries()
         groups: list[GroupBacklog] = []
         seen: list[FirstUnconsumed] = []
         began = clock.monotonic()
         for name in sorted(shown):
-            row = self._group(command, name, popped, seen, sees_all=sees_all)
+            row = self._group(command, name, seen, sees_all=sees_all)
             groups.append(msgspec.structs.replace(row, retries=retries[name]))
             if clock.monotonic() - began > STEP_S:
                 await asyncio.sleep(0)
@@ -163,7 +160,6 @@ class ConsumerStatusProcessor:
         self,
         command: Command,
         name: str,
-        popped: dict[bytes, QueueRow],
         seen: list[FirstUnconsumed],
         *,
         sees_all: bool,
@@ -176,8 +172,8 @@ class ConsumerStatusProcessor:
             if not (sees_all or context.may(command, of_topic(backlog.topic, USE))):
                 continue
             behind += backlog.messages
+            given += backlog.unacked
             for first in backlog.waiting:
-                given += count_unacked(context, name, first, popped)
                 since_ms = self._backlogs.since_ms([first])
                 if since_ms and (not oldest[0] or since_ms < oldest[0]):
                     oldest = (since_ms, backlog.topic, first)
@@ -216,7 +212,7 @@ class ConsumerStatusProcessor:
     ) -> QueueBacklog:
         context = self._context
         low, high = context.store.queue_bounds(topic.topic_id, queue_id)
-        at, _ = unread(context.store, topic, queue_id, offset)
+        lag = queue_lag(context, group, topic, queue_id, offset)
         group_queue = GroupQueue(group, topic.name, queue_id)
         row = queue_row(context.store.rows, queue_key(group, topic.topic_id, queue_id))
         # An offset reset invalidates the pop cursor; unacked messages are then redelivered.
@@ -228,10 +224,11 @@ class ConsumerStatusProcessor:
             offset_min=low,
             offset_max=high,
             offset=-1 if offset is None else offset,
-            next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, at) or 0,
+            next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, lag.first) or 0,
             moved_ms=context.activity.moved_ms(group_queue),
             given=max(given, cursor),
             is_popped=cursor >= 0,
+            acked=lag.acked,
             out=self._unacked_runs(group_queue, topic, holders) if cursor >= 0 else [],
         )
 

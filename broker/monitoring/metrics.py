@@ -28,8 +28,7 @@ from prometheus_client.registry import Collector
 
 from broker import system_topics
 from broker.context import BrokerContext
-from broker.monitoring.backlogs import Backlog, Backlogs, count_unacked
-from broker.replicated.pop_table import queue_rows
+from broker.monitoring.backlogs import Backlog, Backlogs
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import (
     LATENCY_BUCKETS_S,
@@ -198,9 +197,7 @@ class BrokerMetrics(Collector):
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._backlogs = Backlogs(
-            context.store, MessageReader(context.store, context.log), context.clients.has_left
-        )
+        self._backlogs = Backlogs(context, MessageReader(context.store, context.log))
 
     def pieces(self) -> Iterator[bytes]:
         """Yield all metrics in the Prometheus text format, in chunks."""
@@ -430,21 +427,14 @@ class BrokerMetrics(Collector):
 
     def _unacked(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the counts of messages that consumers are processing or have prefetched."""
-        popped = queue_rows(self._context.store.rows) if backlogs else {}
         for part in _parts(backlogs):
             family = GaugeMetricFamily(
                 "dledger_consumer_in_hand_messages",
-                (
-                    "On the leader: messages delivered to a consumer group, counted from "
-                    "the first unacked one."
-                ),
+                "On the leader: messages that consumers hold and have not acknowledged.",
                 labels=["topic", "group"],
             )
             for each in part:
-                count = sum(
-                    count_unacked(self._context, each.group, w, popped) for w in each.waiting
-                )
-                family.add_metric([each.topic, each.group], count)
+                family.add_metric([each.topic, each.group], each.unacked)
             yield family
 
     def _age_s(self, backlog: Backlog) -> float:

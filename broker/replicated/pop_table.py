@@ -162,9 +162,12 @@ def runs_of_holder(
     return found
 
 
-def queue_rows(rows: RowReader) -> dict[bytes, QueueRow]:
-    """Return the pop state of every consumer group and queue, by queue key."""
-    return {key[1:]: _decode_queue(raw) for key, raw in rows.scan(POP, b"q")}
+def runs_of_queue(rows: RowReader, queue: bytes) -> list[tuple[int, RunRow]]:
+    """Return (start offset, row) pairs for all of a queue's unacked pops."""
+    return [
+        (_RUN.unpack_from(key, len(key) - _RUN.size)[0], _decode_run(raw))
+        for key, raw in rows.scan(POP, b"r" + queue)
+    ]
 
 
 def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, RunKey]]:

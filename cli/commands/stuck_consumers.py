@@ -41,7 +41,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
     for broker_name, backlog in standing.backlogs.found.items():
         for queue in backlog.queues:
             at = max(queue.offset, queue.offset_min)
-            if at >= queue.offset_max:
+            if not queue.lag:
                 continue
             cause = reasons.of_queue(broker_name, queue)
             age_ms = backlog.now_ms - queue.next_ms if queue.next_ms else 0
@@ -51,7 +51,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
                     "broker_name": broker_name,
                     "queue_id": queue.queue_id,
                     "offset": at,
-                    "behind": queue.offset_max - at,
+                    "behind": queue.lag,
                     "oldest_unconsumed_s": age_ms / 1000,
                     "state": cause.state.value,
                     "cause": cause.to_text(moment),

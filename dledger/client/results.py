@@ -72,6 +72,8 @@ class QueueProgress(msgspec.Struct, frozen=True):
         last_timestamp_ms: Store time of the last consumed message.
         waiting_since_ms: Store time of the first unconsumed message. 0 if there is none or the
             broker does not report it.
+        acked: Number of messages after the committed offset that pop consumers have acknowledged.
+        unacked: Number of messages that consumers hold and have not acknowledged.
     """
 
     queue: MessageQueue
@@ -79,11 +81,13 @@ class QueueProgress(msgspec.Struct, frozen=True):
     consumer_offset: int
     last_timestamp_ms: int = 0
     waiting_since_ms: int = 0
+    acked: int = 0
+    unacked: int = 0
 
     @property
     def lag(self) -> int:
-        """Number of messages after the committed offset."""
-        return max(0, self.broker_offset - self.consumer_offset)
+        """Number of messages that the group has not consumed, including `unacked`."""
+        return max(0, self.broker_offset - self.consumer_offset - self.acked)
 
 
 class QueueBounds(msgspec.Struct, frozen=True):

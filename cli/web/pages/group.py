@@ -110,7 +110,7 @@ def queue_rows(group_status: GroupStanding, reasons: Reasons) -> list[QueueRow]:
                     why=reasons.of_queue(broker_name, queue),
                     owner=reasons.owner(broker_name, queue),
                     at=at,
-                    behind=max(0, queue.offset_max - at),
+                    behind=queue.lag,
                     is_retry=queue.topic.startswith(RETRY_PREFIX),
                 )
             )

@@ -157,7 +157,7 @@ def encode_broker_consume_stats(
 ) -> bytes:
     """Encode the response body of GET_BROKER_CONSUME_STATS."""
     wrappers = [offset for all_ in groups.values() for s in all_ for offset in s.offsets.values()]
-    behind = sum(each.broker_offset - each.consumer_offset for each in wrappers)
+    behind = sum(each.broker_offset - each.consumer_offset - each.acked for each in wrappers)
     in_flight = sum(each.pull_offset - each.consumer_offset for each in wrappers)
     content = {
         "brokerAddr": address,

@@ -84,12 +84,13 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         topic, queue_id: The queue.
         offset_min, offset_max: Offset range of the queue.
         offset: Next offset to consume, or -1 if the group has no committed offset.
-        next_ms: Store time of the message at `offset`.
+        next_ms: Store time of the first unconsumed message.
         moved_ms: When this leader last saw the offset advance.
         given: Offset up to which messages have been delivered.
         is_popped: Whether the group uses pop. If so, every message below `given` that is not in
             `out` has been acked.
         out: Unacked popped messages, in the order in which they become visible.
+        acked: Number of acknowledged messages above `offset`.
     """
 
     topic: str
@@ -102,6 +103,12 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     given: int = 0
     is_popped: bool = False
     out: list[UnackedRange] = []
+    acked: int = 0
+
+    @property
+    def lag(self) -> int:
+        """Number of messages that the group has not consumed."""
+        return max(0, self.offset_max - max(self.offset, self.offset_min) - self.acked)
 
 
 class MemberInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):

@@ -26,6 +26,7 @@ class OffsetWrapper(Struct, kw_only=True):
     Attributes:
         waiting_since_ms: Store time of the first unconsumed message, or 0 if there is none. A
             dledger extension that RocketMQ's tools ignore.
+        acked: Number of acknowledged messages above `consumer_offset`. Also an extension.
     """
 
     broker_offset: int = field(name="brokerOffset", default=0)
@@ -33,6 +34,7 @@ class OffsetWrapper(Struct, kw_only=True):
     pull_offset: int = field(name="pullOffset", default=0)
     last_timestamp_ms: int = field(name="lastTimestamp", default=0)
     waiting_since_ms: int = field(name="waitingSince", default=0)
+    acked: int = 0
 
 
 class ConsumeStats(Struct, kw_only=True):

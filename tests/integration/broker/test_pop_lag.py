@@ -1,0 +1,61 @@
+"""Tests for the lag of pop consumers, which acknowledge messages in any order."""
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from cli.main import app
+from dledger import Admin, Message, Producer, SimpleConsumer
+from dledger.testing import LocalCluster
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1) as cluster:
+        yield cluster
+
+
+def fill(cluster, name, *, queues, count):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic(name, queue_count=queues)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        for number in range(count):
+            producer.send(Message(name, b"x"), queue=number % queues)
+    return SimpleConsumer(name, subscriptions={name: "*"}, nameserver=cluster.nameserver)
+
+
+def lag_and_unacked(cluster, group):
+    """Return both counts, after checking that all views agree."""
+    with Admin(nameserver=cluster.nameserver) as admin:
+        progress = admin.consumer_progress(group)
+        [backlogs] = admin.waiting().backlogs().found.values()
+    [row] = [row for row in backlogs.groups if row.group == group]
+    assert sum(queue.lag for queue in progress) == row.behind
+    assert sum(queue.unacked for queue in progress) == row.in_hand
+
+    def shown(command):
+        words = ["consumer", command, "--group", group, "--nameserver", cluster.nameserver]
+        return json.loads(CliRunner().invoke(app, [*words, "--json"]).stdout)
+
+    assert shown("progress")["lag"] == row.behind
+    assert sum(queue["behind"] for queue in shown("why")["queues"]) == row.behind
+    return row.behind, row.in_hand
+
+
+def test_acknowledged_messages_behind_a_slow_one_are_no_lag(cluster):
+    with fill(cluster, "slow", queues=1, count=41) as consumer:
+        [slow] = consumer.receive(1, invisible_s=600)
+        for _ in range(2):
+            consumer.ack_all(consumer.receive(20, invisible_s=600))
+        assert lag_and_unacked(cluster, "slow") == (1, 1)
+        consumer.change_invisible_duration(slow, 0)
+        assert lag_and_unacked(cluster, "slow") == (1, 0)
+        consumer.ack_all(consumer.receive())
+        assert lag_and_unacked(cluster, "slow") == (0, 0)
+
+
+def test_queues_that_no_pop_has_reached_count(cluster):
+    with fill(cluster, "wide", queues=4, count=8) as consumer:
+        consumer.receive(1, invisible_s=600)
+        assert lag_and_unacked(cluster, "wide") == (8, 1)
