@@ -300,6 +300,7 @@ class Broker:
         services.pulls.close()
         services.pops.close()
         services.holds.close()
+        services.exchanges.close()
         services.commits.close()
         services.timers.close()
         services.clients.close()
@@ -456,7 +457,9 @@ class Broker:
         )
         dispatcher.connect(routes_of(services.handlers, dispatcher.background), forwarder)
         context.appender.is_awaited = lambda *queue: (
-            context.long_polls.has_waiting(*queue) or services.pops.has_waiting(*queue)
+            context.long_polls.has_waiting(*queue)
+            or services.pops.has_waiting(*queue)
+            or services.exchanges.is_exchange(queue[0])
         )
         listeners = (
             services.lock_clock,
@@ -468,6 +471,7 @@ class Broker:
             services.clients,
             services.pops,
             services.holds,
+            services.exchanges,
             self,
         )
         for listener in listeners:
@@ -549,6 +553,7 @@ class Broker:
         if effects.queues:
             services.pulls.queues_grew(effects.queues)
             services.pops.queues_grew(effects.queues)
+            services.exchanges.queues_grew(effects.queues)
         if effects.checkpoint is not None:
             # Deferred, because proposing is not allowed during an apply.
             asyncio.get_running_loop().call_soon(self._log_digest, *effects.checkpoint)

@@ -32,6 +32,7 @@ from broker.delays.recall import RecallProcessor
 from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
+from broker.exchanges.router import ExchangeRouter
 from broker.migration.export import ExportProcessor
 from broker.migration.imports import ImportProcessor
 from broker.migration.metadata import MetadataProcessor
@@ -48,6 +49,7 @@ from broker.offsets.handlers import OffsetProcessor
 from broker.offsets.resets import ResetProcessor
 from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.acks import PopAckProcessor, PopDeadLetterProcessor
+from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopProcessor
 from broker.pop.leases import PopLeases
@@ -113,6 +115,7 @@ class Services:
     pulls: PullProcessor
     pops: PopProcessor
     holds: PopLeases
+    exchanges: ExchangeRouter
     handlers: tuple[object, ...]
 
     @property
@@ -255,6 +258,7 @@ def make_services(
     pops, pop_acks, holds, pop_dead_letters = _make_pop_handlers(
         context, catalog, reader, resets.pending, store_host=store_host, redirect=redirect
     )
+    exchanges = ExchangeRouter(context, store_host=store_host)
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
@@ -328,6 +332,7 @@ def make_services(
         pulls=pulls,
         pops=pops,
         holds=holds,
+        exchanges=exchanges,
         handlers=handlers,
     )
 
@@ -347,16 +352,18 @@ def _make_pop_handlers(
     dead_letters = pops.dead_letters = PopDeadLetters(
         context, catalog, in_flight, store_host=store_host, on_dead_lettered=pops.visibility_changed
     )
+    holds = PopLeases(context, on_visibility=pops.visibility_changed, redirect=redirect)
+    blocked = pops.blocked = BlockedConsumers(context, holds)
     processor = PopAckProcessor(
         context,
         acks,
         dead_letters,
         in_flight,
+        blocked,
         on_acknowledged=pops.acknowledged,
         on_visibility=pops.visibility_changed,
         redirect=redirect,
     )
-    holds = PopLeases(context, on_visibility=pops.visibility_changed, redirect=redirect)
     burials = PopDeadLetterProcessor(context, dead_letters, redirect=redirect)
     return pops, processor, holds, burials
 

@@ -129,6 +129,8 @@ class RequestCode(IntEnum):
     PASS_TO_PRODUCER = 30_062
     KEEP_POPPED = 30_070
     BURY_POPPED = 30_071
+    RELEASE_POPPED = 30_072
+    CHANGE_BINDINGS = 30_073
     AUTHENTICATE = 30_080
     PUT_USERS = 30_081
     GET_BACKLOGS = 30_090
@@ -239,6 +241,7 @@ class Permission(IntFlag):
 # EXT_KEPT: the offset that remains committed when a conditional commit has no effect.
 # EXT_WALL_MS: the broker's wall time, in the response to GET_MAX_OFFSET.
 # EXT_LINGER_MS: how long acknowledgements may wait to share a log entry with others.
+# EXT_EXTEND_IF_BLOCKED: extend this lease while the connection is open but silent.
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_OUTCOME = "dlOutcome"
@@ -253,6 +256,7 @@ ONLY_FIRST, ONLY_HIGHER = "first", "higher"
 EXT_KEPT = "dlKept"
 EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
+EXT_EXTEND_IF_BLOCKED = "dlExtendIfBlocked"
 # The user and client address on whose behalf a replica forwards a request. Trusted only if the
 # sender is one of the cluster's own servers.
 EXT_PRINCIPAL = "dlAsker"

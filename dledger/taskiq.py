@@ -19,39 +19,37 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections import deque
-from collections.abc import AsyncGenerator, Sequence
-from functools import partial
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any, Final
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from dledger.client.config import SessionConfig, SimpleConsumerConfig
-from dledger.client.consumer.lease_renewal import Disposition, Lease, LeaseManager
-from dledger.client.consumer.pop_requests import is_permanent
-from dledger.client.consumer.simple_consumer import COUNT_MAX, AsyncSimpleConsumer
-from dledger.client.producer.producer import AsyncProducer
-from dledger.client.retry import backoff_s
-from dledger.errors import ConfigError, DLedgerError
-from dledger.message import Message, ReceivedMessage
-from dledger.runtime.lifecycle import start_task
+from dledger.client.consumer.simple_consumer import COUNT_MAX
+from dledger.client.workqueue.client import PRIORITY_MAX, WorkQueueClient
+from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
+from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
+from dledger.client.workqueue.receiver import QueueReceiver
+from dledger.errors import ConfigError, DLedgerError, InvalidParameterError
+from dledger.message import Message
 from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
 
+DEFAULT_PRIORITY_MAX: Final = 9
 _CLOSE_S: Final = 10.0
-_PAUSE_MAX_S: Final = 2.0
-_HEARTBEAT_S: Final = 10.0
 
 
 class DLedgerBroker(AsyncBroker):
-    """Taskiq broker that sends and receives tasks through one topic.
+    """Taskiq broker whose workers receive from one queue.
 
-    Two task labels are supported:
+    These task labels are supported:
 
     * `delay`: seconds until a worker receives the task, up to 45 days. Taskiq's
       `SmartRetryMiddleware` sets this label, so retries also wait in the broker.
-    * `priority`: 0 or higher, for topics with priorities.
+    * `priority`: from 0, the default, to `max_priority`. Higher priorities run first.
+    * `queue_name`: the queue to send to instead of this broker's own.
     """
 
     def __init__(
@@ -61,6 +59,7 @@ class DLedgerBroker(AsyncBroker):
         queue_name: str = "taskiq",
         lease_s: float = 30.0,
         prefetch: int = 1,
+        max_priority: int | None = None,
         tls: TlsConfig | bool | None = None,
         access_key: str | None = None,
         secret_key: str | None = None,
@@ -71,20 +70,25 @@ class DLedgerBroker(AsyncBroker):
             nameserver, tls, access_key, secret_key: As for `AsyncProducer`.
             queue_name: Name of both the topic and the workers' consumer group.
             lease_s: Time after which a dead worker's tasks go to other workers, 1 to 86,400. A
-                worker whose event loop is blocked for longer counts as dead.
+                worker whose event loop is blocked counts as dead only after about three minutes.
             prefetch: Number of tasks that a worker receives at once, 1 to 32. Higher values speed
                 up short tasks, but a task may then wait behind a long task while other workers are
                 idle.
+            max_priority: The highest priority, 1 to 255; higher labels count as this one. By
+                default a queue keeps its range, or gets 0 to 9 when a task first has a priority.
 
         Raises:
-            ConfigError: `lease_s` or `prefetch` is out of range.
+            ConfigError: `lease_s`, `prefetch` or `max_priority` is out of range.
         """
         super().__init__()
         if not 1 <= prefetch <= COUNT_MAX:
             raise ConfigError("prefetch", prefetch, f"must be from 1 to {COUNT_MAX}")
         if not 1 <= lease_s <= 86_400:
             raise ConfigError("lease_s", lease_s, "must be from 1 to 86400")
+        if max_priority is not None and not 1 <= max_priority <= PRIORITY_MAX:
+            raise ConfigError("max_priority", max_priority, f"must be from 1 to {PRIORITY_MAX}")
         self.queue_name = queue_name
+        self._max_priority = max_priority
         self._lease_s = lease_s
         self._prefetch = prefetch
         self._client_arguments: dict[str, Any] = {
@@ -93,31 +97,37 @@ class DLedgerBroker(AsyncBroker):
             "access_key": access_key,
             "secret_key": secret_key,
         }
-        self._producer: AsyncProducer | None = None
-        self._consumer: AsyncSimpleConsumer | None = None
-        self._holds = LeaseManager(lease_s)
-        self._opening = asyncio.Lock()
+        # Code without a loop sends each task with `asyncio.run`, or from several threads.
+        self._connections: dict[asyncio.AbstractEventLoop, _Connection] = {}
 
     # --- lifecycle ----------------------------------------------------------------------------
 
     async def startup(self) -> None:
         """Start the broker. It may be started again after `shutdown`."""
-        await self._sender()  # first, because startup event handlers may send tasks
+        await self._connection()  # first, because startup event handlers may send tasks
         await super().startup()
 
     async def shutdown(self) -> None:
-        """Release unfinished tasks for redelivery, and disconnect."""
+        """Release unfinished tasks for redelivery, and disconnect the running event loop."""
         try:
             await super().shutdown()
         finally:
-            consumer, self._consumer = self._consumer, None
-            if consumer is not None:
-                await self._holds.close(_CLOSE_S)
-                await consumer.close()
-            self._opening = asyncio.Lock()  # a restart may use another event loop
-            producer, self._producer = self._producer, None
-            if producer is not None:
-                await producer.close()
+            connection = self._connections.pop(asyncio.get_running_loop(), None)
+            if connection is not None:
+                await connection.close()
+
+    async def _connection(self) -> _Connection:
+        """Return the connection of the running event loop. It closes when that loop ends."""
+        loop = asyncio.get_running_loop()
+        connection = self._connections.get(loop)
+        if connection is None:
+            for other in list(self._connections):
+                if other.is_closed():
+                    self._connections.pop(other, None)
+            client = WorkQueueClient(self._client_arguments, self.queue_name)
+            connection = self._connections[loop] = _Connection(client, self._lease_s)
+        await connection.start()
+        return connection
 
     # --- sending ------------------------------------------------------------------------------
 
@@ -125,130 +135,202 @@ class DLedgerBroker(AsyncBroker):
         """Send a task and return once a majority of replicas has stored it.
 
         Raises:
+            InvalidParameterError: A label is invalid.
             DLedgerError: As for `AsyncProducer.send`.
         """
         labels = message.labels
-        delay, priority = labels.get("delay"), labels.get("priority")
+        queue = _label(labels, "queue_name") or self.queue_name
+        delay_s, level = _number(labels, "delay"), _number(labels, "priority")
+        client = (await self._connection()).client
+        if level > 0 or self._max_priority is not None:
+            await client.ensure_topic(queue)
+            highest = self._max_priority or DEFAULT_PRIORITY_MAX
+            await client.prioritize(queue, highest, extends=self._max_priority is not None)
+        has_priority = client.has_priorities(queue) or _label(labels, "priority")
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
-        producer = await self._sender()
-        await producer.send(
-            Message(self.queue_name, message.message, keys=keys),
-            delay=None if delay is None else float(delay),
-            priority=None if priority is None else int(priority),
+        await client.producer.send(
+            Message(queue, message.message, keys=keys),
+            delay=delay_s or None,
+            priority=min(int(level), PRIORITY_MAX) if has_priority else None,
         )
-
-    async def _sender(self) -> AsyncProducer:
-        async with self._opening:
-            if self._producer is None:
-                producer = AsyncProducer(self.queue_name, **self._client_arguments)
-                await producer.start()
-                self._producer = producer
-            return self._producer
 
     # --- receiving ----------------------------------------------------------------------------
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
-        """Yield tasks. Concurrent listeners in one process share a consumer."""
-        consumer = await self._receiver()
-        failures = 0
-        while consumer is self._consumer:
-            try:
-                found = await self._take(consumer)
-                failures = 0
-            except DLedgerError as error:
-                if consumer is not self._consumer:
-                    return
-                if is_permanent(error):
-                    raise
-                failures += 1
-                logger.info(
-                    "receiving tasks failed, retrying: queue=%s error=%s", self.queue_name, error
-                )
-                await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
-                continue
-            holds = self._holds
-            added = [holds.add(consumer, message) for message in found]
-            held = deque(task for task in added if task is not None)
-            try:
-                while held:
-                    task = held.popleft()
-                    yield AckableMessage(data=task.message.body, ack=_Ack(self, holds, task))
-            finally:
-                for task in held:  # release the tasks that were never yielded
-                    holds.end(task, Disposition.REQUEUE)
+        """Yield tasks until `shutdown`.
 
-    async def _take(self, consumer: AsyncSimpleConsumer) -> list[ReceivedMessage]:
-        """Receive available messages. If there are none, wait and return an empty list."""
-        taking = start_task(consumer.receive(self._prefetch, invisible_s=self._lease_s, wait_s=0))
+        Raises:
+            DLedgerError: A broker refuses this worker at the start. Later errors are logged, and
+                receiving resumes when their cause is gone.
+        """
+        connection = await self._connection()
+        client, leases = connection.client, connection.leases
+        with contextlib.suppress(DLedgerError):  # otherwise the first send creates the queue
+            await client.ensure_topic(self.queue_name)
+        receiver = QueueReceiver(client.session, self.queue_name, may_block=True)
+        await receiver.check_access()
+        listener = _Listener(receiver, leases, self._prefetch)
+        connection.listeners.add(listener)
+        client.join(self.queue_name)
         try:
-            found = await asyncio.shield(taking)
-        except asyncio.CancelledError:
-            taking.add_done_callback(partial(self._release, consumer))  # already leased
-            raise
-        if not found:
-            await consumer.wait_messages()
-        return found
+            while (lease := await listener.next()) is not None:
+                yield _Delivery.of(self, leases, lease)
+        finally:
+            connection.listeners.discard(listener)
+            await listener.close()
+            await client.leave(self.queue_name)
 
-    def _release(
-        self, consumer: AsyncSimpleConsumer, taking: asyncio.Task[list[ReceivedMessage]]
-    ) -> None:
-        if not taking.cancelled() and taking.exception() is None:
-            for message in taking.result():
-                held = self._holds.add(consumer, message)
-                if held is not None:
-                    self._holds.end(held, Disposition.REQUEUE)
 
-    async def _receiver(self) -> AsyncSimpleConsumer:
-        async with self._opening:
-            if self._consumer is None:
-                config = SimpleConsumerConfig(session=SessionConfig(heartbeat_s=_HEARTBEAT_S))
-                consumer = AsyncSimpleConsumer(
-                    self.queue_name,
-                    subscriptions={self.queue_name: "*"},
-                    config=config,
-                    **self._client_arguments,
-                )
-                await consumer.start()
-                self._consumer, self._holds = consumer, LeaseManager(self._lease_s)
-            return self._consumer
+def _label(labels: Mapping[str, Any], name: str) -> str:
+    """Return a label as text, or an empty string if it is not set."""
+    text = str(labels.get(name))
+    return "" if text == "None" else text  # Taskiq converts a label of None to text as well
+
+
+def _number(labels: Mapping[str, Any], name: str) -> float:
+    """Return a numeric label. A missing or negative one counts as 0."""
+    text = _label(labels, name)
+    with contextlib.suppress(ValueError):
+        if math.isfinite(number := float(text or 0)):
+            return max(0.0, number)
+    raise InvalidParameterError(f"invalid label {name}={text[:40]!r}: expected a number")
+
+
+class _Connection:
+    """The client, the leases and the listeners of one event loop."""
+
+    def __init__(self, client: WorkQueueClient, lease_s: float) -> None:
+        self.client = client
+        self.leases = LeaseManager(lease_s)
+        self.listeners: set[_Listener] = set()
+        self._starting = asyncio.Lock()
+        self._is_started = False
+
+    async def start(self) -> None:
+        async with self._starting:
+            if not self._is_started:
+                await self.client.start()
+                self._is_started = True
+
+    async def close(self) -> None:
+        for listener in list(self.listeners):
+            await listener.close()
+        await self.leases.close(_CLOSE_S)
+        await self.client.close()
+
+
+class _Listener:
+    """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
+
+    def __init__(self, receiver: QueueReceiver, leases: LeaseManager, prefetch: int) -> None:
+        self._leases = leases
+        self._prefetch = prefetch
+        self._buffer: deque[Lease] = deque()
+        self._is_asked = self._is_closed = False
+        self._changed = asyncio.Event()
+        self._scheduler = FetchScheduler(self._credit)
+        self._fetcher = Fetcher(receiver, self._scheduler, leases, deliver=self._arrived)
+        self._fetcher.start()
+
+    def _credit(self) -> int:
+        return self._prefetch if self._is_asked and not self._buffer else 0
+
+    def _arrived(self, leases: list[Lease]) -> None:
+        self._buffer.extend(leases)
+        self._changed.set()
+
+    async def next(self) -> Lease | None:
+        """Wait for the next message; return `None` once the listener is closed."""
+        while not self._is_closed:
+            if self._buffer:
+                lease = self._buffer.popleft()
+                if not lease.is_lost:
+                    return lease
+                self._leases.end(lease, Disposition.REQUEUE)
+                continue
+            self._is_asked = True
+            self._changed.clear()
+            self._scheduler.changed()
+            try:
+                await self._changed.wait()
+            finally:
+                self._is_asked = False
+        return None
+
+    async def close(self) -> None:
+        """Stop fetching, and release the messages that Taskiq has not received."""
+        self._is_closed = True
+        self._changed.set()
+        await self._fetcher.stop()
+        while self._buffer:
+            self._leases.end(self._buffer.popleft(), Disposition.REQUEUE)
 
 
 class _Ack:
     """Callable that acknowledges one task.
 
-    If this object is garbage-collected without being called (after a middleware failure, for
-    example), the task is redelivered. Taskiq drops its reference only when it receives the next
-    task.
-
     Taskiq also acknowledges unparsable and unknown tasks without running them. Such a task goes to
     the dead-letter queue, from which it can be replayed.
     """
 
-    def __init__(self, broker: AsyncBroker, holds: LeaseManager, held: Lease) -> None:
+    def __init__(self, broker: AsyncBroker, leases: LeaseManager, lease: Lease) -> None:
         self._broker = broker
-        self._holds = holds
-        self._held = held
+        self._leases = leases
+        self._lease = lease
         self._loop = asyncio.get_running_loop()
 
     async def __call__(self) -> None:
         """Acknowledge the task and wait for the broker's confirmation."""
-        await self._holds.acknowledge(
-            self._held, Disposition.ACK if self._is_runnable() else Disposition.DEAD_LETTER
+        await self._leases.acknowledge(
+            self._lease, Disposition.ACK if self._is_runnable() else Disposition.DEAD_LETTER
         )
 
     def _is_runnable(self) -> bool:
         """Repeat the checks that Taskiq's receiver makes before it runs a task."""
         try:
-            task = self._broker.formatter.loads(self._held.message.body)
+            task = self._broker.formatter.loads(self._lease.message.body)
             task.parse_labels()
         except Exception:  # Taskiq has already logged the error
             return False
         return self._broker.find_task(task.task_name) is not None
 
+    def started(self) -> None:
+        """Record that the current asyncio task processes the message.
+
+        If that task ends without an acknowledgement, the lease expires and the message returns.
+        """
+        leases, lease = self._leases, self._lease
+        if not lease.is_started:
+            lease.is_started = True
+            with contextlib.suppress(RuntimeError):  # not on an event loop
+                if (task := asyncio.current_task()) is not None:
+                    task.add_done_callback(lambda _: leases.forget(lease))
+
     def __del__(self) -> None:
-        """Stop renewing the lease of an unacknowledged task. Thread-safe."""
-        if not self._held.is_ending:
-            with contextlib.suppress(RuntimeError):  # the loop has been closed
-                self._loop.call_soon_threadsafe(self._holds.forget, self._held)
+        """Return a message that was discarded without an acknowledgement. Thread-safe."""
+        if self._lease.is_ending:
+            return
+        with contextlib.suppress(RuntimeError):  # the loop has been closed
+            if self._lease.is_started:
+                self._loop.call_soon_threadsafe(self._leases.forget, self._lease)
+            else:
+                self._loop.call_soon_threadsafe(self._leases.end, self._lease, Disposition.REQUEUE)
+
+
+class _Delivery(AckableMessage):
+    """A message that notices when Taskiq starts to process it.
+
+    Taskiq tells a broker neither when a task starts nor when it ends without an acknowledgement.
+    Its receiver reads `data` first thing in the asyncio task that processes the message.
+    """
+
+    @classmethod
+    def of(cls, broker: AsyncBroker, leases: LeaseManager, lease: Lease) -> _Delivery:
+        return cls(data=lease.message.body, ack=_Ack(broker, leases, lease))
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "data" and isinstance(ack := super().__getattribute__("ack"), _Ack):
+            ack.started()
+        return super().__getattribute__(name)

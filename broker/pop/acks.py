@@ -3,7 +3,8 @@
 ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME reject a superseded receipt handle
 with NO_MESSAGE, which clients read as "does not exist". BURY_POPPED, a dledger extension,
 dead-letters a message and acknowledges it in one log entry. Acknowledging or dead-lettering a
-message that is already acknowledged succeeds.
+message that is already acknowledged succeeds. RELEASE_POPPED, also an extension, returns a message
+without counting its delivery.
 
 Source: RocketMQ `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`. RocketMQ accepts a stale
 handle and ignores it.
@@ -22,11 +23,14 @@ from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.pop.ack_batcher import PendingChanges, PopAcks
+from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import INVISIBLE_MAX_MS
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Ack, Acked, Change, ChangeVisibility
+from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import (
     SPAN_MAX,
     RunKey,
@@ -89,6 +93,7 @@ class PopAckProcessor:
         acks: PopAcks,
         dead_letters: PopDeadLetters,
         in_flight: PendingChanges,
+        blocked: BlockedConsumers,
         *,
         on_acknowledged: Callable[[str], None],
         on_visibility: Callable[[str], None],
@@ -101,6 +106,7 @@ class PopAckProcessor:
             acks: The batcher of acknowledgements.
             dead_letters: Knows the messages being dead-lettered, which cannot be acknowledged.
             in_flight: Tracks the messages whose visibility is being changed.
+            blocked: Extends the leases of blocked workers.
             on_acknowledged: Called with a topic that now has fewer unacked messages.
             on_visibility: Called with a topic in which more messages may be visible.
             redirect: Receives requests that had no effect because leadership was lost.
@@ -109,6 +115,7 @@ class PopAckProcessor:
         self._acks = acks
         self._dead_letters = dead_letters
         self._pending_changes = in_flight
+        self._blocked = blocked
         self._on_acknowledged = on_acknowledged
         self._on_visibility = on_visibility
         self._redirect = redirect
@@ -163,6 +170,21 @@ class PopAckProcessor:
     )
     def change(self, connection: Connection, command: Command) -> None:
         """Set a new invisibility time for a message, which gives it a new receipt handle."""
+        self._change(connection, command, is_release=False)
+
+    @handles(Code.RELEASE_POPPED, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
+    def release(self, connection: Connection, command: Command) -> None:
+        """Set a new invisibility time, and undo the count of the message's current delivery."""
+        if self._context.store.level < Level.FOURTH_RELEASE:
+            code = int(ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+            remark = "RELEASE_POPPED needs all replicas of the broker group to be upgraded"
+            connection.reply(command, code, remark=remark)
+        else:
+            self._change(connection, command, is_release=True)
+
+    # --- helpers --------------------------------------------------------------------------------
+
+    def _change(self, connection: Connection, command: Command, *, is_release: bool) -> None:
         header = command.header(ChangeInvisibleTimeHeader)
         if not 0 <= header.invisible_ms <= INVISIBLE_MAX_MS:
             raise InvalidParameterError(
@@ -177,7 +199,9 @@ class PopAckProcessor:
         if self._dead_letters.is_in_flight(message_key):
             raise StaleHandleError("the message is being moved to the dead letters")
         self._context.gate.check()
-        changed = Change(*message_key[:3], key, header.queue_offset, header.invisible_ms)
+        changed = Change(
+            *message_key[:3], key, header.queue_offset, header.invisible_ms, is_release
+        )
         now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
         command_bytes = encode_entry(ChangeVisibility(now_ms, [changed], group_ms))
 
@@ -197,6 +221,9 @@ class PopAckProcessor:
                 revive_queue=handle.revive_queue,
             )
             connection.reply(command, 0, to_ext(response))
+            if not is_release:
+                run = LeasedRun(*message_key[:3], RunKey(header.queue_offset, result[0]))
+                self._blocked.watch(connection, command, [run], header.invisible_ms)
             self._on_visibility(header.topic)
 
         self._pending_changes.begin([message_key])
@@ -205,8 +232,6 @@ class PopAckProcessor:
         except DLedgerError:
             self._pending_changes.end([message_key])
             raise
-
-    # --- helpers --------------------------------------------------------------------------------
 
     def _add(
         self,

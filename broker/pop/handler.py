@@ -13,7 +13,6 @@ names it.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
@@ -25,6 +24,7 @@ from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.dead_letters import deliveries_max
 from broker.messages.priorities import follows_priority
+from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.request_state import (
     ANY_QUEUE,
@@ -36,10 +36,12 @@ from broker.pop.request_state import (
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import check_group, count_fetched, read_limits, readable_topic
 from broker.pull.latest_offset import end_offset_at, first_seen_ms
+from broker.replicated.bindings import is_routed
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
-from broker.replicated.pop_table import queue_key, queue_row
+from broker.replicated.pop_leases import LeasedRun
+from broker.replicated.pop_table import RunKey, queue_key, queue_row
 from broker.runtime.long_polls import LongPolls, ParkedPull
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
@@ -135,6 +137,7 @@ _FROM_NEWEST: Final = 1
 # The fraction of a follower's forwarding timeout for which a forwarded pop may wait.
 _FORWARDED_SHARE: Final = 0.6
 SCAN_MAX_MS: Final = 1000
+_ROTATIONS_MAX: Final = 100_000
 
 
 class PopProcessor:
@@ -161,10 +164,13 @@ class PopProcessor:
             parked_per_owner_max=limits.parked_pulls_per_connection_max,
         )
         self.dead_letters: PopDeadLetters | None = None  # set during broker wiring
+        self.blocked: BlockedConsumers | None = None  # likewise
         # (group, topic ID, queue ID) with a pop in flight, and those that other pops skipped.
         self._busy: set[tuple[str, int, int]] = set()
         self._contended: set[tuple[str, int, int]] = set()
-        self._round_robin = itertools.count()
+        # Scans by (group, topic ID). With one counter for all, topics that are popped in turns
+        # would always begin at the same queues, and the others would starve under a backlog.
+        self._rotations: dict[tuple[str, int], int] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
         # By ID of a topic with waiting pops: the group clock time of the next redelivery.
@@ -317,6 +323,8 @@ class PopProcessor:
         # The topic may have gained queues since the pop began to wait.
         topic = context.store.topic_by_id(request.topic.topic_id) or request.topic
         request.topic = topic
+        if is_routed(context.store.rows, topic.topic_id, criteria.group):
+            return scan  # the group gets these messages through its own topic
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         size = 0
@@ -347,7 +355,7 @@ class PopProcessor:
     def _queues(self, request: PopRequest) -> Iterable[int]:
         if request.queue_id != ANY_QUEUE:
             return (request.queue_id,)
-        rotation, criteria, topic = next(self._round_robin), request.criteria, request.topic
+        rotation, criteria, topic = self._rotation(request), request.criteria, request.topic
         count = topic.read_queue_count
         is_ranked = not criteria.order and topic.has_priorities
         if is_ranked and follows_priority(self._context.store.group(criteria.group), rotation):
@@ -357,6 +365,15 @@ class PopProcessor:
             return queues
         # A retry scans its earlier queues first: they are blocked for other consumers.
         return sorted(queues, key=lambda queue_id: not self._is_retry(request, queue_id))
+
+    def _rotation(self, request: PopRequest) -> int:
+        """Return the number of the group's earlier pops from the topic, and count this one."""
+        key = (request.criteria.group, request.topic.topic_id)
+        if len(self._rotations) >= _ROTATIONS_MAX:
+            self._rotations.clear()
+        rotation = self._rotations.get(key, 0)
+        self._rotations[key] = rotation + (not request.is_notification)
+        return rotation
 
     def _is_retry(self, request: PopRequest, queue_id: int) -> bool:
         group, attempt_id = request.criteria.group, request.criteria.attempt_id
@@ -495,6 +512,12 @@ class PopProcessor:
         group, topic = request.criteria.group, request.topic.name
         count_fetched(self._context, group, topic, count, size_bytes)
         record_receiver(self._context, request, found, pop_ms)
+        if self.blocked is not None:
+            runs = [
+                LeasedRun(group, topic, queue_id, RunKey(choice.messages[0].offset, pop_ms))
+                for queue_id, choice in found
+            ]
+            self.blocked.watch(request.connection, request.command, runs, request.invisible_ms)
         request.connection.reply(request.command, 0, ext, "FOUND", body)
 
     def _respond_to_notification(

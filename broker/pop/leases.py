@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, Final
 
 import msgspec
@@ -147,6 +147,21 @@ class PopLeases:
             self._propose(each, done)
         if not commands:
             callback(None)
+
+    def extend(self, holder: str, runs: Sequence[LeasedRun], lease_ms: int) -> None:
+        """Keep popped messages invisible for `lease_ms` from now. Their handles stay valid.
+
+        Raises:
+            DLedgerError: The broker accepts no writes.
+        """
+        context = self._context
+        context.gate.check()
+        group_ms = context.group_clock.stamp_ms()
+        if group_ms:  # otherwise the time would count from the pop
+            lease = Lease(
+                holder_of(holder), context.config.replica_id, group_ms + lease_ms, [*runs]
+            )
+            self._propose(RenewLeases(lease_ms, [lease], group_ms), _ignore)
 
     def _commands(self, report: ConsumerReport) -> list[RenewLeases | EndLeases]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()

@@ -39,5 +39,6 @@ class CommandType(IntEnum):
     SET_REQUEST_MODE = 0x53
     LEASE_RUNS = 0x54
     END_LEASES = 0x55
+    CHANGE_BINDINGS = 0x56
     PUT_SETTINGS = 0x60
     CHANGE_ACCESS = 0x61

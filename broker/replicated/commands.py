@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from broker.replicated import (
+    bindings,
     group_clock,
     live_settings,
     metadata_commands,
@@ -63,6 +64,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     request_modes.SetRequestMode: CommandType.SET_REQUEST_MODE,
     pop_leases.RenewLeases: CommandType.LEASE_RUNS,
     pop_leases.EndLeases: CommandType.END_LEASES,
+    bindings.ChangeBindings: CommandType.CHANGE_BINDINGS,
 }
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     type_: msgspec.msgpack.Decoder(record) for record, type_ in _RECORDS.items()

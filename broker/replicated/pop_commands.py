@@ -138,8 +138,12 @@ class Acked(IntEnum):
     STALE = 2  # a message is in flight under another handle, or was never popped
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True):
-    """A new invisibility duration for one message."""
+class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """A new invisibility duration for one message.
+
+    If `is_release`, the current delivery does not count towards the message's delivery limit. This
+    needs `Level.FOURTH_RELEASE`.
+    """
 
     group: _Name
     topic: _Name
@@ -147,6 +151,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     key: RunKey
     offset: U62
     invisible_ms: U62
+    is_release: bool = False
 
 
 class ChangeVisibility(msgspec.Struct, frozen=True, array_like=True):
@@ -361,6 +366,8 @@ def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> in
     left = clear(rows, queue, change.key, 1 << bit)
     key = RunKey(change.offset, pop_ms)
     deliveries = next(times for times, bits in run.delivery_counts() if bits >> bit & 1)
+    if change.is_release and batch.level >= Level.FOURTH_RELEASE:
+        deliveries = max(0, deliveries - 1)
     put_run(rows, queue, key, RunRow(until_ms, deliveries, b"\1"))
     row = msgspec.structs.replace(
         row,

@@ -3,9 +3,10 @@
 An entry point registers the URL scheme when kombu is imported (`registration`), so no other setup
 is needed.
 
-`transport` and `channel` implement kombu's interfaces. `routing`, `options` and `payload` convert
-names, settings and messages without I/O. `cluster_client` runs the event loop on which `fetcher`
-and `mailboxes` receive messages, and `prefetch` and `inbox` pass them to kombu's thread.
+`transport` and `channel` implement kombu's interfaces on `dledger.client.workqueue`. `routing`,
+`options` and `payload` convert names, settings and messages without I/O. `cluster_client` runs the
+event loop on which `shared_queues` and `mailboxes` receive messages, and `prefetch` and `inbox`
+pass them to kombu's thread.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine
@@ -15,13 +16,16 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from dledger.celery import shared_queues
+from dledger.celery import worker
+from dledger.celery.bindings import ExchangeBindings
+from dledger.celery.cluster_client import CLOSE_S
 from dledger.celery.delayed_tasks import revoke
-from dledger.celery.payload import PRIORITY_MAX, to_message
+from dledger.celery.payload import REVOKED_HEADER, is_task, to_message
 from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
 from dledger.celery.routing import Binding, Destination
-from dledger.celery.shared_queues import CLOSE_S, SharedQueue
-from dledger.client.consumer.lease_renewal import Disposition, Lease
+from dledger.celery.shared_queues import SharedQueue
+from dledger.client.workqueue.client import PRIORITY_MAX
+from dledger.client.workqueue.leases import Disposition, Lease
 from dledger.errors import ClientClosedError, DLedgerError
 
 if TYPE_CHECKING:
@@ -109,13 +113,13 @@ class Channel(virtual.Channel):
         self.cluster_client = connection.cluster_client
         self._names = connection.names
         self._unacked: OrderedDict[str, Lease | PutBack] = OrderedDict()
+        self._requests: dict[str, Any] = {}  # Celery's records of unacknowledged tasks, by tag
         self._queues: dict[str, SharedQueue] = {}
         self._prefetch = PrefetchBuffer(
             self.cluster_client,
             connection.inbox,
             lease_s=connection.options.lease_s,
             allowed=self._allowed,
-            failed=connection.fail,
         )
 
     def _allowed(self) -> int | None:
@@ -133,7 +137,7 @@ class Channel(virtual.Channel):
     ) -> None:
         """Publish a message and wait until it is committed.
 
-        The call does not wait if the message is transient or `confirm_publish` is off.
+        The call does not wait if the message is an event or `confirm_publish` is off.
         """
         self._send(message, self.route(message, exchange, routing_key))
 
@@ -147,7 +151,7 @@ class Channel(virtual.Channel):
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self.typeof(exchange).type if exchange else "direct"
         if exchange.endswith(".pidbox") and kind == "fanout":
-            revoke(self.cluster_client, message)
+            revoke(self.cluster_client, self._names, message)
         return self._names.sent_to(exchange, kind, routing_key or "")
 
     def sending(
@@ -169,7 +173,7 @@ class Channel(virtual.Channel):
         self._send(message, self._names.own(queue).destination)
 
     def _send(self, payload: dict[str, Any], destination: Destination) -> None:
-        if payload["properties"].get("delivery_mode") == _TRANSIENT:
+        if self._is_event(payload):
             self.cluster_client.begin(
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
@@ -183,6 +187,17 @@ class Channel(virtual.Channel):
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
 
+    def _is_event(self, payload: dict[str, Any]) -> bool:
+        """Return whether a message is like Celery's events, of which every task causes several.
+
+        Other transient messages, such as results, are waited for: their process may exit at once.
+        """
+        properties = payload["properties"]
+        if properties.get("delivery_mode") != _TRANSIENT or is_task(payload):
+            return False
+        exchange = properties.get("delivery_info", {}).get("exchange")
+        return bool(exchange) and self.typeof(exchange).type == "topic"
+
     # --- queues ---------------------------------------------------------------------------------
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
@@ -191,13 +206,13 @@ class Channel(virtual.Channel):
         return prepared
 
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
-        """Create a queue or, with `passive`, return the size of an existing one.
+        """Create a queue or, with `passive`, count the messages and consumers of an existing one.
 
-        The size is queried only if `passive` is true, because a publisher may lack the permission
-        to read it.
+        They are counted only if `passive` is true, because a publisher may lack the permission.
         """
         if passive:
-            return super().queue_declare(queue, passive=True, **kwargs)
+            size = super().queue_declare(queue, passive=True, **kwargs).message_count
+            return queue_declare_ok_t(queue, size, self._consumer_count(queue))
         queue = queue or f"amq.gen-{uuid4()}"
         self._new_queue(queue, **kwargs)
         return queue_declare_ok_t(queue, 0, 0)
@@ -207,64 +222,40 @@ class Channel(virtual.Channel):
         if connection.declare_mailbox(queue, kwargs):
             return
         name = self._names.queue(queue)
-        self.cluster_client.run(self.cluster_client.ensure_topic(name))
         arguments = kwargs.get("arguments") or {}
-        priority_max = arguments.get("x-max-priority")
+        priority_max = min(int(arguments.get("x-max-priority") or 0), PRIORITY_MAX)
+        limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
+        with self.cluster_client.failing_fast(name):
+            self.cluster_client.run(self._declare(name, priority_max, limit))
+        if limit:
+            self._prefetch.reads_ahead &= limit > REQUEUES_MAX + 1
+
+    async def _declare(self, name: str, priority_max: int, delivery_limit: int) -> None:
+        client = self.cluster_client.queues
+        await client.ensure_topic(name)
         if priority_max:
-            self.cluster_client.run(
-                self.cluster_client.prioritize(name, min(int(priority_max), PRIORITY_MAX))
-            )
-        limit = arguments.get("x-delivery-limit") or connection.options.delivery_limit
-        if limit is not None:
-            self.cluster_client.run(self.cluster_client.limit_deliveries(name, int(limit)))
-            self._prefetch.reads_ahead &= int(limit) > REQUEUES_MAX + 1
+            await client.prioritize(name, priority_max)
+        if delivery_limit:
+            await client.limit_deliveries(name, delivery_limit)
 
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         if self.connection.mailbox(queue) is not None:
             return True
-        return self.cluster_client.run(self.cluster_client.has_topic(self._names.queue(queue)))
-
-    def _queue_bind(self, exchange: str, routing_key: str, pattern: Any, queue: str) -> None:
-        kind = self.typeof(exchange).type
-        binding = self._names.bound(queue, exchange, kind, routing_key or "")
-        if binding is None:
-            return
-        mailbox = self.connection.mailbox(queue)
-        if mailbox is not None:
-            mailbox.bind(binding)
-            return
-        self.cluster_client.run(
-            shared_queues.begin(
-                self.cluster_client, self._names.queue(queue), binding.destination.topic
-            )
-        )
-        self.connection.bindings.setdefault(queue, []).append(binding)
-
-    def _topics(self, queue: str) -> dict[str, list[Binding]]:
-        """Return the bindings of a queue that workers share, grouped by topic."""
-        found: dict[str, list[Binding]] = {}
-        own = self._names.own(queue)
-        for binding in [own, *self.connection.bindings.get(queue, ())]:
-            found.setdefault(binding.destination.topic, []).append(binding)
-        return found
+        name = self._names.queue(queue)
+        return self.cluster_client.run(self.cluster_client.queues.has_topic(name))
 
     def _size(self, queue: str) -> int:
+        return (self.connection.mailbox(queue) or self._shared(queue)).length()
+
+    def _consumer_count(self, queue: str) -> int:
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
-            return len(mailbox)
-        group = self._names.queue(queue)
-        return self.cluster_client.run(
-            shared_queues.size(self.cluster_client, group, list(self._topics(queue)))
-        )
+            return int(mailbox.is_read)
+        name = self._names.queue(queue)
+        return self.cluster_client.run(self.cluster_client.queues.consumer_count(name))
 
     def _purge(self, queue: str) -> int:
-        mailbox = self.connection.mailbox(queue)
-        if mailbox is not None:
-            return mailbox.purge()
-        group = self._names.queue(queue)
-        return self.cluster_client.run(
-            shared_queues.purge(self.cluster_client, group, list(self._topics(queue)))
-        )
+        return (self.connection.mailbox(queue) or self._shared(queue)).purge()
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
@@ -272,14 +263,72 @@ class Channel(virtual.Channel):
         """Delete a queue and its messages."""
         if if_empty and self._size(queue):
             return
-        self.state.queue_bindings_delete(queue)
-        self.connection.bindings.pop(queue, None)
+        self.connection.bindings.get(queue, {}).clear()
         name = self._names.queue(queue)
         mailbox = self.cluster_client.mailboxes.pop(name, None)
         if mailbox is not None:
             mailbox.cancel()
         else:
-            self.cluster_client.run(shared_queues.delete(self.cluster_client, name))
+            self.cluster_client.run(self.cluster_client.queues.delete(name))
+
+    # --- bindings -------------------------------------------------------------------------------
+
+    def queue_bind(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: Any = None,
+        **kwargs: Any,
+    ) -> None:
+        """Bind a queue to an exchange. The binding of a shared queue lasts until `queue_unbind`."""
+        binding = self._binding(queue, exchange, routing_key)
+        if binding is None:
+            return
+        if (mailbox := self.connection.mailbox(queue)) is not None:
+            mailbox.bind(binding)
+            return
+        topic = binding.destination.topic
+        with self.cluster_client.failing_fast(topic):
+            self.cluster_client.run(self._exchange(queue, topic).add([binding.rule]))
+        declared = self.connection.bindings.setdefault(queue, {}).setdefault(topic, [])
+        if binding not in declared:
+            declared.append(binding)
+
+    def queue_unbind(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: Any = None,
+        **kwargs: Any,
+    ) -> None:
+        """Remove a binding, for all consumers of the queue."""
+        binding = self._binding(queue, exchange, routing_key)
+        if binding is None:
+            return
+        if (mailbox := self.connection.mailbox(queue)) is not None:
+            mailbox.unbind(binding)
+            return
+        topic = binding.destination.topic
+        self.cluster_client.run(self._exchange(queue, topic).remove([binding.rule]))
+        with contextlib.suppress(KeyError, ValueError):  # another process has declared it
+            self.connection.bindings[queue][topic].remove(binding)
+
+    def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
+        """Delete an exchange, and the bindings to it that this connection has declared."""
+        for queue, topics in self.connection.bindings.items():
+            for rule in [binding.rule for bindings in topics.values() for binding in bindings]:
+                if rule.exchange == exchange:
+                    self.queue_unbind(queue, exchange, rule.routing_key)
+        self.state.exchanges.pop(exchange, None)
+
+    def _binding(self, queue: str, exchange: str | None, routing_key: str) -> Binding | None:
+        exchange = exchange or "amq.direct"
+        return self._names.bound(queue, exchange, self.typeof(exchange).type, routing_key or "")
+
+    def _exchange(self, queue: str, topic: str) -> ExchangeBindings:
+        return ExchangeBindings(self.cluster_client.queues, self._names.queue(queue), topic)
 
     # --- consuming ------------------------------------------------------------------------------
 
@@ -292,9 +341,10 @@ class Channel(virtual.Channel):
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
             reader = partial(self._deliver_from_mailbox, mailbox, deliver, no_ack)
-            mailbox.consume(reader, self.connection.inbox, self.connection.fail)
+            mailbox.consume(reader, self.connection.inbox)
         else:
-            self._shared(queue).consume(partial(self._deliver, deliver, no_ack))
+            limit = self.cluster_client.queues.delivery_limit(self._names.queue(queue))
+            self._shared(queue).consume(partial(self._deliver, deliver, no_ack), limit)
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Cancel a consumer."""
@@ -331,13 +381,19 @@ class Channel(virtual.Channel):
         found = self._queues.get(queue)
         if found is None:
             group = self._names.queue(queue)
-            found = SharedQueue(self.cluster_client, group, self._topics(queue), self._prefetch)
+            bindings = self.connection.bindings.setdefault(queue, {})
+            found = SharedQueue(self.cluster_client, group, bindings, self._prefetch)
             self._queues[queue] = found
         return found
 
     def _tagged(self, payload: dict[str, Any], lease: Lease | PutBack) -> dict[str, Any]:
         tag = payload["properties"]["delivery_tag"] = self._prefetch.next_tag()
         self._unacked[tag] = lease
+        if isinstance(lease, Lease):
+            lease.is_started = True  # as far as kombu tells; see `track_request`
+        headers = payload.get("headers") or {}
+        if headers.get(REVOKED_HEADER) and worker.revoke(str(headers.get("id"))):
+            headers["expires"] = None  # so that the worker reports it as revoked, not as expired
         return payload
 
     def _deliver(self, callback: Any, no_ack: bool, payload: dict[str, Any], lease: Lease) -> None:
@@ -355,6 +411,23 @@ class Channel(virtual.Channel):
         callback(payload)
 
     # --- acknowledging --------------------------------------------------------------------------
+
+    def track_request(self, request: Any) -> None:
+        """Remember Celery's `Request` for a delivered task, which knows whether it started."""
+        if request.message.delivery_tag in self._unacked:
+            self._requests[request.message.delivery_tag] = request
+
+    def confirm_early_ack(self, delivery_tag: str) -> None:
+        """Wait until the broker has the ack of a task that is about to run in this process.
+
+        The task may keep this process from sending anything for a long time. A worker with quick
+        tasks does not wait, and relies on brokers to extend its leases while it is blocked.
+        """
+        if self._prefetch.has_quick_tasks or not self.cluster_client.is_open:
+            return
+        self._end(delivery_tag, Disposition.ACK)  # Celery may have left this to its event loop
+        with contextlib.suppress(ClientClosedError, TimeoutError):
+            self.cluster_client.run(asyncio.wait_for(self._prefetch.settle(), CLOSE_S))
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Acknowledge a message and, with `multiple`, all earlier ones."""
@@ -383,8 +456,16 @@ class Channel(virtual.Channel):
         tags = list(self._unacked)
         return tags[: tags.index(delivery_tag) + 1] if delivery_tag in self._unacked else []
 
-    def _end(self, delivery_tag: str, disposition: Disposition) -> None:
+    def _take(self, delivery_tag: str) -> Lease | PutBack | None:
+        """Stop tracking a delivered message, and record in its lease whether its task started."""
         lease = self._unacked.pop(delivery_tag, None)
+        request = self._requests.pop(delivery_tag, None)
+        if request is not None and isinstance(lease, Lease):
+            lease.is_started = request.time_start is not None
+        return lease
+
+    def _end(self, delivery_tag: str, disposition: Disposition) -> None:
+        lease = self._take(delivery_tag)
         try:
             if isinstance(lease, Lease):
                 self._prefetch.end(lease, disposition)
@@ -402,13 +483,14 @@ class Channel(virtual.Channel):
             return
         super().close()
         queues, self._queues = list(self._queues.values()), {}
-        self._unacked.clear()
+        for tag in list(self._unacked):
+            self._take(tag)
         try:
             self.cluster_client.run(self._close(queues))
         except DLedgerError as error:
             logger.debug("kombu channel not closed cleanly: error=%s", error)
 
     async def _close(self, queues: list[SharedQueue]) -> None:
-        await self._prefetch.close(CLOSE_S)
         for queue in queues:
-            await queue.close()
+            await queue.stop()
+        await self._prefetch.close(CLOSE_S)

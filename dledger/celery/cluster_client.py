@@ -1,4 +1,4 @@
-"""The event loop, producer and admin client that a process's kombu connections share.
+"""The event loop and the work queue client that a process's kombu connections share.
 
 Celery keeps ten connections for publishing alone. Each connection holds a reference to the
 `ClusterClient` of its cluster, which closes when the last reference is released.
@@ -8,22 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
 import functools
 import logging
 import os
 import threading
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from dledger.celery import worker
 from dledger.celery.options import Cluster
-from dledger.client.admin.client import AsyncAdmin
-from dledger.client.producer.producer import AsyncProducer
 from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.client.sync.primitives import Semaphore
 from dledger.client.tasks import TaskSet
-from dledger.errors import ClientClosedError, DLedgerError, RouteNotFoundError
-from dledger.message import Message
-from dledger.model import GroupConfig
+from dledger.client.workqueue.client import SEND_TIMEOUT_S, WorkQueueClient
+from dledger.errors import (
+    ClientClosedError,
+    ConnectFailedError,
+    ConnectionLostError,
+    DLedgerError,
+    RequestTimeoutError,
+    SendFailedError,
+)
+from dledger.message import Message, Property
 from dledger.runtime import forks
 
 if TYPE_CHECKING:
@@ -33,24 +41,36 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 CLOSE_S: Final = 10.0
+# Outside workers a send usually holds up a web request. An election takes less than this.
+SHORT_SEND_TIMEOUT_S: Final = 3.0
+OUTAGE_S: Final = 5.0  # how long after a timeout the next sends probe first
+_PROBE_S: Final = 0.3
 _UNCONFIRMED_MAX: Final = 5000
-_EXCHANGE_QUEUES: Final = 1  # keeps the messages of an exchange in order
+_UNREACHABLE: Final = (
+    ConnectFailedError,
+    ConnectionLostError,
+    RequestTimeoutError,
+    SendFailedError,
+)
 
 
 class ClusterClient:
-    """The asyncio clients of one cluster, on a background loop shared by all threads."""
+    """The asyncio clients of one cluster, on a background loop shared by all threads.
+
+    Attributes:
+        queues: Set by `start`. Use its coroutines on the event loop only.
+    """
+
+    queues: WorkQueueClient
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.ref_count = 0
         self.mailboxes: dict[str, Mailbox] = {}  # the queues private to this process
         self._loop = BackgroundLoop(f"dledger {cluster.nameservers[0]}")
-        self._producer: AsyncProducer | None = None
-        self._admin: AsyncAdmin | None = None
         self._tasks = TaskSet()
         self._unconfirmed = Semaphore(_UNCONFIRMED_MAX)
-        self._creating = asyncio.Lock()
-        self._known: set[str] = set()  # topics, groups and settings known to exist
+        self._outage_until_s = 0.0
 
     def __repr__(self) -> str:
         return f"<ClusterClient {self.cluster} references={self.ref_count}>"
@@ -80,10 +100,10 @@ class ClusterClient:
         self._loop.run(self._start())
 
     async def _start(self) -> None:
-        self._producer = AsyncProducer("celery", **self.identity)
-        self._admin = AsyncAdmin(**self.identity)
-        await self._producer.start()
-        await self._admin.start()
+        default_s = SEND_TIMEOUT_S if worker.is_worker() else SHORT_SEND_TIMEOUT_S
+        timeout_s = self.cluster.send_timeout_s or default_s
+        self.queues = WorkQueueClient(self.identity, "celery", timeout_s)
+        await self.queues.start()
 
     def close(self) -> None:
         """Wait for the messages in flight, then stop the loop."""
@@ -98,26 +118,18 @@ class ClusterClient:
 
     async def _close(self) -> None:
         await self._tasks.drain(CLOSE_S)
-        await self.producer.close()
-        await self.admin.close()
+        await self.queues.close()
+
+    def flush(self) -> None:
+        """Wait for the messages that are being sent in the background."""
+        with contextlib.suppress(ClientClosedError):
+            self._loop.run(self._tasks.drain(CLOSE_S))
 
     def forked(self) -> None:
         """Mark the client as unusable in a forked child."""
         self._loop.forked()
 
     # --- operations -----------------------------------------------------------------------------
-
-    @property
-    def producer(self) -> AsyncProducer:
-        """The producer. Use on the event loop only."""
-        assert self._producer is not None
-        return self._producer
-
-    @property
-    def admin(self) -> AsyncAdmin:
-        """The admin client. Use on the event loop only."""
-        assert self._admin is not None
-        return self._admin
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result."""
@@ -130,11 +142,48 @@ class ClusterClient:
 
         This is faster than `run(send(...))`, because it needs fewer event loop iterations.
         """
-        if is_exchange and message.topic not in self._known:
-            self._loop.run(self.ensure_topic(message.topic, is_exchange=True))
-        producer = self.producer
-        send = functools.partial(producer.send, message, deliver_at=deliver_at)
-        self._loop.run_future(send, producer.flush)
+        with self.failing_fast(message.topic):
+            if is_exchange and not self.queues.knows_topic(message.topic):
+                self._loop.run(self.queues.ensure_topic(message.topic, is_ordered=True))
+            producer = self.queues.producer
+            send = functools.partial(producer.send, self._ranked(message), deliver_at=deliver_at)
+            self._loop.run_future(send, producer.flush)
+
+    @contextlib.contextmanager
+    def failing_fast(self, topic: str) -> Iterator[None]:
+        """Guard a blocking call on a topic, so that kombu's retries do not multiply its timeout.
+
+        After a call has timed out, the next ones first check briefly that the topic has a leader.
+        Workers always wait, since a failed send there breaks a chain or loses a result.
+
+        Raises:
+            ConnectFailedError: The topic still has no leader. Nothing took effect.
+        """
+        if time.monotonic() < self._outage_until_s:
+            self._loop.run(self._probe(topic))
+            self._outage_until_s = 0.0
+        try:
+            yield
+        except _UNREACHABLE:
+            if not worker.is_worker():
+                self._outage_until_s = time.monotonic() + OUTAGE_S
+            raise
+
+    async def _probe(self, topic: str) -> None:
+        session = self.queues.session
+        route = session.routes.route(topic)
+        deadline = asyncio.get_running_loop().time() + _PROBE_S
+        names = sorted(route.groups) if route else session.routes.group_names()
+        searches = [session.leader(name, deadline, confirm=True) for name in names]
+        found = await asyncio.gather(*searches, return_exceptions=True)
+        if found and not any(isinstance(leader, str) for leader in found):
+            raise ConnectFailedError(f"no broker of topic {topic} has responded since a timeout")
+
+    def _ranked(self, message: Message) -> Message:
+        """Give a message for a priority queue the lowest priority, unless it has one."""
+        if self.queues.has_priorities(message.topic):
+            message.properties.setdefault(Property.PRIORITY, "0")
+        return message
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback on the loop. Thread-safe."""
@@ -172,69 +221,8 @@ class ClusterClient:
     ) -> None:
         """Send a message and wait until a majority of replicas has it."""
         if is_exchange:
-            await self.ensure_topic(message.topic, is_exchange=True)
-        await self.producer.send(message, deliver_at=deliver_at)
-
-    async def has_topic(self, topic: str) -> bool:
-        """Return whether a topic exists."""
-        try:
-            await self.admin.queues(topic)
-        except RouteNotFoundError:
-            return False
-        return True
-
-    async def ensure_topic(self, topic: str, *, is_exchange: bool = False) -> None:
-        """Create a topic if it does not exist."""
-        if topic in self._known:
-            return
-        async with self._creating:
-            if topic not in self._known and not await self.has_topic(topic):
-                await self._create_topic(topic, is_exchange=is_exchange)
-            self._known.add(topic)
-
-    async def _create_topic(self, topic: str, *, is_exchange: bool) -> None:
-        if is_exchange:
-            names = sorted((await self.admin.cluster()).brokers)[:1]
-            await self.admin.create_topic(topic, queue_count=_EXCHANGE_QUEUES, broker_names=names)
-        else:
-            await self.admin.create_topic(topic)
-        logger.info("topic created: topic=%s", topic)
-
-    async def prioritize(self, topic: str, priority_max: int) -> None:
-        """Make `topic` a priority topic that supports the priorities 0 to `priority_max`."""
-        name = f"{topic} priorities {priority_max}"
-        if name in self._known:
-            return
-        known = (await self.admin.topic(topic)).values()
-        if any(config.write_queue_count <= priority_max for config in known):
-            await self.admin.create_topic(topic, queue_count=priority_max + 1)
-        if any(config.attributes.get("message.type") != "PRIORITY" for config in known):
-            await self.admin.inspector().change_topic(topic, {"message.type": "PRIORITY"})
-        self._known.add(name)
-
-    async def limit_deliveries(self, group: str, count: int) -> None:
-        """Configure a consumer group to dead-letter a message after `count` deliveries."""
-        name = f"{group} {count}"
-        if name in self._known:
-            return
-        groups = {config.name: config for config in await self.admin.groups()}
-        config = groups.get(group, GroupConfig(name=group))
-        if group not in groups or config.retry_max != count - 1:
-            changed = {field: getattr(config, field) for field in config.__struct_fields__}
-            await self.admin.create_group(GroupConfig(**{**changed, "retry_max": count - 1}))
-        self._known.add(name)
-
-    def is_known(self, name: str) -> bool:
-        """Return whether the named topic, consumer group or setting is cached as existing."""
-        return name in self._known
-
-    def mark_known(self, name: str) -> None:
-        """Record in the cache that the named topic, consumer group or setting exists."""
-        self._known.add(name)
-
-    def forget(self, name: str) -> None:
-        """Remove a deleted queue, its consumer group and its settings from the cache."""
-        self._known = {known for known in self._known if known.partition(" ")[0] != name}
+            await self.queues.ensure_topic(message.topic, is_ordered=True)
+        await self.queues.producer.send(self._ranked(message), deliver_at=deliver_at)
 
 
 class ClusterClientPool:
@@ -275,6 +263,12 @@ class ClusterClientPool:
                 del self._clients[cluster_client.cluster]
         cluster_client.close()
 
+    def flush(self) -> None:
+        """Wait for the messages that this process is sending in the background."""
+        if self._pid == os.getpid():
+            for cluster_client in list(self._clients.values()):
+                cluster_client.flush()
+
     def close(self) -> None:
         """Close the remaining clients at interpreter exit."""
         if self._pid != os.getpid():
@@ -290,3 +284,4 @@ class ClusterClientPool:
 
 CLUSTER_CLIENTS: Final = ClusterClientPool()
 atexit.register(CLUSTER_CLIENTS.close)
+worker.before_process_exit.append(CLUSTER_CLIENTS.flush)  # pool processes skip `atexit`

@@ -10,10 +10,11 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from dledger.celery.cluster_client import ClusterClient
-from dledger.celery.payload import encode_key
-from dledger.celery.routing import Names
+from dledger.celery.payload import as_revoked, encode_key, to_message, to_payload
+from dledger.celery.routing import Destination, Names
 from dledger.errors import DLedgerError, TooLateToRecallError
 from dledger.message import RecallHandle
+from dledger.remoting.bodies.backlogs import TimerInfo
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ async def waiting_tasks(
     cluster_client: ClusterClient, names: Names, count_max: int
 ) -> tuple[list[WaitingTask], bool]:
     """Return an application's delayed tasks, earliest first, and whether the list is complete."""
-    parts = await cluster_client.admin.waiting().timers(count_max=COUNT_MAX)
+    parts = await cluster_client.queues.admin.waiting().timers(count_max=COUNT_MAX)
     found = []
     is_whole = not parts.missing
     for timers in parts.found.values():
@@ -48,22 +49,42 @@ async def waiting_tasks(
     return found[:count_max], is_whole and len(found) <= count_max
 
 
-async def recall(cluster_client: ClusterClient, task_ids: Iterable[str]) -> list[str]:
+async def recall(cluster_client: ClusterClient, names: Names, task_ids: Iterable[str]) -> list[str]:
     """Cancel tasks that wait in the broker. Return the ids of those now certain not to run."""
     recalled = []
     for task_id in task_ids:
-        key = encode_key(task_id)
-        parts = await cluster_client.admin.waiting().timers(unique_key=key)
+        parts = await cluster_client.queues.admin.waiting().timers(unique_key=encode_key(task_id))
         for broker_name, timers in parts.found.items():
             # One recall removes all of the task's timers in a topic.
-            for topic, deliver_ms in {t.topic: t.deliver_ms for t in timers.timers}.items():
-                handle = RecallHandle(topic, broker_name, deliver_ms, key).encode()
-                try:
-                    await cluster_client.producer.recall(handle)
-                except TooLateToRecallError:
-                    continue  # already due; the worker drops it on the revoke command
-                recalled.append(task_id)
+            for timer in {timer.topic: timer for timer in timers.timers}.values():
+                is_ours = names.queue_of(timer.topic) is not None
+                if is_ours and await _recall(cluster_client, broker_name, timer):
+                    recalled.append(task_id)
     return list(dict.fromkeys(recalled))
+
+
+async def _recall(cluster_client: ClusterClient, broker_name: str, timer: TimerInfo) -> bool:
+    """Replace a delayed task by a revoked copy that is due now; return False if it is too late.
+
+    The worker that receives the copy does what Celery does for every revoked task: it stores the
+    state, ends the task's chord, and sends the signal and the event.
+    """
+    client = cluster_client.queues
+    handle = RecallHandle(timer.topic, broker_name, timer.deliver_ms, timer.unique_key).encode()
+    try:
+        await client.producer.recall(handle)
+    except TooLateToRecallError:
+        return False  # already due; the worker drops it on the revoke command
+    try:
+        payload = as_revoked(to_payload(await client.admin.message(timer.offset_message_id)))
+        is_exchange = timer.topic.endswith("%exchange")
+        await cluster_client.send(
+            *to_message(payload, Destination(timer.topic, timer.tags, is_exchange))
+        )
+    except (DLedgerError, ValueError, KeyError) as error:
+        text = "cannot tell the workers that a delayed task was revoked: task=%s error=%s"
+        logger.warning(text, timer.keys, error)
+    return True
 
 
 def revoked_by(payload: Mapping[str, Any]) -> list[str]:
@@ -79,7 +100,7 @@ def revoked_by(payload: Mapping[str, Any]) -> list[str]:
     return [each for each in task_ids if isinstance(each, str)] if task_ids else []
 
 
-def revoke(cluster_client: ClusterClient, payload: Mapping[str, Any]) -> None:
+def revoke(cluster_client: ClusterClient, names: Names, payload: Mapping[str, Any]) -> None:
     """Remove the delayed tasks that a revoke command names from the broker.
 
     Workers forget revocations when they restart, and a task can be delayed for weeks.
@@ -88,7 +109,7 @@ def revoke(cluster_client: ClusterClient, payload: Mapping[str, Any]) -> None:
     if not task_ids:
         return
     try:
-        recalled = cluster_client.run(recall(cluster_client, task_ids))
+        recalled = cluster_client.run(recall(cluster_client, names, task_ids))
     except DLedgerError as error:
         logger.warning(
             ("cannot cancel revoked tasks in the broker; they may still be delivered: error=%s"),
@@ -100,7 +121,7 @@ def revoke(cluster_client: ClusterClient, payload: Mapping[str, Any]) -> None:
 
 
 def _mark_as_revoked(task_id: str) -> None:
-    """Record the revocation in the result backend, since no worker will see the task."""
+    """Record the revocation in the result backend, since no worker may be running."""
     from celery import current_app
 
     try:

@@ -18,21 +18,21 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from dledger.celery import worker
 from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.inbox import Inbox
-from dledger.celery.payload import has_expired, published, to_payload
-from dledger.celery.routing import Binding, expression_of
+from dledger.celery.payload import is_dropped, published, to_payload
+from dledger.celery.routing import READERS, Binding, Names, expression_of
 from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.retry import backoff_s
-from dledger.errors import DLedgerError, OffsetOutOfRangeError
+from dledger.errors import DLedgerError, OffsetOutOfRangeError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import SubscriptionData
 
 logger = logging.getLogger(__name__)
 
-GROUP: Final = "celery%readers"  # shared by all mailboxes; never commits offsets
 _WAIT_S: Final = 20.0
 _PAUSE_MAX_S: Final = 2.0
 _POLL_S: Final = 0.05
@@ -61,9 +61,9 @@ class TopicCursor:
 
 async def cursor_at_end(cluster_client: ClusterClient, topic: str) -> TopicCursor:
     """Return a cursor at the current end of a topic, creating the topic if necessary."""
-    await cluster_client.ensure_topic(topic, is_exchange=True)
+    await cluster_client.queues.ensure_topic(topic, is_ordered=True)
     return TopicCursor(
-        {found.queue: found.offset_max for found in await cluster_client.admin.bounds(topic)}
+        {found.queue: found.offset_max for found in await cluster_client.queues.admin.bounds(topic)}
     )
 
 
@@ -71,26 +71,25 @@ class TopicTailer:
     """The pull tasks of one mailbox. Use on the event loop only.
 
     Args:
+        group: The consumer group under which to pull.
         cursors: The cursors by topic. Their positions advance as messages are read.
         deliver: Called with each message and the bindings of its topic.
-        failed: Called with a permanent error.
         is_full: Returns whether pulling should pause because the consumer is behind.
     """
 
     def __init__(
         self,
         cluster_client: ClusterClient,
+        group: str,
         cursors: dict[str, TopicCursor],
         *,
         deliver: Callable[[ReceivedMessage, Sequence[Binding]], None],
-        failed: Callable[[DLedgerError], None],
         is_full: Callable[[], bool],
     ) -> None:
         self._cursors = cursors
         self._deliver = deliver
-        self._failed = failed
         self._is_full = is_full
-        self._puller = _Reader(GROUP, **cluster_client.identity)
+        self._puller = _Reader(group, **cluster_client.identity)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -100,12 +99,13 @@ class TopicTailer:
             self.add(topic)
 
     async def read_once(self) -> None:
-        """Deliver the messages that are available now. Use this instead of `start`."""
+        """Deliver the messages that are available now."""
         await self._puller.start()
         for cursor in self._cursors.values():
             for queue, position in list(cursor.positions.items()):
                 self._puller.seek(queue, position)
-                await self._take(queue, cursor, 0)
+                while await self._take(queue, cursor, 0) and not self._is_full():
+                    pass
 
     def add(self, topic: str) -> None:
         """Start pulling another topic."""
@@ -142,20 +142,22 @@ class TopicTailer:
             except Exception as error:
                 if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
                     logger.exception("cannot read messages, retrying: queue=%s", queue)
-                elif is_permanent(error):
-                    self._failed(error)
-                    return
+                elif is_permanent(error) and not failures:
+                    logger.error("cannot read messages, retrying: queue=%s error=%s", queue, error)
                 failures += 1
                 logger.debug("cannot pull messages from a queue: queue=%s error=%s", queue, error)
                 await asyncio.sleep(backoff_s(failures, _POLL_S, _PAUSE_MAX_S))
             while self._is_full():  # noqa: ASYNC110 - another thread takes them
                 await asyncio.sleep(_POLL_S)
 
-    async def _take(self, queue: MessageQueue, cursor: TopicCursor, wait_s: float) -> None:
+    async def _take(self, queue: MessageQueue, cursor: TopicCursor, wait_s: float) -> bool:
+        """Pull once, and return whether there were messages."""
         expression = expression_of(cursor.bindings)
-        for message in await self._puller.pull(queue, timeout_s=wait_s, expression=expression):
+        messages = await self._puller.pull(queue, timeout_s=wait_s, expression=expression)
+        for message in messages:
             self._deliver(message, cursor.bindings)
         cursor.positions[queue] = await self._puller.position(queue)
+        return bool(messages)
 
 
 IDLE_MAX_S: Final = 3600.0
@@ -166,19 +168,17 @@ _WAITING_MAX: Final = 10_000
 class Mailbox:
     """A process-private queue: its buffered messages and its consumer."""
 
-    def __init__(self, cluster_client: ClusterClient, idle_max_s: float) -> None:
+    def __init__(self, cluster_client: ClusterClient, group: str, idle_max_s: float) -> None:
         self.idle_max_s = idle_max_s
         self.idle_since_s = time.monotonic()
         self._cluster_client = cluster_client
+        self._group = group
         self._cursors: dict[str, TopicCursor] = {}
         self._binding = asyncio.Lock()
         self._tail: TopicTailer | None = None
         self._payloads: deque[dict[str, Any]] = deque()
         self._inbox: Inbox | None = None
         self._reader: Callable[[dict[str, Any]], None] | None = None
-
-    def __len__(self) -> int:
-        return len(self._payloads)
 
     @property
     def is_read(self) -> bool:
@@ -209,29 +209,60 @@ class Mailbox:
                 if self._tail is not None:
                     self._tail.restart_pulls(topic)
 
-    def consume(
-        self,
-        reader: Callable[[dict[str, Any]], None],
-        inbox: Inbox,
-        failed: Callable[[DLedgerError], None],
-    ) -> None:
-        """Deliver messages to `reader` on the thread that runs `inbox`."""
+    def unbind(self, binding: Binding) -> None:
+        """Receive no more messages through `binding`."""
+        self._catch_up()
+        cursor = self._cursors.get(binding.destination.topic)
+        if cursor is not None:
+            cursor.bindings = [other for other in cursor.bindings if other != binding]
+
+    def consume(self, reader: Callable[[dict[str, Any]], None], inbox: Inbox) -> None:
+        """Deliver messages to `reader` on the thread that runs `inbox`.
+
+        Raises:
+            DLedgerError: A broker refuses this consumer. A Celery worker logs that and retries.
+        """
+        self._cluster_client.run(self._open(raises=not worker.is_worker()))
         self._inbox, self._reader = inbox, reader
         for _ in range(len(self._payloads)):
             inbox.put(self._deliver_buffered)
-        self._cluster_client.run(self._open(failed))
 
-    async def _open(self, failed: Callable[[DLedgerError], None]) -> None:
+    async def _open(self, *, raises: bool) -> None:
         await self._close()
-        self._tail = self._new_tail(failed)
+        try:
+            self._tail = await self._caught_up_tail()
+        except DLedgerError as error:
+            if raises and is_permanent(error):
+                raise
+            self._tail = self._new_tail(self._group)
         await self._tail.start()
 
-    def _new_tail(self, failed: Callable[[DLedgerError], None]) -> TopicTailer:
+    async def _caught_up_tail(self) -> TopicTailer:
+        """Return a tailer that has read the available messages, under a group that is permitted.
+
+        Permissions that were granted for earlier releases name the group without a prefix.
+        """
+        denials = []
+        for group in dict.fromkeys([self._group, READERS]):
+            tail = self._new_tail(group)
+            try:
+                await tail.read_once()
+            except BaseException as error:
+                await tail.close()
+                if not isinstance(error, PermissionDeniedError):
+                    raise
+                denials.append(error)
+            else:
+                self._group = group
+                return tail
+        raise denials[0]
+
+    def _new_tail(self, group: str) -> TopicTailer:
         return TopicTailer(
             self._cluster_client,
+            group,
             self._cursors,
             deliver=self._arrived,
-            failed=failed,
             is_full=lambda: len(self._payloads) > _WAITING_MAX,
         )
 
@@ -248,18 +279,24 @@ class Mailbox:
 
     def get(self) -> dict[str, Any] | None:
         """Return the next message, or `None` if there is none."""
-        if not self._payloads and self._tail is None:
-            self._cluster_client.run(self._read_once())
+        if not self._payloads:
+            self._catch_up()
         with contextlib.suppress(IndexError):
             return self._payloads.popleft()
         return None
 
+    def length(self) -> int:
+        """Return the number of undelivered messages."""
+        self._catch_up()
+        return len(self._payloads)
+
+    def _catch_up(self) -> None:
+        """Buffer the available messages, unless a consumer's tailer does so anyway."""
+        if self._tail is None:
+            self._cluster_client.run(self._read_once())
+
     async def _read_once(self) -> None:
-        tail = self._new_tail(lambda error: None)
-        try:
-            await tail.read_once()
-        finally:
-            await tail.close()
+        await (await self._caught_up_tail()).close()
 
     def put_back(self, payload: dict[str, Any]) -> None:
         """Requeue a message at the front and mark it as redelivered."""
@@ -270,7 +307,7 @@ class Mailbox:
 
     def purge(self) -> int:
         """Discard the buffered messages and return their number."""
-        count = len(self._payloads)
+        count = self.length()
         self._payloads.clear()
         return count
 
@@ -281,7 +318,7 @@ class Mailbox:
             logger.warning("malformed message skipped: topic=%s error=%s", message.topic, error)
             return
         how = published(payload)
-        if has_expired(payload, message) or not any(binding.matches(*how) for binding in bindings):
+        if is_dropped(payload, message) or not any(binding.matches(*how) for binding in bindings):
             return
         self._payloads.append(payload)
         if self._inbox is not None:
@@ -292,19 +329,23 @@ class Mailbox:
             self._reader(self._payloads.popleft())
 
 
-def open_mailbox(cluster_client: ClusterClient, name: str, idle_max_s: float | None) -> Mailbox:
+def open_mailbox(
+    cluster_client: ClusterClient, names: Names, queue: str, idle_max_s: float | None
+) -> Mailbox:
     """Return the named process-private queue, creating it if necessary.
 
     Before a queue is created, the queues that have been without a consumer for too long are
     removed.
     """
-    mailboxes = cluster_client.mailboxes
+    mailboxes, name = cluster_client.mailboxes, names.queue(queue)
     found = mailboxes.get(name)
     if found is None:
         for other, mailbox in list(mailboxes.items()):
             is_full = len(mailboxes) >= MAILBOXES_MAX
             if mailbox.is_idle or (is_full and not mailbox.is_read):
                 mailboxes.pop(other, None)
-        found = mailboxes.setdefault(name, Mailbox(cluster_client, idle_max_s or IDLE_MAX_S))
+        found = mailboxes.setdefault(
+            name, Mailbox(cluster_client, names.readers(), idle_max_s or IDLE_MAX_S)
+        )
     found.idle_since_s = time.monotonic()
     return found

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from dledger.errors import ConfigError
 from dledger.tls.config import TlsConfig
@@ -16,16 +16,24 @@ from dledger.tls.config import TlsConfig
 PORT: Final = 9876
 LEASE_S: Final = 15.0
 LEASE_MIN_S, LEASE_MAX_S = 3.0, 60.0
+SEND_TIMEOUT_MAX_S: Final = 3600.0
+
+_Default = TypeVar("_Default")
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The addresses and credentials of a cluster. Connections with equal values share a client."""
+    """A cluster's addresses and a client's settings. Connections with equal values share a client.
+
+    Attributes:
+        send_timeout_s: The option `send_timeout`, or `None` for the default.
+    """
 
     nameservers: tuple[str, ...]
     access_key: str | None = None
     secret_key: str | None = None
     tls: TlsConfig | None = None
+    send_timeout_s: float | None = None
 
     def __repr__(self) -> str:
         return f"<Cluster {';'.join(self.nameservers)} user={self.access_key}>"
@@ -44,12 +52,14 @@ class Options:
             the consumer group's setting, which allows 17 by default.
         is_confirmed: The option `confirm_publish`: whether publishing waits until a majority of
             replicas has the message.
+        send_timeout_s: The option `send_timeout`: how long a send may wait for a broker.
     """
 
     queue_name_prefix: str = ""
     lease_s: float = LEASE_S
     delivery_limit: int | None = None
     is_confirmed: bool = True
+    send_timeout_s: float | None = None
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
@@ -69,12 +79,17 @@ def read_options(given: Mapping[str, Any]) -> Options:
     limit = given.get("delivery_limit")
     if limit is not None and (not isinstance(limit, int) or limit < 1):
         raise ConfigError("delivery_limit", limit, "must be an integer of at least 1")
+    timeout_s = _number(given, "send_timeout", None)
+    if timeout_s is not None and not 0 < timeout_s <= SEND_TIMEOUT_MAX_S:
+        rule = f"must be above 0 and at most {SEND_TIMEOUT_MAX_S:g} seconds"
+        raise ConfigError("send_timeout", timeout_s, rule)
     confirm = given.get("confirm_publish")
     return Options(
         queue_name_prefix=prefix,
         lease_s=min(lease_s, LEASE_MAX_S),
         delivery_limit=limit,
         is_confirmed=confirm is None or bool(confirm),
+        send_timeout_s=timeout_s,
     )
 
 
@@ -115,7 +130,7 @@ def read_tls(given: object) -> TlsConfig | None:
     return TlsConfig(**settings)
 
 
-def _number(given: Mapping[str, Any], name: str, default: float) -> float:
+def _number(given: Mapping[str, Any], name: str, default: _Default) -> float | _Default:
     value = given.get(name)
     if value is None or value == "":
         return default

@@ -16,6 +16,7 @@ from typing import Any, Final
 from kombu.utils.json import JSONEncoder, loads
 
 from dledger.celery.routing import Destination, encode
+from dledger.client.workqueue.client import PRIORITY_MAX
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 
@@ -23,8 +24,9 @@ from dledger.message import Message, Property, ReceivedMessage
 # brokers' default limit of 45 days, to allow for clock skew.
 WAIT_MAX_S: Final = 44 * 86_400.0
 EARLY_S: Final = 60.0
-PRIORITY_MAX: Final = 255  # as in RabbitMQ
+REVOKED_HEADER: Final = "dledger_revoked"
 _TAG_MAX: Final = 200
+_LONG_AGO: Final = "2000-01-01T00:00:00+00:00"
 _encode: Final = JSONEncoder().encode  # `kombu.utils.json.dumps` creates an encoder per call
 _MARK: Final = b'"__type__"'  # marks kombu's custom types, such as datetimes
 
@@ -51,7 +53,8 @@ def to_message(
         keys=(encode_key(task_id),) if task_id else (),
     )
     priority = payload["properties"].get("priority")
-    if isinstance(priority, int) and priority > 0:  # 0 is the default
+    # Brokers read the priority of a message for an exchange from its envelope.
+    if isinstance(priority, int) and priority > 0 and not destination.is_shared:
         message.properties[Property.PRIORITY] = str(min(priority, PRIORITY_MAX))
     if due_s is None or due_s <= time.time():
         return message, None
@@ -108,6 +111,36 @@ def has_expired(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
     if not expiration:
         return False
     return time.time() * 1000 > message.born_timestamp_ms + float(expiration)
+
+
+def is_task(payload: Mapping[str, Any]) -> bool:
+    """Return whether a payload is a Celery task."""
+    return "task" in (payload.get("headers") or {})
+
+
+def is_dropped(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
+    """Return whether a message has expired and is to be discarded by the transport.
+
+    An expired task is not: it gets the header `expires`, if it has none, and goes to the worker.
+    The worker then records it as revoked, ends its chord and sends the event.
+    """
+    if not has_expired(payload, message):
+        return False
+    if is_task(payload):
+        payload["headers"]["expires"] = payload["headers"].get("expires") or _LONG_AGO
+        return False
+    # A task in Celery's protocol 1 has its fields in the body.
+    return not (b"expires" in payload["body"] and b"task" in payload["body"])
+
+
+def as_revoked(payload: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of a delayed task that is due now, and that every worker discards as revoked.
+
+    Workers of earlier releases know only the header `expires`.
+    """
+    headers = {**payload["headers"], "eta": None, "expires": _LONG_AGO, REVOKED_HEADER: True}
+    properties = {**payload["properties"], "expiration": None}
+    return {**payload, "headers": headers, "properties": properties}
 
 
 def due(headers: Mapping[str, Any]) -> float | None:

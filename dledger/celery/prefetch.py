@@ -18,10 +18,10 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
 from dledger.celery.cluster_client import ClusterClient
-from dledger.celery.fetcher import FetchScheduler
 from dledger.celery.inbox import Inbox
-from dledger.client.consumer.lease_renewal import Disposition, Lease, LeaseManager
-from dledger.errors import ClientClosedError, DLedgerError
+from dledger.client.workqueue.fetcher import FetchScheduler
+from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
+from dledger.errors import ClientClosedError
 
 AHEAD_MAX: Final = 128
 AHEAD_S: Final = 0.25  # seconds of work to read ahead
@@ -48,6 +48,10 @@ class ReadAhead:
             self.ahead = min(AHEAD_MAX, int(rate * AHEAD_S))
         return self.ahead
 
+    def is_quick(self, now_s: float) -> bool:
+        """Return whether the latest estimate is recent and above zero."""
+        return self.ahead > 0 and now_s - self._since_s < 2 * _WINDOW_S
+
     def restart(self, now_s: float, done: int) -> None:
         """Stop reading ahead until a new rate has been measured."""
         self.ahead, self._since_s, self._done = 0, now_s, done
@@ -58,7 +62,7 @@ UNLIMITED: Final = 128
 # The minimum interval between batches of acknowledgements.
 ACK_INTERVAL_S: Final = 0.02
 # Read-ahead messages are requeued if the worker takes none for `STALL_TIMEOUT_S`. A message with
-# `REQUEUES_MAX` redeliveries stays, since each one counts towards its delivery limit.
+# `REQUEUES_MAX` redeliveries stays, since brokers of earlier releases count each one.
 STALL_TIMEOUT_S: Final = 1.0
 REQUEUES_MAX: Final = 3
 
@@ -85,7 +89,6 @@ class PrefetchBuffer:
     Args:
         inbox: Runs callbacks on kombu's thread.
         allowed: Returns how many more messages the worker accepts, or `None` for no limit.
-        failed: Called on the event loop with a permanent error.
         now: A thread-safe monotonic clock, in seconds.
     """
 
@@ -96,14 +99,11 @@ class PrefetchBuffer:
         *,
         lease_s: float,
         allowed: Callable[[], int | None],
-        failed: Callable[[DLedgerError], None],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self.cluster_client = cluster_client
-        self.lease_s = lease_s
-        self.failed = failed
         self.leases = LeaseManager(lease_s)
-        self.scheduler = FetchScheduler(self)
+        self.scheduler = FetchScheduler(self.left)
         self._inbox = inbox
         self._allowed = allowed
         self._now = now
@@ -113,6 +113,7 @@ class PrefetchBuffer:
         self._delivered = 0
         self._read_ahead = ReadAhead()
         self.reads_ahead = True  # off if a few requeues would dead-letter a task
+        self._is_releasing = False
         self._done = 0
         self._dispositions: deque[tuple[Lease, Disposition]] = deque()
         self._is_flush_scheduled = False  # a flush is scheduled on the event loop
@@ -123,6 +124,11 @@ class PrefetchBuffer:
         """Return a delivery tag that is unique within the channel."""
         return str(next(self._numbers))
 
+    @property
+    def has_quick_tasks(self) -> bool:
+        """Whether the worker has recently completed several tasks a second."""
+        return self._read_ahead.is_quick(self._now())
+
     # --- fetching -------------------------------------------------------------------------------
 
     def left(self) -> int:
@@ -130,10 +136,13 @@ class PrefetchBuffer:
 
         To avoid small fetches, return 0 until more than half of the read-ahead size is free.
         """
+        if self._is_releasing:
+            return 0  # keeps later messages from being fetched first
+        ahead = self._read_ahead.update(self._now(), self._done)
         allowed = self._allowed()
         if allowed is None:
             return UNLIMITED - len(self._buffer)
-        ahead = self._read_ahead.update(self._now(), self._done) if self.reads_ahead else 0
+        ahead = ahead if self.reads_ahead else 0
         left = allowed + ahead - len(self._buffer)
         return left if left > ahead // 2 else 0
 
@@ -160,7 +169,8 @@ class PrefetchBuffer:
         allowed = self._allowed()
         if allowed is None:
             return
-        async with self.scheduler.taking:  # keeps later messages from being fetched first
+        self._is_releasing = True
+        try:
             self._read_ahead.restart(self._now(), self._done)
             kept: list[BufferedMessage] = []
             returned: list[BufferedMessage] = []
@@ -177,6 +187,8 @@ class PrefetchBuffer:
                 self.leases.end(arrived.lease, Disposition.REQUEUE)
             for arrived in returned:
                 await arrived.lease.ended.wait()
+        finally:
+            self._is_releasing = False
         self.scheduler.changed()
 
     # --- delivering -----------------------------------------------------------------------------
@@ -270,6 +282,11 @@ class PrefetchBuffer:
                 self.leases.end(lease, disposition)
         self.leases.end_processed(processed)
         self.scheduler.changed()
+
+    async def settle(self) -> None:
+        """Wait until the brokers know of all acks, requeues and rejections so far."""
+        self.flush()
+        await self.leases.flush()
 
     async def close(self, timeout_s: float) -> None:
         """Flush buffered acks and rejections, and requeue the rest. Call on the event loop."""

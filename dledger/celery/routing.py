@@ -1,8 +1,8 @@
 """The mapping of AMQP queues and exchanges to topics, tags and consumer groups. No I/O.
 
 A queue is a topic and a consumer group of the same name. A message published to an exchange is
-stored once, in the exchange's topic, and every bound queue reads it from there. Publishers
-therefore need not know the bindings.
+stored in the exchange's topic, from which brokers route it to the bound queues (`bindings`).
+Publishers therefore need not know the bindings.
 
 Two special cases save topics. A direct exchange that has the same name as the routing key maps to
 that queue's own topic, and all reply queues share one topic.
@@ -21,12 +21,14 @@ from typing import Final
 from urllib.parse import unquote
 
 from dledger.codes import GROUP_LENGTH_MAX
+from dledger.message.binding_rules import BindingRule, ExchangeType
 
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]")
 _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _REPLIES: Final = re.compile(rf"(amq\.gen-)?{_UUID}")
 _PROCESS_PRIVATE: Final = re.compile(rf"(.*\.)?{_UUID}|amq\.gen-{_UUID}|.*\.pidbox")
 _HASH_BYTES: Final = 8
+READERS: Final = "celery%readers"  # never commits offsets
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,26 +48,14 @@ class Destination:
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """The binding of a queue to an exchange.
-
-    Attributes:
-        kind: The exchange type.
-        exchange: The exchange name; empty for messages addressed to the queue by name.
-    """
+    """The binding of a queue to an exchange: the exchange's topic and the matching rule."""
 
     destination: Destination
-    kind: str
-    routing_key: str
-    exchange: str = ""
+    rule: BindingRule
 
     def matches(self, exchange: str, routing_key: str) -> bool:
         """Return whether the binding matches a message with this exchange and routing key."""
-        if self.kind == "fanout":
-            return True
-        if self.kind == "topic":
-            return _pattern(self.routing_key).fullmatch(f".{routing_key}") is not None
-        # Another queue's topic also contains the messages addressed to that queue by name.
-        return self.routing_key == routing_key and self.exchange in ("", exchange)
+        return self.rule.matches(exchange, routing_key)
 
 
 def expression_of(bindings: Iterable[Binding]) -> str:
@@ -119,6 +109,10 @@ class Names:
         """Return the topic of an exchange."""
         return self._name(f"{encode(exchange)}%exchange")
 
+    def readers(self) -> str:
+        """Return the consumer group of the application's process-private queues."""
+        return self._name(READERS)
+
     def sent_to(self, exchange: str, kind: str, routing_key: str) -> Destination:
         """Return the destination of a published message. `kind` is the exchange type."""
         if not exchange or (kind == "direct" and exchange == routing_key):
@@ -131,7 +125,9 @@ class Names:
             return Destination(self.exchange(exchange), is_shared=True)
         return Destination(self.exchange(exchange), _tag(routing_key), is_shared=True)
 
-    def bound(self, queue: str, exchange: str, kind: str, routing_key: str) -> Binding | None:
+    def bound(
+        self, queue: str, exchange: str, kind: ExchangeType, routing_key: str
+    ) -> Binding | None:
         """Return the binding of a queue to an exchange.
 
         Return `None` if the exchange routes these messages to the queue's own topic anyway.
@@ -140,15 +136,15 @@ class Names:
             has_wildcards = not {"*", "#"}.isdisjoint(routing_key.split("."))
             tag = "" if has_wildcards else _tag(routing_key)
             destination = Destination(self.exchange(exchange), tag, is_shared=True)
-            return Binding(destination, kind, routing_key, exchange)
+            return Binding(destination, BindingRule(kind, routing_key, exchange))
         destination = self.sent_to(exchange, kind, routing_key)
         if not is_process_private(queue) and destination == self.own(queue).destination:
             return None
-        return Binding(destination, kind, routing_key, exchange)
+        return Binding(destination, BindingRule(kind, routing_key, exchange))
 
     def own(self, queue: str) -> Binding:
         """Return a queue's default binding, for messages addressed to it by name."""
-        return Binding(self.sent_to("", "direct", queue), "direct", queue)
+        return Binding(self.sent_to("", "direct", queue), BindingRule("direct", queue))
 
     def _name(self, encoded: str) -> str:
         name = self._prefix + encoded
@@ -160,16 +156,3 @@ class Names:
 
 def _tag(routing_key: str) -> str:
     return encode(routing_key) or "%"
-
-
-@functools.lru_cache(maxsize=1024)
-def _pattern(text: str) -> re.Pattern[str]:
-    """Compile a binding key, in which `*` matches one word and `#` any number of words."""
-    words = text.split(".")
-    parts = [r"[^.]+" if word == "*" else re.escape(word) for word in words]
-    # Each word includes its leading dot, so that none is left when `#` matches no word.
-    found = "".join(
-        r"(\.[^.]+)*" if word == "#" else rf"\.{part}"
-        for word, part in zip(words, parts, strict=True)
-    )
-    return re.compile(found)

@@ -1,82 +1,134 @@
-"""Queues that workers share through a consumer group: consuming, size, purge and delete."""
+"""Queues that workers share through a consumer group: consuming, length and purging."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import random
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from dledger.celery import worker
+from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import ClusterClient
-from dledger.celery.fetcher import Fetcher, QueueReceiver
-from dledger.celery.payload import has_expired, is_early, published, to_message, to_payload
+from dledger.celery.payload import is_dropped, is_early, published, to_message, to_payload
 from dledger.celery.prefetch import BufferedMessage, PrefetchBuffer
-from dledger.celery.routing import Binding, Destination
-from dledger.client.admin.client import AsyncAdmin
-from dledger.client.consumer.lease_renewal import Disposition, Lease
-from dledger.codes import ResponseCode
-from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
-from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
+from dledger.celery.routing import Binding, Destination, expression_of
+from dledger.client.workqueue.fetcher import Fetcher
+from dledger.client.workqueue.leases import Disposition, Lease
+from dledger.client.workqueue.receiver import QueueReceiver
+from dledger.errors import DLedgerError
+from dledger.message.binding_rules import BindingRule
+from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 
-CLOSE_S: Final = 10.0
+REPAIR_S: Final = 30.0
+_RESCHEDULE_PAUSE_S: Final = 5.0
 
 # Called on kombu's thread with a payload and its lease.
 Reader = Callable[[dict[str, Any], Lease], None]
 
 
 class SharedQueue:
-    """A channel's view of a shared queue. Call methods on kombu's thread unless noted."""
+    """A channel's view of a shared queue. Call methods on kombu's thread unless noted.
+
+    Args:
+        name: The name of the queue's topic and consumer group.
+        bindings: The bindings that the connection has declared, by the exchange's topic. The
+            connection keeps the mapping up to date.
+    """
 
     def __init__(
         self,
         cluster_client: ClusterClient,
-        group: str,
+        name: str,
         bindings: Mapping[str, list[Binding]],
         prefetch: PrefetchBuffer,
     ) -> None:
         self._cluster_client = cluster_client
-        self._topic = group  # the queue's own topic has the name of its group
-        self._bindings = [binding for found in bindings.values() for binding in found]
+        self._client = cluster_client.queues
+        self._name = name
+        self._bindings = bindings
         self._prefetch = prefetch
         self._reader: Reader | None = None
-        self._group_reader = QueueReceiver(cluster_client, group, bindings)
-        self._fetcher = Fetcher(
-            self._group_reader,
+        self._receiver: QueueReceiver | None = None
+        self._consuming: tuple[Fetcher, asyncio.Task[None]] | None = None
+
+    # --- consuming ------------------------------------------------------------------------------
+
+    def consume(self, reader: Reader, delivery_limit: int) -> None:
+        """Start delivering messages to `reader`.
+
+        Raises:
+            DLedgerError: A broker refuses this consumer. A Celery worker logs that and keeps
+                trying, since an error would make it reconnect and give back its other tasks.
+        """
+        self._reader = reader
+        self._cluster_client.run(self._start(delivery_limit, checks=not worker.is_worker()))
+
+    async def _start(self, delivery_limit: int, *, checks: bool) -> None:
+        await self.stop()
+        self._receiver = None
+        receiver = await self._open_receiver()
+        if checks:
+            await receiver.check_access()
+        prefetch = self._prefetch
+        fetcher = Fetcher(
+            receiver,
             prefetch.scheduler,
             prefetch.leases,
-            lease_s=prefetch.lease_s,
             deliver=self._arrived,
-            failed=prefetch.failed,
+            delivery_limit=delivery_limit,
         )
-        cluster_client.run(self._fetcher.open())
-
-    def consume(self, reader: Reader) -> None:
-        """Start delivering messages to `reader`."""
-        self._reader = reader
-        self._cluster_client.call_soon(self._fetcher.begin)
+        fetcher.start()
+        self._client.join(self._name)
+        self._consuming = fetcher, start_task(self._repair_bindings(), f"bindings {self._name}")
 
     def cancel(self) -> None:
-        """Stop fetching and requeue the undelivered messages."""
+        """Stop fetching and release the undelivered messages."""
         self._reader = None
-        self._cluster_client.run(self._fetcher.stop())
+        self._cluster_client.run(self.stop())
         self._prefetch.withdraw(self)
+
+    async def stop(self) -> None:
+        """Stop fetching and leave the consumer group. Call on the event loop."""
+        consuming, self._consuming = self._consuming, None
+        if consuming is not None:
+            fetcher, repairing = consuming
+            repairing.cancel()
+            await fetcher.stop()
+            await self._client.leave(self._name)
 
     def get(self) -> tuple[dict[str, Any], Lease] | None:
         """Return the next message and its lease, or `None` if the queue is empty."""
         return self._cluster_client.run(self._get())
 
     async def _get(self) -> tuple[dict[str, Any], Lease] | None:
-        self._prefetch.flush()
-        await self._prefetch.leases.flush()  # so that just-requeued messages are visible
-        while True:
-            found = await self._group_reader.take(1, self._prefetch.lease_s)
-            if not found:
-                return None
-            lease = self._prefetch.leases.add(self._group_reader.consumer, found[0])
-            payload = None if lease is None else self._open(lease)
-            if lease is not None and payload is not None:
-                return payload, lease
+        await self._prefetch.settle()  # so that just-requeued messages are visible
+        await self._unrouted()
+        receiver, leases = await self._open_receiver(), self._prefetch.leases
+        sources = await receiver.sources()
+        random.shuffle(sources)  # a backlog in one broker group must not starve the others
+        for source in sources:
+            while found := await receiver.pop(source, 1, leases.lease_s):
+                lease = leases.add(receiver, found[0])
+                payload = None if lease is None else self._open(lease)
+                if lease is not None and payload is not None:
+                    return payload, lease
+        return None
+
+    async def _open_receiver(self) -> QueueReceiver:
+        if self._receiver is None:
+            unrouted = {
+                topic: expression_of(bindings)
+                for topic, bindings in list(self._bindings.items())
+                if not await self._exchange(topic).add(_rules(bindings), is_complete=True)
+            }
+            self._receiver = QueueReceiver(
+                self._client.session, self._name, unrouted, may_block=worker.may_block()
+            )
+        return self._receiver
 
     def _arrived(self, found: list[Lease]) -> None:
         """Decode fetched messages and add them to the prefetch buffer. Call on the event loop."""
@@ -92,9 +144,8 @@ class SharedQueue:
     def _open(self, lease: Lease) -> dict[str, Any] | None:
         """Decode a message, or dispose of it and return `None`. Call on the event loop.
 
-        A malformed message is dead-lettered. A message that has expired or matches no binding is
-        acknowledged and dropped. A task whose ETA is still in the future is sent again with a
-        delay.
+        A malformed message is dead-lettered. A message that matches no binding, or that has expired
+        and is no task, is dropped. A task whose ETA is still far away is sent again with a delay.
         """
         message = lease.message
         try:
@@ -104,7 +155,7 @@ class SharedQueue:
             logger.error(text, message.topic, message.message_id, error)
             self._prefetch.leases.end(lease, Disposition.DEAD_LETTER)
             return None
-        if has_expired(payload, message) or not self._wants(message.topic, payload):
+        if not self._wants(message.topic, payload) or is_dropped(payload, message):
             self._prefetch.leases.end(lease, Disposition.ACK)
             return None
         if is_early(payload):
@@ -114,101 +165,72 @@ class SharedQueue:
 
     async def _reschedule(self, lease: Lease, payload: dict[str, Any]) -> None:
         """Resend a task that arrived early because its ETA exceeded the broker's maximum delay."""
-        topic = lease.message.topic
-        message, deliver_at = to_message(payload, Destination(topic, lease.message.tags))
+        message, deliver_at = to_message(payload, Destination(self._name))
         try:
             await self._cluster_client.send(message, deliver_at)
         except DLedgerError as error:
-            logger.warning(
-                (
-                    "cannot reschedule a task that arrived before its ETA, requeuing it: "
-                    "id=%s error=%s"
-                ),
-                message.keys,
-                error,
-            )
+            text = "cannot reschedule a task that arrived before its ETA, retrying: id=%s error=%s"
+            logger.warning(text, message.keys, error)
+            await asyncio.sleep(_RESCHEDULE_PAUSE_S)
             self._prefetch.leases.end(lease, Disposition.REQUEUE)
         else:
             self._prefetch.leases.end(lease, Disposition.ACK)
 
     def _wants(self, topic: str, payload: dict[str, Any]) -> bool:
-        if topic == self._topic:
-            return True  # no other queue is responsible for it
-        how = published(payload)
-        return any(
-            binding.destination.topic == topic and binding.matches(*how)
-            for binding in self._bindings
-        )
+        """Apply the bindings to a message from an exchange that its broker does not route."""
+        bindings = self._bindings.get(topic)
+        return bindings is None or any(each.matches(*published(payload)) for each in bindings)
 
     def deliver(self, payload: dict[str, Any], lease: Lease) -> None:
-        """Pass a message to the consumer, or requeue it if the consumer was cancelled."""
-        if self._reader is None:
+        """Pass a message to the consumer, unless that was cancelled or the lease has expired."""
+        if self._reader is None or lease.is_lost:
             self._prefetch.end(lease, Disposition.REQUEUE)
         else:
             self._reader(payload, lease)
 
-    async def close(self) -> None:
-        """Leave the consumer group. Call on the event loop."""
-        await self._fetcher.close()
+    # --- length and purging ---------------------------------------------------------------------
+
+    def length(self) -> int:
+        """Return the number of messages that are due and that no consumer holds."""
+        return self._cluster_client.run(self._length())
+
+    async def _length(self) -> int:
+        await self._prefetch.settle()
+        return await self._client.length(self._name, (await self._whole_queue()).topics)
+
+    def purge(self) -> int:
+        """Discard the messages that `length` counts, and return their number."""
+        return self._cluster_client.run(self._purge())
+
+    async def _purge(self) -> int:
+        await self._prefetch.settle()
+        return await self._client.purge(await self._whole_queue())
+
+    async def _whole_queue(self) -> QueueReceiver:
+        return QueueReceiver(self._client.session, self._name, await self._unrouted())
+
+    # --- bindings -------------------------------------------------------------------------------
+
+    def _exchange(self, topic: str) -> ExchangeBindings:
+        return ExchangeBindings(self._client, self._name, topic)
+
+    async def _unrouted(self) -> dict[str, str]:
+        """Wait for routing; return the tag expression for each exchange that is not routed."""
+        return {
+            topic: expression_of(bindings)
+            for topic, bindings in list(self._bindings.items())
+            if not await self._exchange(topic).is_routed()
+        }
+
+    async def _repair_bindings(self) -> None:
+        while True:
+            await asyncio.sleep(REPAIR_S)
+            for topic, bindings in list(self._bindings.items()):
+                try:
+                    await self._exchange(topic).repair(_rules(bindings))
+                except DLedgerError as error:
+                    logger.debug("cannot check bindings: topic=%s error=%s", topic, error)
 
 
-async def size(cluster_client: ClusterClient, group: str, topics: list[str]) -> int:
-    """Return a consumer group's backlog in `topics`, including unacknowledged messages."""
-    return sum([await _size(cluster_client.admin, group, topic) for topic in topics])
-
-
-async def _size(admin: AsyncAdmin, group: str, topic: str) -> int:
-    try:
-        bounds = await admin.bounds(topic)
-    except RouteNotFoundError:
-        return 0
-    count = 0
-    for found in bounds:
-        committed = await _committed(admin, group, found.queue)
-        count += max(0, found.offset_max - max(found.offset_min, committed or 0))
-    return count
-
-
-async def _committed(admin: AsyncAdmin, group: str, queue: MessageQueue) -> int | None:
-    try:
-        return await admin.committed(group, queue)
-    except BrokerResponseError as error:
-        if error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
-            return None
-        raise
-
-
-async def purge(cluster_client: ClusterClient, group: str, topics: list[str]) -> int:
-    """Skip a consumer group's backlog in `topics` and return the number of skipped messages."""
-    count = await size(cluster_client, group, topics)
-    if count:
-        await _ensure_group(cluster_client, group)
-        for topic in topics:
-            await cluster_client.admin.reset_offsets(group, topic, ConsumeFrom.LATEST)
-    return count
-
-
-async def begin(cluster_client: ClusterClient, group: str, topic: str) -> None:
-    """Set a consumer group's offsets to the end of a topic, unless it has offsets there."""
-    await cluster_client.ensure_topic(topic, is_exchange=True)
-    await _ensure_group(cluster_client, group)
-    for queue in await cluster_client.admin.queues(topic):
-        if await cluster_client.admin.committed(group, queue) is None:
-            await cluster_client.admin.set_committed(
-                group, queue, await cluster_client.admin.offset_max(queue)
-            )
-
-
-async def delete(cluster_client: ClusterClient, group: str) -> None:
-    """Delete a queue's topic, with all its messages, and its consumer group."""
-    cluster_client.forget(group)
-    await cluster_client.admin.delete_topic(group)
-    await cluster_client.admin.delete_group(group)
-
-
-async def _ensure_group(cluster_client: ClusterClient, group: str) -> None:
-    name = f"{group} group"
-    if not cluster_client.is_known(name):
-        if group not in {config.name for config in await cluster_client.admin.groups()}:
-            await cluster_client.admin.create_group(GroupConfig(name=group))
-        cluster_client.mark_known(name)
+def _rules(bindings: list[Binding]) -> list[BindingRule]:
+    return [binding.rule for binding in bindings]

@@ -47,7 +47,7 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.inbox = Inbox()
-        self.bindings: dict[str, list[Binding]] = {}
+        self.bindings: dict[str, dict[str, list[Binding]]] = {}  # by queue and topic
         self._is_open = False
         self._hub: Any = None
 
@@ -58,7 +58,7 @@ class Transport(virtual.Transport):
         client = self.client
         self.options = read_options(client.transport_options)
         self.names = Names(client.virtual_host or "", self.options.queue_name_prefix)
-        self.cluster_client = CLUSTER_CLIENTS.take(_cluster(client))
+        self.cluster_client = CLUSTER_CLIENTS.take(_cluster(client, self.options))
         self._is_open = True
         try:
             self.cluster_client.run(self._check_reachable(client.connect_timeout or _CONNECT_S))
@@ -71,7 +71,7 @@ class Transport(virtual.Transport):
     async def _check_reachable(self, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                await self.cluster_client.admin.cluster()
+                await self.cluster_client.queues.admin.cluster()
         except TimeoutError:
             servers = ", ".join(self.cluster_client.cluster.nameservers)
             raise ConnectionError(f"no response from a nameserver at {servers}") from None
@@ -116,20 +116,12 @@ class Transport(virtual.Transport):
             return self.mailbox(queue) is not None
         expires_ms = (declared.get("arguments") or {}).get("x-expires")
         idle_max_s = None if expires_ms is None else expires_ms / 1000
-        mailbox = open_mailbox(self.cluster_client, self.names.queue(queue), idle_max_s)
+        mailbox = open_mailbox(self.cluster_client, self.names, queue, idle_max_s)
         if is_for_replies(queue) or not is_process_private(queue):
             mailbox.bind(self.names.own(queue))  # also reachable by name, without an exchange
         return True
 
     # --- events ---------------------------------------------------------------------------------
-
-    def fail(self, error: DLedgerError) -> None:
-        """Raise `error` on the thread that waits for messages. Thread-safe."""
-
-        def throw() -> None:
-            raise error
-
-        self.inbox.put(throw)
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
         """Wait for messages and deliver them to their callbacks.
@@ -160,7 +152,7 @@ class Transport(virtual.Transport):
         return VERSION
 
 
-def _cluster(client: Any) -> Cluster:
+def _cluster(client: Any, options: Options) -> Cluster:
     """Return the cluster that a connection's URLs and settings describe."""
     hosts = [(client.hostname, client.port)]
     for url in client.alt:
@@ -170,4 +162,5 @@ def _cluster(client: Any) -> Cluster:
     tls = read_tls(client.ssl or client.transport_cls == "dledgers")
     if (client.userid is None) != (client.password is None):
         raise ConfigError("broker_url", "…", "needs both a user and a password, or neither")
-    return Cluster(nameservers(hosts), client.userid or None, client.password or None, tls)
+    user, secret = client.userid or None, client.password or None
+    return Cluster(nameservers(hosts), user, secret, tls, options.send_timeout_s)

@@ -57,7 +57,7 @@ class AckMessageHeader(Struct, kw_only=True):
 
 
 class ChangeInvisibleTimeHeader(Struct, kw_only=True):
-    """Header of the CHANGE_MESSAGE_INVISIBLETIME request."""
+    """Header of the CHANGE_MESSAGE_INVISIBLETIME and RELEASE_POPPED requests."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -65,6 +65,13 @@ class ChangeInvisibleTimeHeader(Struct, kw_only=True):
     handle: str = field(name="extraInfo")
     queue_offset: Int64 = field(name="offset")
     invisible_ms: Int64 = field(name="invisibleTime")
+
+
+class ChangeBindingsHeader(Struct, kw_only=True):
+    """CHANGE_BINDINGS: the task queue, named by its consumer group, and the exchange's topic."""
+
+    consumer_group: str = field(name="consumerGroup")
+    topic: str
 
 
 class ChangeInvisibleTimeResponse(Struct, kw_only=True):

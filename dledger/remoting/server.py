@@ -255,6 +255,11 @@ class Connection(Link):
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         return sock is not None and is_reserved(sock.fileno())
 
+    @property
+    def read_count(self) -> int:
+        """A counter that grows with every activity of the peer."""
+        return self._reads
+
     def check_idle(self) -> bool:
         """Record an idle check. Return whether nothing was read for the whole idle timeout."""
         self._idle_checks = 0 if self._reads != self._reads_seen else self._idle_checks + 1

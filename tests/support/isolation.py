@@ -210,7 +210,12 @@ def fields_of(code, names, places):
     }  # fmt: skip
     answered = "REPLY_TO_CLIENT\x01hidden-client\x02CORRELATION_ID\x011\x02"
     fields = {**numbers, **places, "properties": answered, "i": answered}
-    if code in (Code.ACK_MESSAGE, Code.CHANGE_MESSAGE_INVISIBLETIME, Code.BURY_POPPED):
+    if code in (
+        Code.ACK_MESSAGE,
+        Code.CHANGE_MESSAGE_INVISIBLETIME,
+        Code.BURY_POPPED,
+        Code.RELEASE_POPPED,
+    ):
         fields["offset"] = 0  # a queue offset for these requests
     if code in (Code.SEND_REPLY_MESSAGE, Code.SEND_REPLY_MESSAGE_V2):
         names = {**names, "topic": "DefaultCluster_REPLY_TOPIC"}

@@ -426,6 +426,8 @@ class AsyncAdmin(AsyncLifetime):
                     entry.consumer_offset,
                     entry.last_timestamp_ms,
                     entry.waiting_since_ms,
+                    acked=entry.acked,
+                    unacked=max(0, entry.pull_offset - entry.consumer_offset),
                 )
                 for queue, entry in decode_consume_stats(response.body).offsets.items()
             ]

@@ -559,6 +559,10 @@ class ClientSession:
         """
         return self._heartbeats.join(data, topics, on_change)
 
+    async def leave(self, member: Member) -> None:
+        """Leave a consumer group that `join` joined."""
+        await self._heartbeats.leave(member)
+
     async def heartbeat_now(self) -> None:
         """Send heartbeats to all relevant replicas and wait for the leaders' responses."""
         await self._heartbeats.send_all()

@@ -20,8 +20,8 @@ from dledger.codes import EXT_LINGER_MS, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, ClientClosedError, DLedgerError, ReceiptHandleError
 from dledger.message import NORMAL_MARK, ReceiptHandle
 from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
-from dledger.remoting.commands import Command
-from dledger.remoting.pop_headers import AckMessageHeader, ChangeInvisibleTimeHeader
+from dledger.remoting.commands import Command, Ext
+from dledger.remoting.pop_headers import AckMessageHeader
 from dledger.runtime.lifecycle import start_task
 
 BATCH_MAX: Final = 512
@@ -187,7 +187,7 @@ async def call_with_handle(
     session: ClientSession,
     handle: ReceiptHandle,
     code: RequestCode,
-    header: AckMessageHeader | ChangeInvisibleTimeHeader,
+    header: Ext,
 ) -> Command:
     """Send an acknowledgement or a lease change to the broker that issued `handle`.
 

@@ -10,7 +10,13 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.ack_batcher import AckBatcher, call_with_handle
 from dledger.client.consumer.decompression import decode_messages
 from dledger.client.consumer.filters import MATCH_ALL, Subscription
-from dledger.codes import EXT_NO_FORWARD, RETRY_PREFIX, RequestCode, ResponseCode
+from dledger.codes import (
+    EXT_EXTEND_IF_BLOCKED,
+    EXT_NO_FORWARD,
+    RETRY_PREFIX,
+    RequestCode,
+    ResponseCode,
+)
 from dledger.errors import (
     BrokerResponseError,
     ConnectFailedError,
@@ -58,9 +64,13 @@ class PopSource:
 
 
 class Popper:
-    """The sender of one consumer group's pop requests."""
+    """The sender of one consumer group's pop requests.
 
-    def __init__(self, session: ClientSession, group: str) -> None:
+    With `may_block`, brokers extend its leases while this process is connected but silent.
+    """
+
+    def __init__(self, session: ClientSession, group: str, *, may_block: bool = False) -> None:
+        self._lease_fields = {EXT_EXTEND_IF_BLOCKED: "1"} if may_block else {}
         self._session = session
         self._group = group
         self._acks = AckBatcher(session, group)
@@ -104,8 +114,9 @@ class Popper:
             expression_type=subscription.expression_type,
             expression=subscription.expression,
         )
+        ext = {**to_ext(header), **self._lease_fields}
         response = await self._request(
-            source, RequestCode.POP_MESSAGE, to_ext(header), wait_s=wait_s, timeout_s=timeout_s
+            source, RequestCode.POP_MESSAGE, ext, wait_s=wait_s, timeout_s=timeout_s
         )
         if response.code in _NOTHING:
             return []
@@ -140,6 +151,23 @@ class Popper:
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
         """Set the remaining lease duration of a message and update its receipt handle."""
+        await self._change(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, message, invisible_ms)
+
+    async def release(self, message: ReceivedMessage, delay_ms: int = 0) -> bool:
+        """Return a message to its queue without counting the delivery.
+
+        Returns:
+            False, having done nothing, if the broker does not support this.
+        """
+        try:
+            await self._change(RequestCode.RELEASE_POPPED, message, delay_ms)
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
+            return False
+        return True
+
+    async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)
         header = ChangeInvisibleTimeHeader(
             consumer_group=self._group,
@@ -149,8 +177,8 @@ class Popper:
             queue_offset=handle.offset,
             invisible_ms=invisible_ms,
         )
-        code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
-        response = await call_with_handle(self._session, handle, code, header)
+        ext = {**to_ext(header), **self._lease_fields}
+        response = await call_with_handle(self._session, handle, code, ext)
         changed = response.header(ChangeInvisibleTimeResponse)
         message.properties[Property.POP_CHECKPOINT] = handle._replace(
             start=handle.offset,

@@ -1,12 +1,13 @@
 """Tests for the lag of pop consumers, which acknowledge messages in any order."""
 
+import asyncio
 import json
 
 import pytest
 from typer.testing import CliRunner
 
 from cli.main import app
-from dledger import Admin, Message, Producer, SimpleConsumer
+from dledger import Admin, AsyncAdmin, Message, Producer, SimpleConsumer
 from dledger.testing import LocalCluster
 
 
@@ -29,7 +30,12 @@ def lag_and_unacked(cluster, group):
     """Return both counts, after checking that all views agree."""
     with Admin(nameserver=cluster.nameserver) as admin:
         progress = admin.consumer_progress(group)
-        [backlogs] = admin.waiting().backlogs().found.values()
+
+    async def query():
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            return await admin.waiting().backlogs()
+
+    [backlogs] = asyncio.run(query()).found.values()
     [row] = [row for row in backlogs.groups if row.group == group]
     assert sum(queue.lag for queue in progress) == row.behind
     assert sum(queue.unacked for queue in progress) == row.in_hand

@@ -6,13 +6,14 @@ import pytest
 import dledger.celery  # noqa: F401 - a bare kombu.Connection does not load entry points
 from dledger import Admin
 from tests.support.users import cluster_with_users
+from tests.support.waiting import wait_until
 
 QUEUE = kombu.Queue("celery", kombu.Exchange("celery"), "celery")
 
 
-def connection(user):
+def connection(user, application=""):
     name, secret, nameserver = user["access_key"], user["secret_key"], user["nameserver"]
-    return kombu.Connection(f"dledger://{name}:{secret}@{nameserver}")
+    return kombu.Connection(f"dledger://{name}:{secret}@{nameserver}/{application}")
 
 
 def test_producers_need_topic_permission_and_workers_also_group_permission(tmp_path):
@@ -35,3 +36,34 @@ def test_producers_need_topic_permission_and_workers_also_group_permission(tmp_p
             consumer = curious.Consumer([QUEUE], callbacks=[print])
             with pytest.raises(curious.channel_errors, match="user web needs Sub on Group:celery"):
                 consumer.consume()
+
+
+def test_private_queues_work_with_the_group_permission_of_earlier_releases(tmp_path):
+    private = kombu.Queue("mine", exclusive=True)
+    with cluster_with_users(tmp_path, replicas=1) as rights:
+        topics = ("Topic:shop|*", "Pub", "Sub", "Create")
+        old = rights.user("old", topics, ("Group:celery%readers", "Sub"))
+        with connection(old, "shop") as working, working.SimpleQueue(private) as queue:
+            working.Producer().publish("x", routing_key="mine")
+            assert queue.get(timeout=100).payload == "x"
+        with (
+            connection(rights.user("new", topics), "shop") as refused,
+            pytest.raises(refused.channel_errors, match=r"Group:shop\|celery%readers"),
+        ):
+            refused.Consumer([private], callbacks=[print]).consume()
+
+
+def test_a_consumer_resumes_when_its_permissions_return(tmp_path, caplog):
+    got = []
+    rules = ("Topic:celery", "Pub", "Sub", "Create"), ("Group:celery", "Sub")
+    with (
+        cluster_with_users(tmp_path, replicas=1) as rights,
+        connection(rights.user("worker", *rules)) as working,
+        working.Consumer([QUEUE], callbacks=[lambda body, _: got.append(body)], no_ack=True),
+    ):
+        rights.manage(lambda users: users.revoke("worker"))
+        wait_until(lambda: "cannot fetch tasks" in caplog.text)
+        rights.allow("worker", *rules)
+        working.Producer().publish("x", routing_key="celery")
+        working.drain_events(timeout=100)
+    assert got == ["x"]

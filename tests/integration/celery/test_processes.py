@@ -15,13 +15,14 @@ from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
 
 TASKS = """
-import os, signal, time
+import ctypes, os, signal, time
 from celery import Celery, bootsteps
 
 LEASE_S = int(os.environ["LEASE_S"])
 app = Celery("tasks")
 app.conf.update(
-    task_acks_late=True,
+    task_acks_late=os.environ["ACKS"] == "late",
+    result_backend=os.environ["RESULTS"] or None,
     task_reject_on_worker_lost=True,
     broker_transport_options={"visibility_timeout": LEASE_S, "delivery_limit": 3},
 )
@@ -48,6 +49,16 @@ def long():
         time.sleep(0.02)
     note("ended")
 
+@app.task(name="crunch")
+def crunch():
+    note("began")
+    ctypes.PyDLL(None).sleep(LEASE_S + 2)  # keeps the interpreter lock
+    note("ended")
+
+@app.task(name="double")
+def double(number):
+    return 2 * number
+
 @app.task(name="fatal")
 def fatal():
     note("fatal")
@@ -67,12 +78,12 @@ class Shop:
         self.app = Celery(broker=self.url, set_as_current=False)
         self._workers = []
 
-    def start_worker(self, pool, lease_s=60):
+    def start_worker(self, pool, *options, lease_s=60, acks="late", results=""):
         arguments = ["-A", "tasks", "-b", self.url, "worker", "-c", "2", "-P", pool, "-l", "INFO"]
         worker = subprocess.Popen(
-            [sys.executable, "-m", "celery", *arguments],
+            [sys.executable, "-m", "celery", *arguments, *options],
             cwd=self.folder,
-            env={**os.environ, "LEASE_S": str(lease_s)},
+            env={**os.environ, "LEASE_S": str(lease_s), "ACKS": acks, "RESULTS": results},
             start_new_session=True,
         )
         self._workers.append(worker)
@@ -150,3 +161,38 @@ def test_a_task_that_kills_its_process_is_dead_lettered(cluster, shop):
         wait_until(lambda: dead in admin.topics(), shop.notes, within_s=120)
         wait_until(lambda: sum(queue.offset_max for queue in admin.bounds(dead)) == 1)
     assert shop.notes() == {"fatal": 3}
+
+
+@pytest.mark.parametrize(("pool", "acks"), [("solo", "early"), ("threads", "late")])
+def test_a_task_that_holds_the_interpreter_lock_is_not_redelivered(shop, pool, acks):
+    shop.app.send_task("crunch")
+    shop.start_worker(pool, lease_s=3, acks=acks)
+    shop.wait_for("began")
+    with shop.app.connection() as connection, connection.SimpleQueue("celery") as rival:
+        while not shop.notes()["ended"]:
+            with pytest.raises(rival.Empty):
+                rival.get(timeout=0.2)
+
+
+def test_results_arrive_from_processes_that_exit_after_one_task(shop):
+    shop.app.conf.result_backend = "rpc://"
+    results = [shop.app.send_task("double", [number]) for number in range(6)]
+    shop.start_worker("prefork", "--max-tasks-per-child", "1", results="rpc://")
+    assert [result.get(timeout=120) for result in results] == [0, 2, 4, 6, 8, 10]
+
+
+def test_tasks_that_a_stopping_worker_has_not_started_keep_their_attempts(shop):
+    for _ in range(5):
+        shop.app.send_task("long")
+    worker = shop.start_worker("prefork")
+    shop.wait_for("began", 2)
+    inspect = shop.app.control.inspect(timeout=10, limit=1)
+    wait_until(lambda: [len(tasks) for tasks in (inspect.reserved() or {}).values()] == [3])
+    worker.terminate()
+    shop.wait_for("stopped")
+    (shop.folder / "enough").touch()
+    assert worker.wait(120) == 0
+    with shop.app.connection() as connection, connection.SimpleQueue("celery") as queue:
+        left = [queue.get_nowait() for _ in range(5 - shop.notes()["began"])]
+        assert left
+        assert not any(message.delivery_info["redelivered"] for message in left)

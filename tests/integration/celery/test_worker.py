@@ -6,16 +6,15 @@ import uuid
 
 import kombu
 import pytest
-from celery import Celery
+from celery import signals
 from celery.bin.base import CLIContext
 from celery.bin.celery import celery as celery_command
 from celery.exceptions import Reject
 from click.testing import CliRunner
 from kombu import Exchange, Queue
 
-from dledger import Admin, Message, Producer
+from dledger import Message
 from dledger.celery import payload
-from dledger.testing import LocalCluster
 from tests.support.celery_workers import start_worker
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -24,16 +23,9 @@ DEADLINE_S = 60
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(replicas=1) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def app(cluster):
-    app = Celery("shop", broker=f"dledger://{cluster.nameserver}", backend="rpc://")
-    app.conf.update(
-        broker_connection_retry_on_startup=True,
+def app(site):
+    app = site.app(
+        result_backend="rpc://",
         task_acks_late=True,
         broker_transport_options={"visibility_timeout": 3},
     )
@@ -83,14 +75,43 @@ def test_delayed_tasks_can_be_listed_and_permanently_revoked(app, monkeypatch):
     marked = []
     backend = type(app.backend)
     monkeypatch.setattr(
-        backend, "mark_as_revoked", lambda _, task_id, reason: marked.append(task_id)
+        backend, "mark_as_revoked", lambda _, task_id, *__, **___: marked.append(task_id)
     )
     result = app.tasks["now"].apply_async(countdown=3600)
     app.set_current()
     assert [task["task_id"] for task in waiting(app)] == [result.id]
     result.revoke()
     assert waiting(app) == []
-    assert marked == [result.id]
+    assert set(marked) == {result.id}
+
+
+@pytest.fixture
+def revoked():
+    """Return the worker's announcements of revoked tasks: whether each has expired, by id."""
+    found = {}
+
+    def record(request, expired, **_):
+        found[request.id] = bool(expired)
+
+    signals.task_revoked.connect(record)
+    yield found
+    signals.task_revoked.disconnect(record)
+
+
+def test_the_worker_announces_a_revoked_delayed_task(app, revoked):
+    result = app.tasks["count"].apply_async(countdown=3600)
+    result.revoke()
+    assert wait_until(lambda: revoked) == {result.id: False}
+    wait_until(lambda: result.state == "REVOKED")
+    assert result.id not in app.seen
+
+
+@pytest.mark.parametrize("limit", [{"expires": 0.05}, {"expiration": 0.05}], ids=str)
+def test_the_worker_announces_an_expired_task(app, revoked, limit):
+    result = app.tasks["count"].apply_async(countdown=0.3, **limit)
+    assert wait_until(lambda: revoked) == {result.id: True}
+    wait_until(lambda: result.state == "REVOKED")
+    assert result.id not in app.seen
 
 
 def waiting(app):
@@ -110,11 +131,11 @@ def test_a_task_that_takes_longer_than_the_lease_runs_once(app):
     assert app.tasks["count"].delay(4).get(timeout=DEADLINE_S) == 1
 
 
-def test_a_rejected_task_is_requeued_or_dead_lettered(app, cluster):
+def test_a_rejected_task_is_requeued_or_dead_lettered(app, site):
     assert app.tasks["refuse"].delay(True).get(timeout=DEADLINE_S) == 3
     lost = app.tasks["refuse"].delay(False)
-    with Admin(nameserver=cluster.nameserver) as admin:
-        wait_until(lambda: dead_letters(admin, "celery") == 1)
+    with site.admin() as admin:
+        wait_until(lambda: dead_letters(admin, site.prefix + "celery") == 1)
     assert app.seen[lost.id] == 1
 
 
@@ -123,8 +144,8 @@ def dead_letters(admin, group):
     return topic in admin.topics() and sum(found.offset_max for found in admin.bounds(topic))
 
 
-def test_control_commands_and_events_do_not_leak_topics(app, cluster, caplog):
-    with Admin(nameserver=cluster.nameserver) as admin:
+def test_control_commands_and_events_do_not_leak_topics(app, site, caplog):
+    with site.admin() as admin:
         [name] = wait_until(lambda: app.control.inspect(timeout=1).ping())
         before = admin.topics()
         for _ in range(3):
@@ -138,7 +159,7 @@ def test_control_commands_and_events_do_not_leak_topics(app, cluster, caplog):
                     dispatcher.send("shop-opened", door=1)
                 wait_until(lambda: drained(reading) or seen)
         assert any(event["type"] == "shop-opened" for event in seen)
-        assert set(admin.topics()) - set(before) <= {"celeryev%exchange"}
+        assert set(admin.topics()) - set(before) <= {f"{site.prefix}celeryev%exchange"}
     logged = [*caplog.get_records("setup"), *caplog.records]
     assert not [line for line in logged if "have different subscriptions" in line.getMessage()]
 
@@ -196,35 +217,39 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize("number", range(len(MALFORMED)))
-def test_a_malformed_message_is_dead_lettered_alone(cluster, number):
+def test_a_malformed_message_is_dead_lettered_alone(site, number):
     name = f"malformed-{number}"
-    with Admin(nameserver=cluster.nameserver) as admin:
-        admin.create_topic(name, queue_count=1)
-        with kombu.Connection(f"dledger://{cluster.nameserver}") as connection:
+    with site.admin() as admin:
+        admin.create_topic(site.prefix + name, queue_count=1, broker_names=["broker-a"])
+        with site.connection() as connection:
             queue = connection.SimpleQueue(name)
             queue.put("before")
-            with Producer(nameserver=cluster.nameserver) as producer:
-                producer.send(Message(name, MALFORMED[number] + b"\nx"))
+            with site.producer() as producer:
+                producer.send(Message(site.prefix + name, MALFORMED[number] + b"\nx"))
             queue.put("after")
             for expected in ("before", "after"):
                 message = queue.get(timeout=DEADLINE_S)
                 assert message.payload == expected
                 message.ack()
-            wait_until(lambda: dead_letters(admin, name) == 1)
+            wait_until(lambda: dead_letters(admin, site.prefix + name) == 1)
 
 
-def test_a_message_without_routing_information_is_delivered(cluster):
-    with kombu.Connection(f"dledger://{cluster.nameserver}") as connection:
+def test_a_message_without_routing_information_is_delivered(site):
+    with site.connection() as connection:
         queue = connection.SimpleQueue("foreign")
-        with Producer(nameserver=cluster.nameserver) as producer:
-            producer.send(Message("foreign", b'{"properties": {}}\nfrom another program'))
+        with site.producer() as producer:
+            producer.send(
+                Message(f"{site.prefix}foreign", b'{"properties": {}}\nfrom another program')
+            )
         message = queue.get(timeout=DEADLINE_S)
         assert message.body == b"from another program"
         message.ack()
 
 
-def test_higher_priority_messages_are_delivered_first(app):
-    with app.connection() as connection:
+def test_higher_priority_messages_are_delivered_first(site):
+    with site.admin() as admin:  # the order holds within a broker group
+        admin.create_topic(f"{site.prefix}urgent", broker_names=["broker-a"])
+    with site.connection() as connection:
         queue = connection.SimpleQueue("urgent", queue_opts={"max_priority": 9})
         for priority in (3, 9, 0, 3):
             queue.put(priority, priority=priority)
@@ -234,7 +259,7 @@ def test_higher_priority_messages_are_delivered_first(app):
             message.ack()
 
 
-def test_a_message_is_dead_lettered_at_the_queue_delivery_limit(app, cluster):
+def test_a_message_is_dead_lettered_at_the_queue_delivery_limit(app, site):
     with app.connection() as connection:
         queue = connection.SimpleQueue("limited", queue_args={"x-delivery-limit": 2})
         queue.put("kills its worker")
@@ -242,17 +267,17 @@ def test_a_message_is_dead_lettered_at_the_queue_delivery_limit(app, cluster):
             queue.get_nowait().reject(requeue=True)
         with pytest.raises(queue.Empty):
             queue.get_nowait()
-    with Admin(nameserver=cluster.nameserver) as admin:
-        wait_until(lambda: dead_letters(admin, "limited") == 1)
+    with site.admin() as admin:
+        wait_until(lambda: dead_letters(admin, site.prefix + "limited") == 1)
 
 
-def test_unacked_messages_are_redelivered_after_the_connection_closes(cluster):
+def test_unacked_messages_are_redelivered_after_the_connection_closes(site):
     name = f"q-{uuid.uuid4()}"
-    with kombu.Connection(f"dledger://{cluster.nameserver}") as one:
+    with site.connection() as one:
         one.SimpleQueue(name).put("x")
         first = one.SimpleQueue(name).get(timeout=DEADLINE_S)
         assert not first.delivery_info["redelivered"]
-    with kombu.Connection(f"dledger://{cluster.nameserver}") as two:
+    with site.connection() as two:
         again = two.SimpleQueue(name).get(timeout=DEADLINE_S)
         assert again.payload == "x"
         assert again.delivery_info["redelivered"]
@@ -266,10 +291,9 @@ def test_an_unreachable_nameserver_raises_a_connection_error():
         connection.connect()
 
 
-def test_tasks_sent_without_confirmation_all_run(app):
-    url, options = app.conf.broker_url, {"confirm_publish": False}
+def test_tasks_sent_without_confirmation_all_run(app, site):
     with (
-        kombu.Connection(url, transport_options=options) as connection,
+        site.connection(confirm_publish=False) as connection,
         app.amqp.Producer(connection) as producer,
     ):
         add = app.tasks["add"]

@@ -2,15 +2,24 @@
 
 import asyncio
 import contextlib
-import logging
 from contextlib import asynccontextmanager
 
 import pytest
-from taskiq import SimpleRetryMiddleware, SmartRetryMiddleware, TaskiqMiddleware
+from taskiq import (
+    Context,
+    SimpleRetryMiddleware,
+    SmartRetryMiddleware,
+    TaskiqDepends,
+    TaskiqMiddleware,
+)
+from taskiq.acks import AcknowledgeType
 from taskiq.api import run_receiver_task
+from taskiq.exceptions import SendTaskError
+from taskiq.receiver import Receiver
 
-from dledger import AsyncAdmin, AsyncProducer, Message
+from dledger import AsyncAdmin, AsyncProducer, Message, SimpleConsumer
 from dledger.errors import ConfigError
+from dledger.model import GroupConfig
 from dledger.taskiq import DLedgerBroker
 from dledger.testing import LocalCluster
 from tests.support.waiting import until
@@ -76,8 +85,7 @@ def test_the_task_of_a_dead_worker_is_redelivered(cluster):
         await first.startup()
         await run.kicker().with_broker(first).kiq()
         task = await anext(first.listen())
-        for client in (first._consumer, first._producer):
-            await client._session.close()  # as the OS does when a process dies
+        await (await first._connection()).client.session.close()  # as when a process dies
         async with working(second), asyncio.timeout(120):
             await ran.wait()
         assert task.data
@@ -85,10 +93,7 @@ def test_the_task_of_a_dead_worker_is_redelivered(cluster):
     asyncio.run(main())
 
 
-def test_a_task_dropped_without_an_ack_is_redelivered(cluster, monkeypatch):
-    # pytest retains logged exceptions, which would keep the task object alive.
-    monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
-
+def test_a_task_dropped_without_an_ack_is_redelivered(cluster):
     class Broken(TaskiqMiddleware):
         calls = 0
 
@@ -109,9 +114,8 @@ def test_a_task_dropped_without_an_ack_is_redelivered(cluster, monkeypatch):
 
         async with working(broker):
             await run.kiq(1)
-            await until(lambda: broken.calls == 1)
-            await run.kiq(2)  # makes Taskiq release the first task
-            await until(lambda: set(ran) == {1, 2})
+            await until(lambda: ran == [1])
+            assert broken.calls == 2
 
     asyncio.run(main())
 
@@ -150,6 +154,91 @@ async def test_unknown_and_unparsable_tasks_are_dead_lettered(cluster):
 
 
 def test_invalid_settings_are_rejected():
-    for settings in ({"prefetch": 0}, {"prefetch": 33}, {"lease_s": 0.1}):
+    for settings in ({"prefetch": 0}, {"prefetch": 33}, {"lease_s": 0.1}, {"max_priority": 0}):
         with pytest.raises(ConfigError):
             DLedgerBroker("127.0.0.1:1", **settings)
+
+
+def recording(cluster, queue, **settings):
+    """Return a Taskiq broker, its task, and the list to which the task appends its argument."""
+    broker, ran = DLedgerBroker(cluster.nameserver, queue_name=queue, **settings), []
+
+    async def record(value):
+        ran.append(value)
+
+    return broker, broker.register_task(record, "record"), ran
+
+
+async def test_prefetched_tasks_that_never_started_keep_their_attempts(cluster):
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        await admin.create_group(GroupConfig(name="recycled", retry_max=0))
+    broker, record, ran = recording(cluster, "recycled", prefetch=32)
+    for number in range(4):
+        await record.kiq(number)
+    async with asyncio.timeout(60):
+        for _ in range(4):
+            await Receiver(broker, max_tasks_to_execute=1).listen(asyncio.Event())
+            await broker.shutdown()
+    assert sorted(ran) == [0, 1, 2, 3]
+
+
+async def test_labels_choose_the_queue_and_the_priority(cluster):
+    sender, record, _ = recording(cluster, "web")
+    worker, _, ran = recording(cluster, "ranked")
+    for priority in (3, None, 0, 255, -1, 3):
+        labels = {"queue_name": "ranked", "priority": priority, "delay": None}
+        await record.kicker().with_labels(**labels).kiq(priority)
+    with pytest.raises(SendTaskError) as refused:
+        await record.kicker().with_labels(priority="high").kiq(0)
+    assert "priority='high'" in str(refused.value.__cause__)
+    await sender.shutdown()
+    async with working(worker, max_async_tasks=1):
+        await until(lambda: len(ran) == 6)
+    assert ran == [255, 3, 3, None, 0, -1]
+
+
+def test_each_send_may_have_its_own_event_loop(cluster):
+    broker, record, ran = recording(cluster, "loops")
+    for number in range(3):
+        asyncio.run(record.kiq(number))
+
+    async def main():
+        async with working(broker):
+            await until(lambda: len(ran) == 3)
+
+    asyncio.run(main())
+
+
+async def test_a_task_that_fails_before_its_manual_ack_runs_again(cluster):
+    broker, ran = DLedgerBroker(cluster.nameserver, queue_name="manual", lease_s=1), []
+
+    @broker.task
+    async def flaky(context: Context = TaskiqDepends()):  # noqa: B008
+        ran.append(1)
+        if len(ran) == 1:
+            raise RuntimeError("before the ack")
+        await context.ack()
+
+    async with working(broker, ack_time=AcknowledgeType.MANUAL):
+        await flaky.kiq()
+        await until(lambda: len(ran) == 2)
+
+
+def test_a_task_that_blocks_the_event_loop_is_not_redelivered(cluster):
+    broker, stolen = DLedgerBroker(cluster.nameserver, queue_name="blocking", lease_s=2), []
+
+    @broker.task
+    async def block():
+        stolen.append(rival.receive(wait_s=4))
+
+    async def main():
+        async with working(broker):
+            await block.kiq()
+            await until(lambda: stolen)
+
+    subscriptions = {"blocking": "*"}
+    with SimpleConsumer(
+        "blocking", subscriptions=subscriptions, nameserver=cluster.nameserver
+    ) as rival:
+        asyncio.run(main())
+    assert stolen == [[]]

@@ -12,7 +12,7 @@ from dledger.celery.prefetch import (
     PrefetchBuffer,
     ReadAhead,
 )
-from dledger.client.consumer.lease_renewal import Disposition
+from dledger.client.workqueue.leases import Disposition
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
 
@@ -40,6 +40,9 @@ class Receiver:
         self.done += [message.queue_offset for message in messages]
         return [None] * len(messages)
 
+    async def release(self, message):
+        return False  # as a broker of an earlier release
+
     async def change_invisible_duration(self, message, seconds):
         if not seconds:
             self.returned.append(message.queue_offset)
@@ -59,7 +62,6 @@ class Worker:
             self.inbox,
             lease_s=15.0,
             allowed=lambda: self.prefetch - len(self.has),
-            failed=lambda error: None,
             now=asyncio.get_running_loop().time,
         )
 

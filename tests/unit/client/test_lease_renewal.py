@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dledger.client.consumer.lease_renewal import Disposition, LeaseManager
+from dledger.client.workqueue.leases import Disposition, LeaseManager
 from dledger.errors import ReceiptHandleError, RequestTimeoutError
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
@@ -17,6 +17,7 @@ class Receiver:
         self.group = group
         self.calls = []
         self.errors = []
+        self.can_release = False
 
     async def _record(self, *what):
         await asyncio.sleep(0.001)
@@ -36,6 +37,11 @@ class Receiver:
 
     async def reject(self, message, reason=""):
         await self._record("reject", message.queue_id)
+
+    async def release(self, message):
+        if self.can_release:
+            await self._record("release", message.queue_id)
+        return self.can_release
 
     async def change_invisible_duration(self, message, seconds):
         await self._record(seconds, message.queue_id)
@@ -141,5 +147,17 @@ def test_leases_are_tracked_per_consumer_group():
             await holds.acknowledge(each)
         assert one.calls == other.calls == [("ack", 1)]
         await holds.close(1)
+
+    run_virtual(main())
+
+
+def test_only_a_task_that_started_is_requeued_at_the_cost_of_a_delivery():
+    async def main():
+        receiver, leases = Receiver(), LeaseManager(LEASE_S)
+        receiver.can_release = True
+        leases.add(receiver, message(1, offset=1)).is_started = True
+        leases.add(receiver, message(2, offset=2))
+        await leases.close(1)
+        assert receiver.calls == [(0, 1), ("release", 2)]
 
     run_virtual(main())

@@ -30,7 +30,7 @@ _LATE_MAX: Final = 4096
 
 
 class Receiver(Protocol):
-    """The consumer that received a message, such as an `AsyncSimpleConsumer`."""
+    """The consumer that received a message, such as a `QueueReceiver`."""
 
     @property
     def group(self) -> str:
@@ -55,6 +55,10 @@ class Receiver(Protocol):
         """Set the remaining duration of a message's lease."""
         ...
 
+    async def release(self, message: ReceivedMessage) -> bool:
+        """Return a message without counting its delivery; return False if the broker cannot."""
+        ...
+
 
 class Disposition(Enum):
     """The action that ends a message's lease, such as acknowledging or requeueing it."""
@@ -69,15 +73,30 @@ MessageKey: TypeAlias = tuple[str, str, int, str]
 
 
 class Lease:
-    """The lease on one received message, which hides it from other consumers."""
+    """The lease on one received message, which hides it from other consumers.
 
-    __slots__ = ("disposition", "due_s", "ended", "key", "lock", "message", "receiver")
+    Attributes:
+        is_started: Whether the message's task may have started. If not, requeueing the message does
+            not count towards its delivery limit.
+    """
+
+    __slots__ = (
+        "disposition",
+        "due_s",
+        "ended",
+        "is_started",
+        "key",
+        "lock",
+        "message",
+        "receiver",
+    )
 
     def __init__(self, receiver: Receiver, message: ReceivedMessage, due_s: float) -> None:
         self.receiver = receiver
         self.message = message
         self.key = message_key(receiver.group, message)
         self.due_s = due_s  # time of the next renewal
+        self.is_started = False
         self.disposition: Disposition | None = None
         self.ended = asyncio.Event()  # set once the broker is notified, or that has failed
         self.lock = asyncio.Lock()
@@ -86,6 +105,11 @@ class Lease:
     def is_ending(self) -> bool:
         """Whether the lease is being ended, for example by an acknowledgement."""
         return self.disposition is not None
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease has expired, so that another worker may have the message."""
+        return self.due_s == math.inf
 
 
 def message_key(group: str, message: ReceivedMessage) -> MessageKey:
@@ -105,7 +129,7 @@ class LeaseManager:
     """
 
     def __init__(self, lease_s: float) -> None:
-        self._lease_s = lease_s
+        self.lease_s = lease_s
         self._leases: dict[MessageKey, Lease] = {}
         self._late_acks: dict[MessageKey, None] = {}  # processed, but the ack came too late
         self._tasks = TaskSet()
@@ -121,7 +145,7 @@ class LeaseManager:
             The lease, or `None` if the message's task is already running or has finished.
         """
         loop = asyncio.get_running_loop()
-        lease = Lease(receiver, message, loop.time() + self._lease_s / _RENEWALS)
+        lease = Lease(receiver, message, loop.time() + self.lease_s / _RENEWALS)
         known = self._leases.get(lease.key)
         if known is not None and known.disposition in (None, Disposition.ACK):
             known.message, known.due_s = message, lease.due_s
@@ -237,7 +261,7 @@ class LeaseManager:
                     await lease.receiver.ack(message)
                 elif disposition is Disposition.DEAD_LETTER:
                     await lease.receiver.reject(message, "rejected by a worker")
-                else:
+                elif lease.is_started or not await lease.receiver.release(message):
                     await lease.receiver.change_invisible_duration(message, 0)
                 return
             except ReceiptHandleError:
@@ -252,7 +276,7 @@ class LeaseManager:
     async def _renew_all(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(self._lease_s / _RENEWALS / 4)
+            await asyncio.sleep(self.lease_s / _RENEWALS / 4)
             now_s = loop.time()
             due = [
                 lease
@@ -260,7 +284,7 @@ class LeaseManager:
                 if lease.due_s <= now_s and lease.disposition is None
             ]
             for lease in due:
-                lease.due_s = now_s + self._lease_s / _RENEWALS
+                lease.due_s = now_s + self.lease_s / _RENEWALS
                 self._tasks.spawn(self._renew(lease), "renew lease")
 
     async def _renew(self, lease: Lease) -> None:
@@ -271,7 +295,7 @@ class LeaseManager:
             if lease.disposition is not None:
                 return
             try:
-                await lease.receiver.change_invisible_duration(message, self._lease_s)
+                await lease.receiver.change_invisible_duration(message, self.lease_s)
             except ReceiptHandleError:
                 if message is not lease.message:
                     return  # a redelivery brought a new handle

@@ -1,0 +1,1 @@
+"""Exchanges of task queues: their bindings, and the routing of messages to bound queues."""

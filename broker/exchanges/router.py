@@ -1,0 +1,217 @@
+"""Routing of messages from exchanges to the task queues bound to them. Leader only.
+
+The router pops from an exchange's topic on behalf of a queue's consumer group. One log entry then
+stores the copies in the queue's topic and acknowledges the originals, so each message is routed
+exactly once, also across leader changes. Clients that pop from a routed topic receive nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from broker.context import FATAL_ERRORS, BrokerContext
+from broker.exchanges.envelopes import Routing, routing_of
+from broker.messages.copies import copy_of
+from broker.messages.priorities import has_priorities
+from broker.pop.selection import PopCriteria, QueueView, SelectedMessage
+from broker.replicated import bindings
+from broker.replicated.commands import encode_entry
+from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
+from broker.replicated.pop_table import RunKey, pack_bits
+from dledger.errors import DLedgerError
+from dledger.message import decode_stored, stored_properties
+from dledger.message.binding_rules import BindingRule
+from dledger.model import TopicConfig
+
+logger = logging.getLogger(__name__)
+
+BATCH_MESSAGES_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1024 * 1024
+INVISIBLE_MS: Final = 2000  # after this time, the next leader routes a batch that was not copied
+_RETRY_S: Final = 1.0
+_SKIP_INTERVAL_S: Final = 0.05  # between log entries that only skip messages
+_ROUTINGS_CACHED: Final = 4096
+
+
+class ExchangeRouter:
+    """The router of all exchanges. Implements `RaftListener`. Call on the event loop."""
+
+    def __init__(self, context: BrokerContext, *, store_host: bytes) -> None:
+        """`store_host` is the packed broker address used in message IDs."""
+        self._context = context
+        self._store_host = store_host
+        self._queues: dict[int, list[str]] = {}  # bound queues by the exchange's topic ID
+        self._running: dict[tuple[int, str], tuple[asyncio.Task[None], asyncio.Event]] = {}
+        # Every queue of an exchange examines the same messages.
+        self._routing = functools.lru_cache(_ROUTINGS_CACHED)(self._read_routing)
+
+    def is_exchange(self, topic_id: int) -> bool:
+        """Return whether new messages in a topic have to be routed."""
+        return topic_id in self._queues
+
+    def queues_grew(self, queues: Iterable[tuple[int, int]]) -> None:
+        """Route the new messages of the given (topic ID, queue ID) pairs."""
+        if self._queues:
+            for topic_id, _ in queues:
+                for queue in self._queues.get(topic_id, ()):
+                    self._wake(topic_id, queue)
+
+    def add(self, topic_id: int, queue: str) -> None:
+        """Start routing from an exchange to a queue that has just been bound."""
+        if self._context.raft.is_serving:
+            queues = self._queues.setdefault(topic_id, [])
+            if queue not in queues:
+                queues.append(queue)
+            self._wake(topic_id, queue)
+
+    def on_serving(self, term: int) -> None:
+        """Resume routing for all bindings."""
+        for topic_id, queue in bindings.routes(self._context.store.rows):
+            self._queues.setdefault(topic_id, []).append(queue)
+            self._wake(topic_id, queue)
+
+    def on_stopped_serving(self) -> None:
+        """Stop routing. The next leader continues."""
+        self.close()
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Ignore this Raft event: which replica is the leader does not matter here."""
+
+    def close(self) -> None:
+        """Stop routing."""
+        running, self._running, self._queues = self._running, {}, {}
+        for task, _ in running.values():
+            task.cancel()
+        self._routing.cache_clear()
+
+    def _wake(self, topic_id: int, queue: str) -> None:
+        running = self._running.get((topic_id, queue))
+        if running is None:
+            woken = asyncio.Event()
+            task = asyncio.create_task(self._run(topic_id, queue, woken), name=f"route {queue}")
+            task.add_done_callback(self._ended)
+            self._running[topic_id, queue] = task, woken
+        else:
+            running[1].set()
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._context.on_fatal(error)
+
+    async def _run(self, topic_id: int, queue: str, woken: asyncio.Event) -> None:
+        """Route until no message is left. Only one such task runs per exchange and queue."""
+        while True:
+            woken.clear()
+            try:
+                pause_s = await self._route(topic_id, queue)
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                logger.debug("cannot route messages, retrying: queue=%s error=%s", queue, error)
+                await asyncio.sleep(_RETRY_S)
+                continue
+            if pause_s is None and not woken.is_set():
+                del self._running[topic_id, queue]
+                return
+            if pause_s:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(woken.wait(), pause_s)
+
+    async def _route(self, topic_id: int, queue: str) -> float | None:
+        """Route one batch per queue of the exchange's topic.
+
+        Return the seconds until there may be more to do, or None if only new messages can follow.
+        """
+        context, store = self._context, self._context.store
+        source, target = store.topic_by_id(topic_id), store.topic(queue)
+        rules = bindings.rules_of(store.rows, topic_id, queue)
+        if source is None or rules is None:
+            self._queues[topic_id].remove(queue)
+            if not self._queues[topic_id]:
+                del self._queues[topic_id]
+            return None
+        if target is None:
+            return None  # the messages wait until the queue is declared and bound again
+        criteria = PopCriteria(queue, test=functools.partial(self._matches, rules))
+        now_ms = context.group_clock.now_ms()
+        choices = [
+            QueueView(store, criteria, source, queue_id, lambda: 0).choose(
+                now_ms, count_max=BATCH_MESSAGES_MAX, bytes_max=BATCH_BYTES_MAX
+            )
+            for queue_id in range(source.read_queue_count)
+        ]
+        parts = [choice.part for choice in choices if choice.part is not None]
+        if not parts:
+            # Messages in flight, of a former leader or of a worker, return if they are not acked.
+            return _RETRY_S if any(choice.visible_ms for choice in choices) else None
+        context.gate.check()
+        wall_ms, group_ms = context.clock.wall_ms(), context.group_clock.stamp_ms()
+        pop = PopMessages(queue, wall_ms, INVISIBLE_MS, "", parts, group_ms)
+        popped = await context.raft.submit(encode_entry(pop))
+        assert isinstance(popped, Popped)
+        for part, is_accepted in zip(parts, popped.accepted, strict=True):
+            if is_accepted:
+                run = Ack(queue, source.name, part.queue_id, RunKey(part.start, popped.pop_ms), b"")
+                await self._copy(run, choices[part.queue_id].messages, target)
+        if not any(choice.messages or choice.rest for choice in choices):
+            await asyncio.sleep(_SKIP_INTERVAL_S)
+        return 0.0
+
+    def _read_routing(self, physical_offset: int, size_bytes: int) -> Routing | None:
+        return routing_of(bytes(self._context.log.read(physical_offset, size_bytes)))
+
+    def _matches(self, rules: list[BindingRule], physical_offset: int, size_bytes: int) -> bool:
+        routing = self._routing(physical_offset, size_bytes)
+        if routing is None:
+            return bool(rules)  # a worker moves a malformed message to the dead-letter queue
+        return any(rule.matches(routing.exchange, routing.routing_key) for rule in rules)
+
+    async def _copy(
+        self, run: Ack, messages: Sequence[SelectedMessage], target: TopicConfig
+    ) -> None:
+        """Store the messages of one pop in a task queue, and acknowledge them."""
+        # Without priorities all copies go to one queue, which keeps the exchange's order.
+        highest = max(0, target.write_queue_count - 1) if has_priorities(target) else 0
+        by_queue: defaultdict[int, list[SelectedMessage]] = defaultdict(list)
+        for message in messages:
+            routing = self._routing(message.physical_offset, message.size_bytes) or Routing()
+            by_queue[min(routing.priority, highest)].append(message)
+        for queue_id in sorted(by_queue, reverse=True):
+            await self._append(run, by_queue[queue_id], target, queue_id)
+
+    async def _append(
+        self, run: Ack, messages: Sequence[SelectedMessage], target: TopicConfig, queue_id: int
+    ) -> None:
+        copies = []
+        for selected in messages:
+            stored = bytes(self._context.log.read(selected.physical_offset, selected.size_bytes))
+            message = decode_stored(stored, decompress=False)
+            copy = copy_of(
+                message,
+                topic=target.name,
+                queue_id=queue_id,
+                reconsume_times=message.reconsume_times,
+                properties=message.properties,
+                raw=bytes(stored_properties(stored)),
+                store_host=self._store_host,
+            )
+            copies.append(copy)
+        bits = pack_bits(sum(1 << message.offset - run.key.start for message in messages))
+        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
+
+        def appended(_first: int, _offsets: object, error: DLedgerError | None) -> None:
+            if not outcome.done():
+                outcome.set_result(error)
+
+        ack = attached_ack(msgspec.structs.replace(run, bits=bits))
+        self._context.appender.append(target, queue_id, copies, appended, attached=ack)
+        if (error := await outcome) is not None:
+            raise error

@@ -1,0 +1,111 @@
+"""The bindings of task queues to exchanges. No I/O.
+
+An exchange is a topic. A task queue is a topic and a consumer group of the same name. Once a queue
+has a row for an exchange, the leader copies the matching messages into the queue's topic
+(`broker.exchanges.router`). The queue's consumer offsets in the exchange's topic record how far.
+
+Row in `pop`: "b", topic id u32, queue name preceded by its length (u8) -> msgpack BindingRule list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from dledger.message.binding_rules import BindingRule
+from store.state.feature_tables import POP, RowChanges, RowReader
+from store.state.keys import TOPIC_ID, group_prefix
+from store.state.write_batch import ConsumerOffset, WriteBatch
+
+_ROWS_MAX: Final = 1 << 30
+_NAME_AT: Final = 2 + TOPIC_ID.size
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+
+
+class ChangeBindings(msgspec.Struct, frozen=True, array_like=True):
+    """Command that changes the bindings of a queue to an exchange. Needs `Level.FOURTH_RELEASE`.
+
+    Attributes:
+        topic: The exchange's topic. If it does not exist, the command has no effect.
+        queue: The task queue.
+        add, remove: The rules to add and to remove.
+        first_offsets: By queue ID of `topic`: where routing begins, unless an offset is stored.
+    """
+
+    topic: _Name
+    queue: _Name
+    add: list[BindingRule]
+    remove: list[BindingRule]
+    first_offsets: list[int]
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[BindingRule]).decode
+
+
+def apply(batch: WriteBatch, command: ChangeBindings) -> None:
+    """Store the changed rules, and the first offsets of a new binding."""
+    topic = batch.topic(command.topic)
+    if topic is None:
+        return
+    known = rules_of(batch.rows, topic.topic_id, command.queue) or []
+    rules = changed(known, command.add, command.remove)
+    batch.rows.put(POP, _key(topic.topic_id, command.queue), _encode(rules))
+    batch.put_consumer_offsets(
+        [
+            ConsumerOffset(command.queue, command.topic, queue_id, offset)
+            for queue_id, offset in enumerate(command.first_offsets)
+            if batch.consumer_offset(command.queue, topic.topic_id, queue_id) is None
+        ]
+    )
+
+
+def changed(
+    rules: Iterable[BindingRule], add: Iterable[BindingRule], remove: Iterable[BindingRule]
+) -> list[BindingRule]:
+    """Return the rules after a change, in order and without duplicates."""
+    removed = set(remove)
+    return [rule for rule in dict.fromkeys([*rules, *add]) if rule not in removed]
+
+
+def rules_of(rows: RowReader | RowChanges, topic_id: int, queue: str) -> list[BindingRule] | None:
+    """Return a queue's rules for an exchange, or None if the broker does not route between them."""
+    raw = rows.get(POP, _key(topic_id, queue))
+    return None if raw is None else _decode(raw)
+
+
+def is_routed(rows: RowReader, topic_id: int, queue: str) -> bool:
+    """Return whether the broker routes from an exchange to a queue."""
+    return rows.get(POP, _key(topic_id, queue)) is not None
+
+
+def routes(rows: RowReader) -> list[tuple[int, str]]:
+    """Return all pairs of an exchange's topic ID and a queue that is bound to it."""
+    return [
+        (TOPIC_ID.unpack_from(key, 1)[0], key[_NAME_AT:].decode())
+        for key, _ in rows.scan(POP, b"b")
+    ]
+
+
+def drop_topic(rows: RowChanges, topic_id: int) -> None:
+    """Delete the bindings to a deleted exchange."""
+    for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX):
+        rows.delete(POP, key)
+
+
+def drop_group(rows: RowChanges, queue: str) -> None:
+    """Delete the bindings of a queue whose consumer group is deleted with its offsets.
+
+    Cost: a scan of all bindings.
+    """
+    name = queue.encode()
+    for key, _ in rows.scan(POP, b"b", limit=_ROWS_MAX):
+        if key[_NAME_AT:] == name:
+            rows.delete(POP, key)
+
+
+def _key(topic_id: int, queue: str) -> bytes:
+    return b"b" + TOPIC_ID.pack(topic_id) + group_prefix(queue.encode())

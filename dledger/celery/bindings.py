@@ -1,0 +1,94 @@
+"""The bindings of shared queues, which brokers store and by which they route.
+
+A broker that does not route, such as one of an earlier release, leaves the messages in the
+exchange's topic. The queue's workers then read that topic and apply their own bindings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from dledger.client.workqueue.client import WorkQueueClient
+from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import BrokerResponseError
+from dledger.message.binding_rules import BindingRule
+from dledger.model import GroupConfig
+from dledger.remoting.bodies.bindings import BindingChange, BindingState
+from dledger.remoting.pop_headers import ChangeBindingsHeader
+
+
+class ExchangeBindings:
+    """The bindings of one queue to the exchange in one topic. Use on the event loop only."""
+
+    def __init__(self, client: WorkQueueClient, queue: str, topic: str) -> None:
+        self._client = client
+        self._queue = queue
+        self._topic = topic
+
+    async def add(self, rules: Sequence[BindingRule], *, is_complete: bool = False) -> bool:
+        """Add rules, and return whether all brokers of the topic route to the queue.
+
+        `is_complete` says that these are all the rules of a worker. Only then do brokers take over
+        the routing from workers that read the topic themselves.
+        """
+        await self._client.ensure_topic(self._topic, is_ordered=True)
+        names = await self._broker_names()
+        if len(names) > 1:
+            await self._spread(names, ())
+        change = BindingChange(add=list(rules), takes_over=is_complete)
+        if None not in [await self._request(name, change) for name in names]:
+            return True
+        await self._start_at_end()
+        return False
+
+    async def remove(self, rules: Sequence[BindingRule]) -> None:
+        """Remove rules. Messages that were published before still reach the queue."""
+        if await self._client.has_topic(self._topic):
+            for name in await self._broker_names():
+                await self._request(name, BindingChange(remove=list(rules)))
+
+    async def is_routed(self) -> bool:
+        """Wait until earlier messages are routed; return whether all brokers of the topic route."""
+        names = await self._broker_names()
+        return None not in [await self._request(name, BindingChange()) for name in names]
+
+    async def repair(self, rules: Sequence[BindingRule]) -> None:
+        """Bind the queue in broker groups that the topic has reached since `add`."""
+        await self._spread(await self._broker_names(), rules)
+
+    async def _spread(self, names: Sequence[str], default: Sequence[BindingRule]) -> None:
+        """Give the broker groups that do not route the rules of the others, or else `default`."""
+        found = {name: await self._request(name, BindingChange()) for name in names}
+        known = [rules for rules in found.values() if rules is not None]
+        wanted = [rule for rules in known or [list(default)] for rule in rules]
+        for name, rules in found.items():
+            if rules is None and wanted:
+                await self._request(name, BindingChange(add=wanted, from_start=True))
+
+    async def _broker_names(self) -> list[str]:
+        route = await self._client.session.route(self._topic)
+        return sorted({queue.broker_name for queue in route.subscribe_queues})
+
+    async def _request(self, broker_name: str, change: BindingChange) -> list[BindingRule] | None:
+        """Apply a change; return the resulting rules, or `None` if the broker does not route."""
+        header = ChangeBindingsHeader(consumer_group=self._queue, topic=self._topic)
+        try:
+            response = await self._client.session.call_leader(
+                broker_name, RequestCode.CHANGE_BINDINGS, header, msgspec.json.encode(change)
+            )
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
+            return None
+        return msgspec.json.decode(response.body, type=BindingState).rules
+
+    async def _start_at_end(self) -> None:
+        """Have the queue's workers read the topic from its present end, unless they have begun."""
+        admin = self._client.admin
+        if self._queue not in {config.name for config in await admin.groups()}:
+            await admin.create_group(GroupConfig(name=self._queue))
+        for queue in await admin.queues(self._topic):
+            if await admin.committed(self._queue, queue) is None:
+                await admin.set_committed(self._queue, queue, await admin.offset_max(queue))

@@ -1,0 +1,79 @@
+"""The transport's knowledge of the Celery worker in this process, from Celery's signals.
+
+kombu tells a transport neither when a task starts nor when a pool process exits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
+
+_workers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+before_process_exit: Final[list[Callable[[], None]]] = []  # run as a pool process exits
+
+
+def _running() -> list[Any]:
+    if not _workers:
+        return []
+    from celery.bootsteps import TERMINATE
+
+    blueprints = [(worker, getattr(worker, "blueprint", None)) for worker in _workers]
+    return [worker for worker, steps in blueprints if steps is None or steps.state != TERMINATE]
+
+
+def is_worker() -> bool:
+    """Return whether this process is a Celery worker or one of its pool processes."""
+    return bool(_running())
+
+
+def may_block() -> bool:
+    """Return whether user code runs in the consuming process, as it does except with `prefork`."""
+    pools = [getattr(worker.pool_cls, "__module__", "") for worker in _running()]
+    return "celery.concurrency.prefork" not in pools
+
+
+def revoke(task_id: str) -> bool:
+    """Have the worker discard a task as revoked; return False if this process is no worker."""
+    if not is_worker():
+        return False
+    from celery.worker.state import revoked
+
+    revoked.add(task_id)
+    return True
+
+
+def _worker_init(sender: Any, **_: Any) -> None:
+    _workers.add(sender)
+
+
+def _task_received(request: Any, **_: Any) -> None:
+    if track := getattr(request.message.channel, "track_request", None):
+        track(request)
+
+
+def _task_prerun(task_id: str, **_: Any) -> None:
+    if not _workers:
+        return
+    from celery.worker.state import requests
+
+    request = requests.get(task_id)
+    if request is None or not request.acknowledged:
+        return
+    if confirm := getattr(request.message.channel, "confirm_early_ack", None):
+        confirm(request.message.delivery_tag)
+
+
+def _process_shutdown(**_: Any) -> None:
+    for callback in before_process_exit:
+        callback()
+
+
+with contextlib.suppress(ImportError):  # kombu can be used without Celery
+    from celery import signals
+
+    signals.worker_init.connect(_worker_init)
+    signals.task_received.connect(_task_received)
+    signals.task_prerun.connect(_task_prerun)
+    signals.worker_process_shutdown.connect(_process_shutdown)

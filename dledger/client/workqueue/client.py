@@ -1,0 +1,201 @@
+"""The client through which a process declares, fills, measures and purges work queues."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from dledger.client.admin.client import AsyncAdmin
+from dledger.client.cluster.heartbeats import Member
+from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
+from dledger.client.consumer.filters import subscribe
+from dledger.client.consumer.subscription_check import to_subscription_data
+from dledger.client.producer.producer import AsyncProducer
+from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
+from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
+from dledger.errors import RouteNotFoundError
+from dledger.model import ConsumeFrom, GroupConfig
+from dledger.remoting.bodies import ConsumerData
+
+logger = logging.getLogger(__name__)
+
+SEND_TIMEOUT_S: Final = 10.0
+PRIORITY_MAX: Final = 255  # as in RabbitMQ
+_HEARTBEAT_S: Final = 10.0
+_PURGE_LEASE_S: Final = 30.0
+
+
+class WorkQueueClient:
+    """The clients of one cluster that all work queues of a process share.
+
+    Use it on the event loop that ran `start`.
+
+    Args:
+        identity: The arguments `nameserver`, `tls`, `access_key` and `secret_key` of a client.
+        producer_group: Identifies the application to operators.
+        timeout_s: The timeout of a send or a declaration, including retries.
+
+    Attributes:
+        session: The producer's session, which all receivers share.
+    """
+
+    def __init__(
+        self, identity: Mapping[str, Any], producer_group: str, timeout_s: float = SEND_TIMEOUT_S
+    ) -> None:
+        session = SessionConfig(operation_timeout_s=timeout_s, heartbeat_s=_HEARTBEAT_S)
+        sending = ProducerConfig(send_timeout_s=timeout_s, session=session)
+        self.producer = AsyncProducer(producer_group, config=sending, **identity)
+        self.admin = AsyncAdmin(config=AdminConfig(session=session), **identity)
+        self.session = self.producer.session
+        self._declaring = asyncio.Lock()
+        self._topics: set[str] = set()  # known to exist
+        self._priorities: dict[str, int] = {}  # the highest priority, by topic
+        self._delivery_limits: dict[str, int] = {}
+        self._members: dict[str, Member] = {}
+        self._consumers: Counter[str] = Counter()
+
+    async def start(self) -> None:
+        """Start the clients. The servers need not be running yet."""
+        await self.producer.start()
+        await self.admin.start()
+
+    async def close(self) -> None:
+        """Wait for the messages in flight, then disconnect."""
+        await self.producer.close()
+        await self.admin.close()
+
+    # --- declaring ------------------------------------------------------------------------------
+
+    async def has_topic(self, topic: str) -> bool:
+        """Return whether a topic exists."""
+        try:
+            await self.admin.queues(topic)
+        except RouteNotFoundError:
+            return False
+        return True
+
+    def knows_topic(self, topic: str) -> bool:
+        """Return whether `ensure_topic` has nothing to do. Thread-safe."""
+        return topic in self._topics
+
+    async def ensure_topic(self, topic: str, *, is_ordered: bool = False) -> None:
+        """Create a topic if it does not exist; if `is_ordered`, with one queue in the cluster."""
+        if topic in self._topics:
+            return
+        async with self._declaring:
+            if topic not in self._topics and not await self.has_topic(topic):
+                if is_ordered:
+                    names = sorted((await self.admin.cluster()).brokers)[:1] or None
+                    await self.admin.create_topic(topic, queue_count=1, broker_names=names)
+                else:
+                    await self.admin.create_topic(topic)
+                logger.info("topic created: topic=%s", topic)
+            self._topics.add(topic)
+
+    def has_priorities(self, queue: str) -> bool:
+        """Return whether `prioritize` was called for a queue. Thread-safe."""
+        return queue in self._priorities
+
+    async def prioritize(self, queue: str, priority_max: int, *, extends: bool = True) -> None:
+        """Give an existing queue the priorities 0 to `priority_max`.
+
+        Unless `extends`, a queue that already has priorities keeps their range.
+        """
+        if self._priorities.get(queue, -1) >= priority_max:
+            return
+        configs = await self.admin.topic(queue)
+        known = configs.values()
+        is_plain = any(c.attributes.get("message.type", "").upper() != "PRIORITY" for c in known)
+        if (extends or is_plain) and any(c.write_queue_count <= priority_max for c in known):
+            await self.admin.create_topic(
+                queue, queue_count=priority_max + 1, broker_names=[*configs]
+            )
+        if is_plain:
+            await self.admin.inspector().change_topic(queue, {"message.type": "PRIORITY"})
+        await self.session.route(queue, refresh=True)
+        self._priorities[queue] = priority_max
+
+    def delivery_limit(self, queue: str) -> int:
+        """Return the limit from `limit_deliveries`, or else the default. Thread-safe."""
+        return self._delivery_limits.get(queue, DELIVERY_LIMIT)
+
+    async def limit_deliveries(self, queue: str, count: int) -> None:
+        """Have brokers dead-letter a queue's messages after `count` deliveries."""
+        if self._delivery_limits.get(queue) == count:
+            return
+        groups = {config.name: config for config in await self.admin.groups()}
+        config = groups.get(queue, GroupConfig(name=queue))
+        if queue not in groups or config.retry_max != count - 1:
+            await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
+        self._delivery_limits[queue] = count
+
+    async def delete(self, queue: str) -> None:
+        """Delete a queue with its messages and bindings."""
+        self._topics.discard(queue)
+        self._priorities.pop(queue, None)
+        self._delivery_limits.pop(queue, None)
+        await self.admin.delete_topic(queue)
+        await self.admin.delete_group(queue)
+        self.session.routes.forget(queue)
+
+    # --- consuming ------------------------------------------------------------------------------
+
+    def join(self, queue: str) -> None:
+        """Show this process as a member of a queue's consumer group, until `leave`."""
+        self._consumers[queue] += 1
+        if queue not in self._members:
+            data = ConsumerData(
+                group=queue,
+                consume_type="CONSUME_POP",
+                consume_from=ConsumeFrom.EARLIEST.value,
+                subscriptions=[to_subscription_data(subscribe(queue, "*", self.session.wall_ms()))],
+            )
+            self._members[queue] = self.session.join(data, [queue], lambda: None)
+
+    async def leave(self, queue: str) -> None:
+        """Undo one call of `join`."""
+        self._consumers[queue] -= 1
+        if not self._consumers[queue]:
+            del self._consumers[queue]
+            await self.session.leave(self._members.pop(queue))
+
+    async def consumer_count(self, queue: str) -> int:
+        """Return the number of processes that consume from a queue."""
+        online = await self.admin.consumer_connections(queue)
+        return 0 if online is None else len(online.connections)
+
+    async def length(self, queue: str, topics: Iterable[str]) -> int:
+        """Count the messages in a queue's topics that are due and that no worker holds."""
+        return sum(
+            [
+                max(0, progress.lag - progress.unacked)
+                for topic in topics
+                for progress in await self.admin.consumer_progress(queue, topic)
+            ]
+        )
+
+    async def purge(self, receiver: QueueReceiver) -> int:
+        """Discard the messages that `length` counts, and return their number.
+
+        They are popped and acknowledged. Moving the offsets instead would also discard the messages
+        that workers hold, which must return if a worker dies.
+        """
+        count = 0
+        for source in await receiver.sources():
+            progress = await self.admin.consumer_progress(receiver.group, source.topic)
+            # Stop at the present end, even if messages keep arriving.
+            left = sum(
+                each.lag for each in progress if each.queue.broker_name == source.broker_name
+            )
+            while left > 0 and (found := await receiver.pop(source, POP_MAX, _PURGE_LEASE_S)):
+                for error in await receiver.ack_all(found):
+                    if error is not None:
+                        raise error
+                left -= len(found)
+                count += len(found)
+        return count

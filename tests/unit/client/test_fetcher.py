@@ -1,0 +1,103 @@
+"""Tests for the sharing of a worker's prefetch credit among its queues."""
+
+import asyncio
+from collections import deque
+
+from dledger.client.consumer.pop_requests import PopSource
+from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
+from dledger.client.workqueue.leases import Disposition, LeaseManager
+from dledger.message import ReceivedMessage
+from tests.support.virtual_loop import run_virtual
+
+
+class Queue:
+    """A fake receiver with a backlog."""
+
+    def __init__(self, name, count, *, failures=0, can_release=True):
+        self.group = name
+        self.can_release = can_release
+        self.released = []
+        self.messages = deque(
+            ReceivedMessage(topic=name, body=b"", physical_offset=n, reconsume_times=failures)
+            for n in range(count)
+        )
+
+    async def sources(self):
+        return [PopSource(self.group, "a")]
+
+    async def wait(self, source, wait_s):
+        await asyncio.sleep(0.001 if self.messages else wait_s)
+        return bool(self.messages)
+
+    async def pop(self, source, count, lease_s):
+        await asyncio.sleep(0.001)
+        return [self.messages.popleft() for _ in range(min(count, len(self.messages)))]
+
+    async def ack(self, message):
+        pass
+
+    async def release(self, message, delay_s=0.0):
+        if self.can_release:
+            self.released.append(message.physical_offset)
+        return self.can_release
+
+
+class Worker:
+    def __init__(self, prefetch, queues):
+        self.held = deque()
+        self.leases = LeaseManager(1000)
+        self.scheduler = FetchScheduler(lambda: prefetch - len(self.held))
+        self.fetchers = [
+            Fetcher(queue, self.scheduler, self.leases, deliver=self.held.extend, delivery_limit=3)
+            for queue in queues
+        ]
+        for fetcher in self.fetchers:
+            fetcher.start()
+
+    def finish_one(self):
+        lease = self.held.popleft()
+        self.leases.end(lease, Disposition.ACK)
+        self.scheduler.changed()
+        return lease.message.topic
+
+    async def close(self):
+        for fetcher in self.fetchers:
+            await fetcher.stop()
+        await self.leases.close(1)
+
+
+def test_queues_with_backlogs_take_turns_within_the_prefetch_limit():
+    async def main():
+        worker = Worker(4, [Queue(name, 100) for name in "abc"])
+        ran = []
+        for _ in range(34):
+            await asyncio.sleep(0.1)
+            assert len(worker.held) == 4
+            ran.append(worker.finish_one())
+        assert [ran[4:].count(name) for name in "abc"] == [10, 10, 10]
+        await worker.close()
+
+    run_virtual(main())
+
+
+def test_messages_popped_while_stopping_are_released():
+    async def main():
+        queue = Queue("a", 2)
+        worker = Worker(4, [queue])
+        await asyncio.sleep(0.0005)
+        await worker.close()
+        assert (list(worker.held), queue.released) == ([], [0, 1])
+
+    run_virtual(main())
+
+
+def test_last_deliveries_are_taken_one_at_a_time_if_the_others_can_be_released():
+    async def held(**settings):
+        worker = Worker(4, [Queue("a", 3, **settings)])
+        await asyncio.sleep(0.1)
+        await worker.close()
+        return len(worker.held)
+
+    assert run_virtual(held(failures=1)) == 3
+    assert run_virtual(held(failures=2)) == 1
+    assert run_virtual(held(failures=2, can_release=False)) == 3
