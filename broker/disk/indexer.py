@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -23,6 +22,7 @@ from broker.disk.maintenance_thread import Maintenance
 from broker.replicated.messages_command import decode_messages
 from broker.replicated.state_machine import Entry, messages_of
 from dledger.errors import DiskFailureError, DiskFullError
+from dledger.runtime.start_progress import StartProgress
 from store.filesystem import FileSystem
 from store.log.commit_log import CommitLog
 from store.state.index_buffer import IndexBuffer, IndexChanges
@@ -76,18 +76,22 @@ def recover_index(log: CommitLog, store: StateStore) -> None:
         CorruptRecordError: The log is damaged.
         DiskFullError: There is no space to replace a damaged index file.
     """
-    index, progress = store.index, _Progress(store.applied_index)
+    index = store.index
     _remove(index.detach_before(log.first_index))
     # By Raft's log matching, if the newest file belongs to this log, the older ones do too.
     while (files := index.files) and log.term_at(files[-1].last_index) != files[-1].last_term:
         index.load(files[-1].first_index - 1)
     gaps = _gaps(index, log.first_index)
+    tail = (max(index.last_index + 1, log.first_index), min(store.applied_index, log.durable_index))
+    total = sum(last + 1 - first for first, last in (*gaps, tail))
+    progress = StartProgress("rebuilding the message index from the log", total, PROGRESS_S)
     for first, last in gaps:
         _rebuild(index.directory, _read(log, first, last), first, progress)
     if gaps:
         index.load(store.applied_index)
     has_space = True
     for step in _missing(log, store):
+        progress.advance(step[1] - index.last_index)
         index.add(*step)
         # A replica must start even with a full disk, or retention could never free it.
         if has_space:
@@ -96,7 +100,6 @@ def recover_index(log: CommitLog, store: StateStore) -> None:
             except (DiskFullError, DiskFailureError) as error:
                 logger.warning("cannot write an index file, keeping it in memory: error=%s", error)
                 has_space = False
-        progress.reached(index.last_index)
 
 
 def _gaps(index: MessageIndex, first_index: int) -> list[tuple[int, int]]:
@@ -110,7 +113,10 @@ def _gaps(index: MessageIndex, first_index: int) -> list[tuple[int, int]]:
 
 
 def _rebuild(
-    directory: Path, steps: Iterable[tuple[IndexChanges, int, int]], first: int, progress: _Progress
+    directory: Path,
+    steps: Iterable[tuple[IndexChanges, int, int]],
+    first: int,
+    progress: StartProgress,
 ) -> None:
     """Write the index files for a gap that starts with the entry `first`."""
     buffer = IndexBuffer(first)
@@ -118,26 +124,9 @@ def _rebuild(
         if buffer.is_full:
             write_index_file(directory, buffer)
             buffer = IndexBuffer(buffer.range.last_index + 1)
+        progress.advance(step[1] - buffer.range.last_index)
         buffer.add(*step)
-        progress.reached(buffer.range.last_index)
     write_index_file(directory, buffer)
-
-
-class _Progress:
-    """Periodic log lines during a long rebuild."""
-
-    def __init__(self, last_index: int) -> None:
-        self._last_index = last_index
-        self._logged_at = time.monotonic()
-
-    def reached(self, index: int) -> None:
-        if time.monotonic() - self._logged_at >= PROGRESS_S:
-            self._logged_at = time.monotonic()
-            logger.info(
-                "rebuilding the message index from the log: index=%d last_index=%d",
-                index,
-                self._last_index,
-            )
 
 
 class Indexer:

@@ -44,6 +44,7 @@ from cli.cluster.processes import (
     StopResult,
     Supervisor,
     broker_process,
+    log_tail,
     nameserver_process,
     servers_in,
     stray_plan,
@@ -60,6 +61,7 @@ from cli.cluster.status import (
 from cli.errors import CommandError, StartError, UsageError
 from dledger.clock import Clock, SystemClock
 from dledger.runtime.private_files import PRIVATE, make_folder, make_private
+from dledger.runtime.start_progress import Progress, parse_progress
 
 LOCK_NAME = "lock"
 _POLL_S = 0.03
@@ -325,6 +327,14 @@ class LocalCluster:
         """Return the exit status and last log lines of each process that is not running."""
         return self._supervisor.failures(self.plans())
 
+    def start_progress(self) -> dict[str, Progress]:
+        """Return the progress of each running server that is in a long step of its start."""
+        return {
+            process.name: progress
+            for process in self.plans()
+            if (progress := parse_progress(log_tail(process, 1))) and self.pid(process.name)
+        }
+
     def wait_settled(self, timeout_s: float) -> ClusterStatus:
         """Wait until every replica responds to requests or has exited, at most `timeout_s`."""
 
@@ -369,7 +379,8 @@ class LocalCluster:
         """Wait until every broker group has a leader that accepts writes.
 
         Every nameserver must also know these leaders. A replica may exit during the wait as long as
-        its broker group keeps a majority; see `failures`.
+        its broker group keeps a majority; see `failures`. The timeout starts again whenever
+        `start_progress` changes.
 
         Raises:
             StartError: The timeout expired, or too many processes exited (with a log excerpt).
@@ -383,7 +394,7 @@ class LocalCluster:
             check_majorities(self.layout, self.failures())
             return False
 
-        status, is_met = self._poll_until(serves, timeout_s)
+        status, is_met = self._poll_until(serves, timeout_s, extends=True)
         if not is_met:
             raise StartError(
                 f"the cluster is not ready after {timeout_s:g} s: {why_not_ready(status)}"
@@ -409,18 +420,22 @@ class LocalCluster:
     # --- private --------------------------------------------------------------------------------
 
     def _poll_until(
-        self, condition: Callable[[ClusterStatus], bool], timeout_s: float
+        self, condition: Callable[[ClusterStatus], bool], timeout_s: float, *, extends: bool = False
     ) -> tuple[ClusterStatus, bool]:
         """Poll the cluster's status until `condition` is true or the timeout expires.
+
+        With `extends`, a change of `start_progress` restarts the timeout.
 
         Returns:
             The last status, and whether `condition` was true for it.
         """
-        deadline = self._clock.monotonic() + timeout_s
+        deadline, progress = self._clock.monotonic() + timeout_s, self.start_progress()
         while True:
             status = self.status(_PROBE_TIMEOUT_S)
             if condition(status):
                 return status, True
+            if extends and (newest := self.start_progress()) != progress:
+                deadline, progress = self._clock.monotonic() + timeout_s, newest
             if self._clock.monotonic() >= deadline:
                 return status, False
             time.sleep(_POLL_S)

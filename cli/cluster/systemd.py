@@ -12,7 +12,7 @@ from cli.errors import CommandError
 
 UNIT_FOLDER: Final = Path("/etc/systemd/system")
 _RUNS: Final = Path("/run/systemd/system")
-_START_TIMEOUT_S = 120.0
+_TOOL_TIMEOUT_S = 120.0
 
 
 def is_running() -> bool:
@@ -38,15 +38,15 @@ def unit_user(module: str, folder: Path = UNIT_FOLDER) -> str | None:
 
 
 def systemctl(*arguments: str) -> None:
-    """Run `systemctl`.
+    """Run `systemctl`. Only the timeouts of the units limit it, since a start can be long.
 
     Raises:
         CommandError: The command failed.
     """
-    run_tool(["systemctl", *arguments])
+    run_tool(["systemctl", *arguments], timeout_s=None)
 
 
-def run_tool(command: Sequence[str]) -> None:
+def run_tool(command: Sequence[str], timeout_s: float | None = _TOOL_TIMEOUT_S) -> None:
     """Run a system command.
 
     Raises:
@@ -54,7 +54,7 @@ def run_tool(command: Sequence[str]) -> None:
     """
     try:
         done = subprocess.run(
-            list(command), capture_output=True, text=True, timeout=_START_TIMEOUT_S, check=False
+            list(command), capture_output=True, text=True, timeout=timeout_s, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise CommandError(f"{command[0]}: {error}") from error

@@ -26,7 +26,7 @@ StartLimitIntervalSec=0
 [Service]
 Type=notify
 ExecStart={program} broker start --cluster {plan} --replica %i
-{common}# After a power cut the state is rebuilt from the log, which may take a while.
+{common}# A replica that rebuilds its message index extends this for as long as it makes progress.
 TimeoutStartSec=1h
 # Time to transfer leadership, finish in-flight requests and close files.
 TimeoutStopSec=60s

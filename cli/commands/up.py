@@ -87,7 +87,12 @@ Flush = Annotated[
     ),
 ]
 Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
-Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the leaders.")]
+Timeout = Annotated[
+    float,
+    typer.Option(
+        "--timeout", help="Seconds to wait for the leaders while no replica reports progress."
+    ),
+]
 Grace = Annotated[
     float, typer.Option("--grace", help="Seconds to wait before a process is killed.")
 ]
@@ -228,12 +233,13 @@ def _spec(data: Path, requested: dict[str, int], flush: str | None) -> ClusterSp
 
 
 def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> None:
-    """Wait until the cluster is serving, showing progress on a terminal.
+    """Wait until the cluster is serving, showing its progress.
 
     Raises:
         CommandError: The timeout expired or the user pressed Ctrl-C.
     """
     spinner = None
+    shown: dict[str, str] = {}
     if is_interactive():
         from rich.console import Console
 
@@ -242,6 +248,10 @@ def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> N
     def show(current: ClusterStatus) -> None:
         if stopping.is_set():
             raise CommandError("interrupted before the cluster was ready")
+        for name, progress in cluster.start_progress().items():
+            if shown.get(name) != str(progress):
+                shown[name] = str(progress)
+                print_notice(f"{name}: {progress}")
         if spinner is not None:
             answering = sum(r.answers for group in current.groups for r in group.replicas)
             leaders = sum(group.leader is not None for group in current.groups)

@@ -227,11 +227,11 @@ spec:
             - {name: metrics, containerPort: 10913}
             - {name: grpc, containerPort: 8081}
           # Where only TLS is taken (`cluster init --secure`), these probes need `scheme: HTTPS`.
-          # The first one is long enough to make the state anew from the log.
+          # The first one allows 12 hours: an upgrade or a restore rebuilds the index of the whole log.
           startupProbe:
             httpGet: {path: /live, port: metrics}
             periodSeconds: 5
-            failureThreshold: 360
+            failureThreshold: 8640
           livenessProbe:
             httpGet: {path: /live, port: metrics}
             periodSeconds: 10

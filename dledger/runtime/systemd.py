@@ -20,6 +20,7 @@ WATCHDOG_VARIABLE, WATCHDOG_PID_VARIABLE = "WATCHDOG_USEC", "WATCHDOG_PID"
 JOURNAL_VARIABLE = "JOURNAL_STREAM"
 
 REPORT_S = 5.0
+START_EXTENSION_S = 3600
 _STANDARD_ERROR = 2
 # Syslog priorities, which the journal reads from a line prefix.
 _PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
@@ -37,6 +38,10 @@ class ServiceManager:
         interval = environ.get(WATCHDOG_VARIABLE, "")
         is_meant = environ.get(WATCHDOG_PID_VARIABLE, str(os.getpid())) == str(os.getpid())
         self._watchdog_s = int(interval) / 1e6 if interval.isdigit() and is_meant else 0.0
+
+    def starting(self, status: str) -> None:
+        """Report the progress of a long start, and restart systemd's timeout for it."""
+        self._notify(f"EXTEND_TIMEOUT_USEC={START_EXTENSION_S * 1_000_000}", f"STATUS={status}")
 
     def ready(self) -> None:
         """Report that the server is ready."""

@@ -11,6 +11,7 @@ from broker.replicated.commands import encode_put_topic
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from dledger.errors import DiskFailureError
 from dledger.model import TopicConfig
+from dledger.runtime import start_progress
 from store.state import index_buffer, keys, message_index
 from store.state.state_store import StateStore
 from tests.support.state_machine import ListLog, Machine, content, find_by_key
@@ -59,6 +60,15 @@ def test_a_restart_reads_only_the_entries_after_the_last_file(machine):
     unreadable = [entry._replace(body=b"") for entry in machine.log[:sealed]]
     recover_index(ListLog(unreadable + machine.log[sealed:]), machine.store)
     assert indexed(machine.store) == before
+
+
+def test_a_rebuild_reports_its_progress_up_to_the_total(machine, monkeypatch, caplog):
+    monkeypatch.setattr(indexer, "PROGRESS_S", 0)
+    machine.store.index.close()
+    files(machine)[1].unlink()
+    machine.reopen()
+    reports = [found for line in caplog.messages if (found := start_progress.parse_progress(line))]
+    assert 0 < reports[0].done < reports[-1].done == reports[-1].total < COUNT
 
 
 @pytest.mark.parametrize("damage", ["deleted", "empty", "garbage"])
