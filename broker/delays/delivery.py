@@ -8,6 +8,7 @@ flight until it is applied or the term ends.
 
 A message is never proposed before it is due by this replica's clock, or while writes are rejected.
 The wall clock can jump, so it is checked at least once a second while timers are pending.
+Topics are served round robin (`round_robin`), and each topic's messages in order of delivery time.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Final
 
 from broker.append.appender import Appender
 from broker.append.write_gate import WriteGate
+from broker.delays.round_robin import Selection, TopicRoundRobin
 from broker.interfaces import RaftView
 from broker.messages import delays as delay_rules
 from broker.messages.copies import queue_for
@@ -74,6 +76,7 @@ class TimerDelivery:
         self._commands_in_flight = 0
         self._handle: asyncio.TimerHandle | asyncio.Handle | None = None
         self._armed_ms = 0
+        self._topics = TopicRoundRobin()
         self.delivered_count = 0
 
     # --- leadership -------------------------------------------------------------------------
@@ -125,7 +128,11 @@ class TimerDelivery:
 
         Durability: committed on a majority before a successful callback.
         """
-        timer_keys = [timer.key for timer in timers]
+        self._cancel([timer.key for timer in timers], callback)
+
+    def _cancel(
+        self, timer_keys: list[bytes], callback: Callable[[int, DLedgerError | None], None]
+    ) -> None:
         if not self._in_flight.isdisjoint(timer_keys):
             raise TimerInFlightError("the message is being delivered or recalled")
         term = self._mark_in_flight(timer_keys)
@@ -223,16 +230,17 @@ class TimerDelivery:
             self._retry()
             return
         while self._commands_in_flight < COMMANDS_IN_FLIGHT_MAX:
-            timers = self._store.timers.due(
+            selection = self._topics.select(
+                self._store.timers,
                 self._clock.wall_ms(),
+                self._in_flight,
                 count_max=TIMERS_PER_COMMAND,
                 bytes_max=COMMAND_BYTES_MAX,
-                skip=self._in_flight,
             )
-            if not timers:
+            if not selection:
                 break
             try:
-                self._deliver(timers)
+                self._deliver(selection)
             except InvariantError:
                 raise
             except DLedgerError as error:
@@ -241,7 +249,7 @@ class TimerDelivery:
                         "cannot propose the delivery of delayed messages, will retry: "
                         "count=%d reason=%s"
                     ),
-                    len(timers),
+                    len(selection),
                     error,
                 )
                 self._retry()
@@ -252,15 +260,15 @@ class TimerDelivery:
         if next_ms is not None:
             self._arm(next_ms)
 
-    def _deliver(self, timers: Sequence[Timer]) -> None:
-        """Propose delivering timers, and dropping those that cannot be delivered."""
+    def _deliver(self, selection: Selection) -> None:
+        """Propose delivering timers, and dropping orphans and timers that cannot be delivered."""
         timer_keys: list[bytes] = []
         items: list[tuple[TopicConfig, int, list[EncodedMessage]]] = []
-        dropped: list[Timer] = []
-        for timer in timers:
+        dropped: list[bytes] = []
+        for timer in selection.timers:
             item = self._item(timer)
             if item is None:
-                dropped.append(timer)
+                dropped.append(timer.key)
             else:
                 timer_keys.append(timer.key)
                 items.append(item)
@@ -268,10 +276,11 @@ class TimerDelivery:
             logger.warning(
                 "delayed messages dropped, their topic no longer exists: count=%d", len(dropped)
             )
+        if dropped := dropped + selection.orphans:
             self._commands_in_flight += 1
             term = self._term
             try:
-                self.cancel(dropped, lambda _count, error: self._decided(term, error))
+                self._cancel(dropped, lambda _count, error: self._decided(term, error))
             except DLedgerError:
                 self._commands_in_flight -= 1
                 raise

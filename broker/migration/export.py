@@ -39,7 +39,6 @@ from store.state.timer_table import Timer
 
 BATCH_COUNT_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 512 * 1024
-SKIPPED_TIMERS_MAX: Final = 10_000  # bounds the search for one topic's timers
 _ALL: Final = 1 << 62
 
 
@@ -88,13 +87,14 @@ class ExportProcessor:
     async def _next_timers(self, topic: str) -> list[Timer]:
         """Return a batch of the earliest timers for a topic, or for any topic if it is empty."""
         skipped: set[bytes] = set()
-        while len(skipped) < SKIPPED_TIMERS_MAX and (
-            timers := self._context.store.timers.due(
-                _ALL, count_max=BATCH_COUNT_MAX, bytes_max=BATCH_BYTES_MAX, skip=skipped
-            )
+        while timers := self._context.store.timers.due(
+            _ALL,
+            count_max=BATCH_COUNT_MAX,
+            bytes_max=BATCH_BYTES_MAX,
+            skip=skipped,
+            topic=topic.encode() or None,
         ):
-            wanted = (timer for timer in timers if topic in ("", real_topic(timer.stored)))
-            if found := [timer for timer in wanted if self._is_waiting(timer)]:
+            if found := [timer for timer in timers if self._is_waiting(timer)]:
                 return found
             skipped.update(timer.key for timer in timers)
             await asyncio.sleep(0)

@@ -12,6 +12,10 @@ DELIVER_TIMERS removes its timers and stores their messages in the target queues
 timers is gone, it does nothing, so a timer is delivered once however often it is proposed.
 CANCEL_TIMERS removes those of its timers that still exist, and records them as recalled. The flag
 `MOVED` (from `Level.FOURTH_RELEASE`) omits that record, since another broker group delivers them.
+
+From `Level.FOURTH_RELEASE`, deleting a topic turns its timers into orphans, which are never
+delivered (`store.state.timer_table`). They exist until a command removes them, so a DELIVER_TIMERS
+that was proposed before the deletion still stores its messages for other topics.
 """
 
 from __future__ import annotations
@@ -27,17 +31,14 @@ from broker.replicated.messages_command import MessagesCommand, Run
 from broker.replicated.recalls import record_recall
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import InvariantError, invariant
-from dledger.message import get_property, stored_properties
 from store.state import keys
-from store.state.timer_table import TIMER_KEY, TIMER_KEY_BYTES, timer_key
+from store.state.timer_table import TIMER_KEY, TIMER_KEY_BYTES, names_of, timer_key
 from store.state.write_batch import WriteBatch
 
 VERSION: Final = 1
 HEAD: Final = Struct(">BBHI")
 MOVED: Final = 1
 TIMERS_PER_COMMAND_MAX: Final = 4096
-_UNIQUE_KEY: Final = b"UNIQ_KEY"
-_REAL_TOPIC: Final = b"REAL_TOPIC"
 
 Buffer = bytes | bytearray | memoryview
 
@@ -90,8 +91,10 @@ def apply_parked(
     for physical_offset, size, deliver_ms in keys.UNIT.iter_unpack(run.units):
         at = physical_offset - first
         stored = command.messages[at : at + size]
-        key = timer_key(max(0, deliver_ms), physical_offset)
-        batch.timers.add(key, stored, unique_key_of(stored))
+        topic, unique_key = names_of(stored)
+        if batch.level >= Level.FOURTH_RELEASE and not batch.topic(topic.decode(errors="replace")):
+            continue  # the topic was deleted between the proposal and the apply
+        batch.timers.add(timer_key(max(0, deliver_ms), physical_offset), stored, topic, unique_key)
         if effects.timers_due_ms is None or deliver_ms < effects.timers_due_ms:
             effects.timers_due_ms = deliver_ms
 
@@ -112,12 +115,13 @@ def apply(
     type_, timer_keys, rest = _decode(view)
     if type_ == CommandType.CANCEL_TIMERS:
         is_moved = HEAD.unpack_from(view)[2] & MOVED and batch.level >= Level.FOURTH_RELEASE
-        remove = _remove if is_moved else _recall
-        return TimersCancelled(tuple(key for key in timer_keys if remove(batch, key)))
-    if not all(batch.timers.exists(key) for key in timer_keys):
+        removed = (key for key in timer_keys if _cancel(batch, key, is_recall=not is_moved))
+        return TimersCancelled(tuple(removed))
+    timers = {key: timer for key in timer_keys if (timer := batch.timers.get(key))}
+    if len(timers) < len(timer_keys):
         return TimersDelivered(None)
-    for key in timer_keys:
-        _remove(batch, key)
+    for key, timer in timers.items():
+        batch.timers.remove(key, timer)
     return TimersDelivered(apply_messages(batch, index, rest, effects))
 
 
@@ -127,25 +131,14 @@ def messages_of(body: Buffer) -> memoryview | None:
     return rest if type_ == CommandType.DELIVER_TIMERS else None
 
 
-def unique_key_of(stored: Buffer) -> bytes:
-    """Return the unique key of a stored message, or empty bytes if it has none."""
-    return get_property(stored_properties(stored), _UNIQUE_KEY) or b""
-
-
-def _remove(batch: WriteBatch, key: bytes) -> Buffer | None:
-    """Remove a timer and return its message, or None if the timer does not exist."""
-    stored = batch.timers.stored(key)
-    if stored is not None:
-        batch.timers.remove(key, unique_key_of(stored))
-    return stored
-
-
-def _recall(batch: WriteBatch, key: bytes) -> bool:
-    stored = _remove(batch, key)
-    if stored is not None and batch.level >= Level.THIRD_RELEASE:
-        topic = get_property(stored_properties(stored), _REAL_TOPIC) or b""
-        record_recall(batch.rows, topic, unique_key_of(stored))
-    return stored is not None
+def _cancel(batch: WriteBatch, key: bytes, *, is_recall: bool) -> bool:
+    """Remove a timer and return whether it existed."""
+    timer = batch.timers.get(key)
+    if timer is None:
+        return False
+    if batch.timers.remove(key, timer) and is_recall and batch.level >= Level.THIRD_RELEASE:
+        record_recall(batch.rows, timer.topic, timer.unique_key)
+    return True
 
 
 def _decode(view: memoryview) -> tuple[int, list[bytes], memoryview]:

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from broker.replicated.feature_levels import Level
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
 from store.state.keys import QUEUE_START_ALIGNMENT
@@ -47,7 +48,12 @@ _decode = msgspec.msgpack.Decoder(TopicGeneration).decode
 
 
 def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
-    """Record the end offsets and consumer groups of a topic that is about to be deleted."""
+    """Record the end offsets and consumer groups of a topic that is about to be deleted.
+
+    Its delayed messages end with it, so that they do not arrive in the next generation.
+    """
+    if batch.level >= Level.FOURTH_RELEASE:
+        batch.timers.drop_topic(topic.name)
     rows, name = batch.rows, topic.name.encode()
     known = generation_of(rows, topic.name)
     starts = dict(enumerate(known.starts))

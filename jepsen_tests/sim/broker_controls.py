@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from broker import server
+from broker.delays.round_robin import TopicRoundRobin
 from broker.messages.half_messages import is_half
 from broker.offsets.commit_batcher import Committed, OffsetCommits
 from broker.send.handler import SendProcessor
@@ -15,7 +16,6 @@ from dledger.codes import MessageFlag
 from dledger.message import Property, decode_properties, encode_properties
 from dledger.model import TopicConfig
 from jepsen_tests.sim.broker_server import BrokerServer, SimulatedBroker
-from store.state.timer_table import TimerReader
 
 EARLY_MS = 400
 VISIBLE_OF = 8
@@ -69,11 +69,13 @@ def _append_visibly(
     _append(self, connection, command, header, topic)
 
 
-_due: Any = TimerReader.due
+_select: Any = TopicRoundRobin.select
 
 
-def _due_early(self: TimerReader, now_ms: int, *arguments: Any, **settings: Any) -> Any:
-    return _due(self, now_ms + EARLY_MS, *arguments, **settings)
+def _select_early(
+    self: TopicRoundRobin, reader: Any, now_ms: int, *rest: Any, **limits: Any
+) -> Any:
+    return _select(self, reader, now_ms + EARLY_MS, *rest, **limits)
 
 
 class _ProducerStateEraser:
@@ -108,4 +110,4 @@ class ForgetsProducers(BrokerServer):
 
 commits_early = _patched(server, "OffsetCommits", _AcksCommitsEarly)
 exposes_half_messages = _patched(SendProcessor, "_append", _append_visibly)
-delivers_early = _patched(TimerReader, "due", _due_early)
+delivers_early = _patched(TopicRoundRobin, "select", _select_early)

@@ -8,7 +8,7 @@ All integers are big-endian, so keys sort in numeric order.
     queues                topic id, queue id -> first and next queue offset
     consumer_offsets      group, topic id, queue id -> queue offset
     producer_lanes        see `producer_state`
-    timers, timer_keys    see `timer_table`
+    timers, timer_*       see `timer_table`
 
 The other databases belong to features (`feature_tables`). Their layouts are documented in
 `broker/replicated`. ConsumeQueue units and key records are in the `message_index`.

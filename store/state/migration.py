@@ -2,6 +2,7 @@
 
 The other tables are copied to a new file, which then replaces the old one. The message index is not
 read: it is rebuilt from the log (`broker.disk.indexer`), and needs less space than the old file.
+The timers are added one by one, which builds their indexes in the current layout.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Final
 from dledger.errors import DiskFullError
 from dledger.runtime.private_files import make_folder
 from store.durable_io import sync_directory
-from store.state import keys
+from store.state import keys, timer_table
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
@@ -38,6 +39,8 @@ logger = logging.getLogger(__name__)
 DIRECTORY: Final = "migration"
 _ROWS_PER_TRANSACTION: Final = 1000
 _SPARE_BYTES: Final = 8 << 20
+_TIMER_TRANSACTION_BYTES: Final = 4 << 20
+_TIMER_INDEX_GROWTH: Final = 3  # what the timers' indexes grow by, in multiples of the old one
 
 
 def has_old_format(path: Path) -> bool:
@@ -66,7 +69,9 @@ def migrate(path: Path) -> None:
         return
     try:
         with store_errors(path), closing(ReadOnlyFile(path)) as old:
-            _check_space(path, sum(map(old.size_bytes, DATABASE_NAMES)) + _SPARE_BYTES)
+            growth_bytes = _TIMER_INDEX_GROWTH * old.size_bytes(timer_table.TIMER_KEYS)
+            copied_bytes = sum(map(old.size_bytes, DATABASE_NAMES))
+            _check_space(path, copied_bytes + growth_bytes + _SPARE_BYTES)
             logger.info("converting the state to the current format: path=%s", path)
             make_folder(work)
             _copy(old, work)
@@ -97,9 +102,21 @@ def _copy(old: ReadOnlyFile, directory: Path) -> None:
     )
     with closing(new):
         for name in DATABASE_NAMES:
-            _put_all(new, name, old.items(name))
+            if name not in timer_table.DATABASE_NAMES:
+                _put_all(new, name, old.items(name))
+        _add_timers(new, old.items(timer_table.TIMERS))
         _put_all(new, "meta", [(keys.FORMAT_KEY, keys.FORMAT.pack(keys.FORMAT_VERSION))])
         new.sync()
+
+
+def _add_timers(environment: LmdbEnvironment, rows: Iterable[tuple[bytes, bytes]]) -> None:
+    changes = timer_table.TimerChanges(environment)
+    for key, stored in rows:
+        changes.add(key, stored, *timer_table.names_of(stored))
+        if changes.bytes_estimate >= _TIMER_TRANSACTION_BYTES:
+            environment.write(changes.execute, bytes_estimate=changes.bytes_estimate)
+            changes = timer_table.TimerChanges(environment)
+    environment.write(changes.execute, bytes_estimate=changes.bytes_estimate)
 
 
 def _put_all(environment: LmdbEnvironment, name: str, rows: Iterable[tuple[bytes, bytes]]) -> None:

@@ -1,31 +1,53 @@
 """The timer tables, which store delayed messages in order of delivery time.
 
-    timers       delivery time ms u64 | physical offset u64  -> the message in stored format
-    timer_keys   hash of the unique key, 16 bytes | the 16 bytes above  -> empty
+    timers        timer key: delivery time ms u64 | physical offset u64  -> the stored message
+    timer_keys    unique key | timer key                                 -> generation u32
+    timer_order   topic | generation u32 | timer key                     -> empty
+    timer_topics  topic                                                  -> `_TopicRow`
+    timer_heads   head timer key | topic                                 -> empty
 
-The table contains the whole message, not a log offset, because a delay can exceed the log's
+`timers` contains the whole message, not a log offset, because a delay can exceed the log's
 retention and must not pin old segments. The physical offset makes the key unique, and keeps
-messages with the same delivery time in store order. `timer_keys` finds a timer by the message's
-unique key, for recalls.
+messages with the same delivery time in store order. The other tables index it. In their keys, a
+name follows its length in one byte, and the topic is the message's target.
+
+`timer_keys` finds a timer for recalls and deduplication. A producer's unique keys ascend, so they
+are not hashed: its timers then share pages. `timer_order` lists each topic's timers, and
+`timer_heads` orders the topics by their first timer.
+
+Deleting a topic only raises the generation in its row. Timers of earlier generations are *orphans*:
+readers omit them, and the leader removes them in small commands.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection
+import heapq
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
-from store.state.lmdb_env import LmdbEnvironment, WriteTransaction
+from dledger.message import get_property, stored_properties
+from store.state.lmdb_env import LmdbEnvironment, ReadTransaction, WriteTransaction
 
 TIMERS: Final = "timers"
 TIMER_KEYS: Final = "timer_keys"
-DATABASE_NAMES: Final = (TIMERS, TIMER_KEYS)
+TIMER_ORDER: Final = "timer_order"
+TIMER_TOPICS: Final = "timer_topics"
+TIMER_HEADS: Final = "timer_heads"
+DATABASE_NAMES: Final = (TIMERS, TIMER_KEYS, TIMER_ORDER, TIMER_TOPICS, TIMER_HEADS)
 
 TIMER_KEY: Final = Struct(">QQ")
 TIMER_KEY_BYTES: Final = TIMER_KEY.size
-_HASH_BYTES: Final = 16
+_GENERATION: Final = Struct(">I")
+_TOPIC_ROW: Final = Struct(">IQQ16s")
+_ORPHANS_HEAD: Final = bytes(TIMER_KEY_BYTES)
+_UNIQUE_KEY_BYTES_MAX: Final = 64  # longer keys are hashed
+_TOPIC_BYTES_MAX: Final = 255
 _FOUND_MAX: Final = 64  # maximum timers returned for one unique key
+_CHANGE_ESTIMATE_BYTES: Final = 16_384  # a timer may dirty a page in each table
 
 Buffer = bytes | bytearray | memoryview
 
@@ -52,60 +74,172 @@ def timer_key(deliver_ms: int, physical_offset: int) -> bytes:
     return TIMER_KEY.pack(deliver_ms, physical_offset)
 
 
-def _unique_stem(unique_key: bytes) -> bytes:
-    return hashlib.blake2b(unique_key, digest_size=_HASH_BYTES).digest()
+def names_of(stored: Buffer) -> tuple[bytes, bytes]:
+    """Return a delayed message's target topic and unique key. A missing one is empty."""
+    properties = stored_properties(stored)
+    topic = get_property(properties, b"REAL_TOPIC") or b""
+    return topic[:_TOPIC_BYTES_MAX], get_property(properties, b"UNIQ_KEY") or b""
+
+
+@dataclass(slots=True)
+class _TopicRow:
+    """The summary of a topic's timers. A topic without timers or orphans has no row.
+
+    Attributes:
+        generation: The generation of the timers that are no orphans.
+        head: The key in `timer_heads`: zeros if there are orphans, else that of the first timer.
+    """
+
+    generation: int = 0
+    timer_count: int = 0
+    orphan_count: int = 0
+    head: bytes = _ORPHANS_HEAD
+
+
+class StoredTimer(NamedTuple):
+    """A timer's message, and the values under which the timer is indexed."""
+
+    stored: Buffer
+    topic: bytes
+    unique_key: bytes
+    generation: int
+
+
+class _Tables:
+    """Lookups in the timer tables within one transaction."""
+
+    def __init__(self, environment: LmdbEnvironment, transaction: ReadTransaction) -> None:
+        self._databases = environment.databases
+        self._transaction = transaction
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        return self._transaction.get(key, db=self._databases[table])
+
+    def keys(self, table: str, prefix: bytes = b"") -> Iterator[bytes]:
+        """Yield the keys that start with `prefix`, in order."""
+        cursor = self._transaction.cursor(self._databases[table])
+        if cursor.set_range(prefix) if prefix else cursor.first():
+            for key in cursor.iternext(keys=True, values=False):
+                if not key.startswith(prefix):
+                    return
+                yield key
+
+    def timer(self, key: bytes) -> StoredTimer | None:
+        stored = self.get(TIMERS, key)
+        if stored is None:
+            return None
+        topic, unique_key = names_of(stored)
+        generation = self.get(TIMER_KEYS, _unique_prefix(unique_key) + key) or b""
+        return StoredTimer(stored, topic, unique_key, *_GENERATION.unpack(generation))
+
+    def row(self, topic: bytes) -> _TopicRow:
+        value = self.get(TIMER_TOPICS, _name(topic))
+        return _TopicRow() if value is None else _TopicRow(*_TOPIC_ROW.unpack(value))
+
+    def topics(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the time and name of each topic whose head is due by `until_ms`, in order."""
+        for key in self.keys(TIMER_HEADS):
+            head_ms, _ = TIMER_KEY.unpack_from(key)
+            if head_ms > until_ms:
+                return
+            yield head_ms, key[TIMER_KEY_BYTES + 1 :]
+
+    def timer_keys(self, topic: bytes, generation: int) -> Iterator[bytes]:
+        """Yield the keys of one generation of a topic's timers, in order."""
+        for key in self.keys(TIMER_ORDER, _order_prefix(topic, generation)):
+            yield key[-TIMER_KEY_BYTES:]
 
 
 class TimerChanges:
-    """A write batch's pending changes to the timer tables."""
+    """A write batch's pending changes to the timer tables. Reads include these changes."""
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
-        self._added: dict[bytes, tuple[Buffer, bytes]] = {}
-        self._removed: dict[bytes, bytes] = {}  # key -> unique key of the message
+        self._added: dict[bytes, StoredTimer] = {}
+        self._removed: dict[bytes, StoredTimer] = {}
+        self._rows: dict[bytes, _TopicRow] = {}
         self.bytes_estimate = 0
 
-    def add(self, key: bytes, stored: Buffer, unique_key: bytes) -> None:
+    def add(self, key: bytes, stored: Buffer, topic: bytes, unique_key: bytes) -> None:
         """Add a timer.
 
         Args:
             key: The timer's key, from `timer_key`.
             stored: The message. It is not copied and must not change before the commit.
-            unique_key: The message's unique key, for recalls.
+            topic, unique_key: The message's names, from `names_of`.
         """
-        self._added[key] = (stored, unique_key)
-        # A message larger than half a page needs overflow pages, and both tables dirty pages.
-        self.bytes_estimate += 2 * len(stored) + 16_384
+        row = self._row(topic)
+        row.timer_count += 1
+        self._added[key] = StoredTimer(stored, topic, unique_key, row.generation)
+        # A message larger than half a page needs overflow pages.
+        self.bytes_estimate += 2 * len(stored) + _CHANGE_ESTIMATE_BYTES
 
-    def exists(self, key: bytes) -> bool:
-        """Return whether a timer exists, including pending changes."""
-        return key in self._added or (
-            key not in self._removed and _get(self._environment, key) is not None
-        )
+    def get(self, key: bytes) -> StoredTimer | None:
+        """Return a timer, which may be an orphan, or None."""
+        if key in self._added or key in self._removed:
+            return self._added.get(key)
+        with self._environment.read() as transaction:
+            return _Tables(self._environment, transaction).timer(key)
 
-    def remove(self, key: bytes, unique_key: bytes) -> None:
-        """Remove an existing timer."""
+    def remove(self, key: bytes, timer: StoredTimer) -> bool:
+        """Remove a timer that `get` has returned. Return False if it was an orphan."""
         if self._added.pop(key, None) is None:
-            self._removed[key] = unique_key
-            self.bytes_estimate += 16_384
+            self._removed[key] = timer
+            self.bytes_estimate += _CHANGE_ESTIMATE_BYTES
+        row = self._row(timer.topic)
+        was_waiting = timer.generation == row.generation
+        if was_waiting:
+            row.timer_count -= 1
+        else:
+            row.orphan_count -= 1
+        if not row.timer_count and not row.orphan_count:
+            row.generation = 0  # as after the row's deletion, however entries are batched
+        return was_waiting
 
-    def stored(self, key: bytes) -> Buffer | None:
-        """Return a timer's message, including pending changes, or None."""
-        added = self._added.get(key)
-        if added is not None:
-            return added[0]
-        return None if key in self._removed else _get(self._environment, key)
+    def drop_topic(self, topic: str) -> None:
+        """Turn a topic's timers into orphans, in constant time."""
+        row = self._row(topic.encode())
+        if not row.timer_count:
+            return
+        row.generation += 1
+        row.timer_count, row.orphan_count = 0, row.orphan_count + row.timer_count
+        self.bytes_estimate += _CHANGE_ESTIMATE_BYTES
+
+    def _row(self, topic: bytes) -> _TopicRow:
+        if topic not in self._rows:
+            with self._environment.read() as transaction:
+                self._rows[topic] = _Tables(self._environment, transaction).row(topic)
+        return self._rows[topic]
 
     def execute(self, transaction: WriteTransaction) -> None:
         """Write the changes. May be called again with a new transaction."""
         databases = self._environment.databases
-        timers, unique = databases[TIMERS], databases[TIMER_KEYS]
-        for key, unique_key in self._removed.items():
+        timers, unique, order = databases[TIMERS], databases[TIMER_KEYS], databases[TIMER_ORDER]
+        for key, (_, topic, unique_key, generation) in self._removed.items():
             transaction.delete(key, db=timers)
-            transaction.delete(_unique_stem(unique_key) + key, db=unique)
-        for key, (stored, unique_key) in sorted(self._added.items()):
+            transaction.delete(_unique_prefix(unique_key) + key, db=unique)
+            transaction.delete(_order_prefix(topic, generation) + key, db=order)
+        for key, (stored, topic, unique_key, generation) in sorted(self._added.items()):
             transaction.put(key, bytes(stored), db=timers)
-            transaction.put(_unique_stem(unique_key) + key, b"", db=unique)
+            packed = _GENERATION.pack(generation)
+            transaction.put(_unique_prefix(unique_key) + key, packed, db=unique)
+            transaction.put(_order_prefix(topic, generation) + key, b"", db=order)
+        for topic, row in self._rows.items():
+            self._write_row(transaction, topic, row)
+
+    def _write_row(self, transaction: WriteTransaction, topic: bytes, row: _TopicRow) -> None:
+        databases, name = self._environment.databases, _name(topic)
+        topics, heads = databases[TIMER_TOPICS], databases[TIMER_HEADS]
+        transaction.delete(row.head + name, db=heads)
+        if not row.timer_count and not row.orphan_count:
+            transaction.delete(name, db=topics)
+            return
+        head = _ORPHANS_HEAD
+        if not row.orphan_count:
+            head = next(_Tables(self._environment, transaction).timer_keys(topic, row.generation))
+        transaction.put(head + name, b"", db=heads)
+        value = _TOPIC_ROW.pack(row.generation, row.timer_count, row.orphan_count, head)
+        transaction.put(name, value, db=topics)
 
 
 class TimerReader:
@@ -115,12 +249,17 @@ class TimerReader:
         self._environment = environment
 
     def count(self) -> int:
-        """Return the number of undelivered delayed messages, in constant time."""
+        """Return the number of undelivered delayed messages.
+
+        Cost: proportional to the number of topics that have orphans.
+        """
         with self._environment.read() as transaction:
-            return int(transaction.stat(self._environment.databases[TIMERS])["entries"])
+            tables = _Tables(self._environment, transaction)
+            orphans = sum(tables.row(topic).orphan_count for _, topic in tables.topics(0))
+            return int(transaction.stat(self._environment.databases[TIMERS])["entries"]) - orphans
 
     def used_bytes(self) -> int:
-        """Return the disk space that undelivered delayed messages use, in constant time."""
+        """Return the disk space that the timers use, including orphans, in constant time."""
         with self._environment.read() as transaction:
             total = 0
             for name in DATABASE_NAMES:
@@ -130,23 +269,31 @@ class TimerReader:
         return total
 
     def exists(self, key: bytes) -> bool:
-        """Return whether the delayed message with the given timer key is still undelivered."""
-        return _get(self._environment, key) is not None
+        """Return whether a timer, which may be an orphan, is stored."""
+        with self._environment.read() as transaction:
+            return _Tables(self._environment, transaction).get(TIMERS, key) is not None
 
     def next_due_ms(self, skip: Collection[bytes] = ()) -> int | None:
-        """Return the earliest delivery time of the timers not in `skip`, or None."""
+        """Return the earliest delivery time of the timers and orphans not in `skip`, or None."""
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases[TIMERS])
-            found = cursor.first()
-            while found:
-                key = cursor.key()
+            for key in _Tables(self._environment, transaction).keys(TIMERS):
                 if key not in skip:
                     return int(TIMER_KEY.unpack(key)[0])
-                found = cursor.next()
         return None
 
+    def due_topics(self, now_ms: int) -> list[bytes]:
+        """Return the topics that have orphans or due timers, the longest overdue first."""
+        with self._environment.read() as transaction:
+            return [topic for _, topic in _Tables(self._environment, transaction).topics(now_ms)]
+
     def due(
-        self, now_ms: int, *, count_max: int, bytes_max: int, skip: Collection[bytes] = ()
+        self,
+        now_ms: int,
+        *,
+        count_max: int,
+        bytes_max: int,
+        skip: Collection[bytes] = (),
+        topic: bytes | None = None,
     ) -> list[Timer]:
         """Return the timers that are due, in order of delivery time.
 
@@ -155,46 +302,73 @@ class TimerReader:
             count_max: Maximum number of timers.
             bytes_max: Limit on the total message size. The first message may exceed it.
             skip: Keys of timers to omit.
+            topic: The target topic, or None for all topics.
 
         Cost: proportional to the number of timers returned or skipped.
         """
         timers: list[Timer] = []
         size = 0
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases[TIMERS])
-            found = cursor.first()
-            while found and len(timers) < count_max:
-                key = cursor.key()
+            tables = _Tables(self._environment, transaction)
+            topics = [topic] if topic is not None else _first(tables, now_ms, count_max + len(skip))
+            runs = [tables.timer_keys(name, tables.row(name).generation) for name in topics]
+            wanted = (key for key in heapq.merge(*runs) if key not in skip)
+            for key in islice(wanted, count_max):
                 if TIMER_KEY.unpack(key)[0] > now_ms:
                     break
-                if key not in skip:
-                    stored = bytes(cursor.value())
-                    size += len(stored)
-                    if timers and size > bytes_max:
-                        break
-                    timers.append(Timer(bytes(key), stored))
-                found = cursor.next()
+                stored = tables.get(TIMERS, key) or b""
+                size += len(stored)
+                if timers and size > bytes_max:
+                    break
+                timers.append(Timer(key, stored))
         return timers
+
+    def orphans(self, topic: bytes, *, count_max: int, skip: Collection[bytes] = ()) -> list[bytes]:
+        """Return the keys of up to `count_max` orphans of a topic that are not in `skip`."""
+        with self._environment.read() as transaction:
+            tables = _Tables(self._environment, transaction)
+            # Earlier generations sort first.
+            rows = islice(tables.keys(TIMER_ORDER, _name(topic)), tables.row(topic).orphan_count)
+            timer_keys = (row[-TIMER_KEY_BYTES:] for row in rows)
+            return list(islice((key for key in timer_keys if key not in skip), count_max))
 
     def find(self, unique_key: bytes) -> list[Timer]:
         """Return up to 64 undelivered delayed messages with the given unique key.
 
-        The key is matched by hash, so the caller must check the messages.
+        A long key is matched by hash, so the caller must check the messages.
         """
-        stem = _unique_stem(unique_key)
-        keys: list[bytes] = []
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases[TIMER_KEYS])
-            found = cursor.set_range(stem)
-            while found and len(keys) < _FOUND_MAX and cursor.key().startswith(stem):
-                keys.append(bytes(cursor.key()[_HASH_BYTES:]))
-                found = cursor.next()
-            database = self._environment.databases[TIMERS]
-            held = [(key, transaction.get(key, db=database)) for key in keys]
-        return [Timer(key, bytes(stored)) for key, stored in held if stored is not None]
+            tables = _Tables(self._environment, transaction)
+            rows = tables.keys(TIMER_KEYS, _unique_prefix(unique_key))
+            timer_keys = [row[-TIMER_KEY_BYTES:] for row in islice(rows, _FOUND_MAX)]
+            return [
+                Timer(key, bytes(timer.stored))
+                for key in timer_keys
+                if (timer := tables.timer(key))
+                and timer.generation == tables.row(timer.topic).generation
+            ]
 
 
-def _get(environment: LmdbEnvironment, key: bytes) -> bytes | None:
-    with environment.read() as transaction:
-        value = transaction.get(key, db=environment.databases[TIMERS])
-    return None if value is None else bytes(value)
+def _first(tables: _Tables, now_ms: int, count: int) -> list[bytes]:
+    """Return topics that together have the first `count` due timers."""
+    topics = []
+    for head_ms, topic in tables.topics(now_ms):
+        topics.append(topic)
+        count -= head_ms > 0  # a topic with orphans may have no due timer
+        if count <= 0:
+            break
+    return topics
+
+
+def _name(name: bytes) -> bytes:
+    return len(name).to_bytes() + name
+
+
+def _order_prefix(topic: bytes, generation: int) -> bytes:
+    return _name(topic) + _GENERATION.pack(generation)
+
+
+def _unique_prefix(unique_key: bytes) -> bytes:
+    if len(unique_key) > _UNIQUE_KEY_BYTES_MAX:
+        return _name(hashlib.blake2b(unique_key, digest_size=16).digest())
+    return _name(unique_key)

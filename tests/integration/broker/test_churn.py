@@ -10,12 +10,17 @@ from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message, Pro
 from dledger.testing import AsyncLocalCluster
 
 CYCLES = 20
-# Caches that have a size limit of their own, and keys that the cycles do not repeat.
+# Caches, buffers and sample windows that have a size limit, which these cycles do not reach.
 BOUNDED = {
     "ChangedTopics._names",
     "MessageEncoder._templates",
     "StoredTemplate",
     "ReceiptHandle",
+    "IndexBuffer.buckets",
+    "IndexBuffer.runs",
+    "Run",
+    "Flow._minutes",
+    "Sample",
 }
 
 

@@ -14,9 +14,10 @@ from broker.delays import delivery
 from broker.delays.delivery import TimerDelivery, TimerInFlightError
 from broker.messages.delays import DelayRules
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.commands import encode_delete_topic, encode_put_topic
-from broker.replicated.messages_command import EncodedMessage
-from broker.replicated.state_machine import BrokerStateMachine
+from broker.replicated.commands import encode_delete_topic, encode_put_topic, encode_raise_level
+from broker.replicated.feature_levels import Level
+from broker.replicated.messages_command import EncodedMessage, decode_messages
+from broker.replicated.state_machine import BrokerStateMachine, messages_of
 from broker.system_topics import TIMER_TOPIC
 from dledger.clock import ManualClock
 from dledger.errors import (
@@ -26,8 +27,9 @@ from dledger.errors import (
     FlowControlError,
     ProposalRejectedError,
 )
-from dledger.message import encode_stored
+from dledger.message import decode_stored, encode_stored
 from dledger.model import TopicConfig
+from store.state.feature_tables import RECALLS
 from store.state.state_store import StateStore
 from tests.support.waiting import DEADLINE_S
 
@@ -100,14 +102,14 @@ class Bench:
         body, callback = self.log.pop(0)
         callback(self.apply(body), None)
 
-    async def park(self, *delays_ms: int, queue_id: int = 0) -> None:
+    async def park(self, *delays_ms: int, queue_id: int = 0, target: str = "t") -> None:
         rules = DelayRules([1000], delay_max_ms=10**9)
         topic = self.store.topic(TIMER_TOPIC)
         assert topic is not None
         for number, delay_ms in enumerate(delays_ms):
             parking = rules.plan_exactly(
                 {"UNIQ_KEY": f"U{number}"},
-                topic="t",
+                topic=target,
                 queue_id=queue_id,
                 delay_ms=delay_ms,
                 now_ms=self.clock.wall_ms(),
@@ -143,11 +145,21 @@ class Bench:
             while len(self.log) < count:
                 await asyncio.sleep(0.005)
 
+    async def drain(self) -> None:
+        await self.proposals(1)
+        while self.log:
+            self.commit()
+            await self.run_pending()
+
     @property
     def delivered(self) -> int:
-        topic = self.store.topic("t")
+        return self.delivered_to("t")
+
+    def delivered_to(self, name: str) -> int:
+        topic = self.store.topic(name)
         assert topic is not None
-        return self.store.queue_bounds(topic.topic_id, 0)[1]
+        low, high = self.store.queue_bounds(topic.topic_id, 0)
+        return high - low
 
 
 @pytest.fixture
@@ -336,6 +348,94 @@ def test_a_message_goes_to_a_queue_that_its_topic_still_has(run: Any) -> None:
         assert topic is not None
         bounds = [bench.store.queue_bounds(topic.topic_id, queue_id)[1] for queue_id in range(4)]
         assert bounds == [0, 1, 0, 0]
+
+    run(script)
+
+
+def test_a_backlog_does_not_delay_another_topic(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_put_topic(TopicConfig(name="other")))
+        count = 12 * delivery.TIMERS_PER_COMMAND
+        await bench.park(*[5] * count)
+        await bench.park(1500, target="other")
+        bench.clock.advance(1)
+        await bench.proposals(delivery.COMMANDS_IN_FLIGHT_MAX)
+        bench.clock.advance(1)
+        for _ in range(delivery.COMMANDS_IN_FLIGHT_MAX + 1):
+            bench.commit()
+            await bench.run_pending()
+        assert bench.delivered_to("other") == 1
+        await bench.drain()
+        assert bench.delivered == count
+
+    run(script)
+
+
+def test_each_topic_gets_its_messages_in_order_of_delivery_time(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_put_topic(TopicConfig(name="other")))
+        for target in ("t", "other"):
+            await bench.park(*range(400, 0, -1), target=target)
+        bench.clock.advance(1)
+        await bench.proposals(4)
+        numbers: dict[str, list[int]] = {"t": [], "other": []}
+        for body, _ in bench.log:
+            messages = bytes(decode_messages(messages_of(body) or b"").messages)
+            while messages:
+                size = int.from_bytes(messages[:4])
+                message, messages = decode_stored(messages[:size]), messages[size:]
+                numbers[message.topic].append(int(message.body))
+        assert numbers["t"] == numbers["other"] == list(range(399, -1, -1))
+
+    run(script)
+
+
+@pytest.mark.parametrize("level", [Level.THIRD_RELEASE, Level.FOURTH_RELEASE])
+def test_delayed_messages_go_with_their_deleted_topic(run: Any, level: Level) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(level))
+        await bench.park(*[5000] * 600)
+        bench.apply(encode_delete_topic("t"))
+        bench.apply(encode_put_topic(TopicConfig(name="t")))
+        left, timers = 0 if level == Level.FOURTH_RELEASE else 600, bench.store.timers
+        assert timers.count() == left
+        assert len(timers.due(1 << 62, count_max=1000, bytes_max=1 << 30)) == left
+        assert len(timers.find(b"U1")) == (left > 0)
+        if level == Level.FOURTH_RELEASE:
+            await bench.drain()  # long before the orphans are due
+            assert timers.used_bytes() == 0
+        await bench.park(5000)
+        bench.clock.advance(6)
+        await bench.drain()
+        assert (bench.delivered, timers.used_bytes()) == (left + 1, 0)
+        assert bench.store.rows.scan(RECALLS, b"") == []
+
+    run(script)
+
+
+def test_a_deletion_does_not_disturb_a_delivery_in_flight(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(Level.FOURTH_RELEASE))
+        bench.apply(encode_put_topic(TopicConfig(name="other")))
+        await bench.park(5)
+        await bench.park(5, target="other")
+        bench.clock.advance(1)
+        await bench.proposals(1)
+        bench.apply(encode_delete_topic("t"))
+        bench.apply(encode_put_topic(TopicConfig(name="t")))
+        await bench.drain()
+        assert (bench.delivered, bench.delivered_to("other")) == (0, 1)
+        assert bench.store.timers.used_bytes() == 0
+
+    run(script)
+
+
+def test_a_message_stored_just_after_the_deletion_is_discarded(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(Level.FOURTH_RELEASE))
+        bench.apply(encode_delete_topic("t"))
+        await bench.park(5000)
+        assert bench.store.timers.next_due_ms() is None
 
     run(script)
 
