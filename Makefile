@@ -22,13 +22,14 @@ export PATH := $(PATH):$(CURDIR)/build/tools
 .PHONY: help demo test test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs definitions wheel clean
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
-	interop-kombu interop-standstill interop-traces test-late-sockets test-lowest
+	interop-kombu interop-standstill interop-traces test-late-sockets test-lowest test-realistic
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
 	@echo "make test   the whole test suite"
 	@echo "make test-properties   properties with many more examples, for a night; TIMES=50"
 	@echo "make test-late-sockets   the tests while sockets are ready late by chance; SEED=1"
+	@echo "make test-realistic   the client's tests with two broker groups, users and TLS, and with one group down"
 	@echo "make test-other   the unit tests with another Python, OTHER=3.14"
 	@echo "make test-lowest   the README's commands with the oldest allowed dependencies"
 	@echo "make jepsen-smoke   clusters of real processes under faults, judged; at most 6 minutes"
@@ -92,6 +93,11 @@ TIMES ?= 50
 test-properties: $(STAMP)
 	TIMES=$(TIMES) $(BIN)/python $(PYTEST) -p tests.support.more_examples --timeout 7200 \
 		tests/property --ignore-glob "*/test_sim_*"
+
+# On two broker groups with users and TLS; then with one of the groups down.
+test-realistic: $(STAMP)
+	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster tests/integration/client
+	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster --group-down tests/integration/client
 
 # Finds races, in the product and in its tests.
 test-late-sockets: $(STAMP)

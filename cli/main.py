@@ -118,6 +118,8 @@ def main() -> None:
         os.environ["_TYPER_FORCE_DISABLE_TERMINAL"] = "1"
     # Silence the client's log: a command reports its own errors, in one line.
     logging.getLogger("dledger").addHandler(logging.NullHandler())
+    # An option without effect is not an error, so only the log reports it.
+    logging.getLogger("dledger.client.ignored_options").addHandler(logging.StreamHandler())
     if logging.lastResort is not None:  # all other loggers, such as the web console's
         logging.lastResort.setFormatter(TextFormatter())
     sys.exit(run(sys.argv[1:]))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import runpy
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -39,8 +40,19 @@ def between_leaders() -> str:
     return _table(head, rows)
 
 
+def options(name: str) -> str:
+    """Return the table `name` of options.py: the effect of each option in each way."""
+    matrix = runpy.run_path(str(HERE / "options.py"))[name]
+    ways = next(iter(matrix.values()))
+    return _table(("Option", *ways), ((option, *row.values()) for option, row in matrix.items()))
+
+
 TABLES: Final[dict[str, dict[str, Callable[[], str]]]] = {
     "operations.md": {"checks": checks},
+    "options.md": {
+        "sending": partial(options, "SENDING"),
+        "consuming": partial(options, "CONSUMING"),
+    },
     "rocketmq.md": {"leaders": between_leaders},
     "testing.md": {"faults": faults, "workloads": workloads},
 }

@@ -42,7 +42,7 @@ STORED_BYTES_MAX = 5 * 1024 * 1024
 _TRANSACTION_BITS = int(MessageFlag.TRANSACTION_ROLLBACK)
 _PREPARED = int(MessageFlag.TRANSACTION_PREPARED)
 # Properties that can make a message delayed or transactional, or let it expire.
-_NOT_PLAIN = (b"DELAY", b"TIMER_DELIVER", b"TRAN_MSG", TTL_NAME)
+_NOT_PLAIN = (b"DELAY", b"TIMER_DELIVER", b"TRAN_MSG", b"_SYS_MSG_PRIORITY_", TTL_NAME)
 _TAGS, _KEYS, _UNIQUE_KEY = b"TAGS", b"KEYS", b"UNIQ_KEY"
 _TAG_HASHES_MAX = 4096
 _PLAIN_MAX = 4096

@@ -26,24 +26,6 @@ PRIORITY_ATTRIBUTES: Final[Mapping[str, str]] = MappingProxyType({TYPE_ATTRIBUTE
 _NAME: Final = Property.PRIORITY.encode()
 
 
-def has_priorities(topic: TopicConfig) -> bool:
-    """Return whether a topic is a priority topic."""
-    return topic.has_priorities
-
-
-def names_priority(properties: str, batch: bytes = b"") -> bool:
-    """Return whether a message, or any message of a batch, has a priority.
-
-    Raises:
-        MessageRejectedError: The batch is malformed.
-    """
-    if _NAME in batch:  # search first, because parsing is slow
-        return any(get_property(raw, _NAME) for _, _, raw in iter_batch(batch))
-    if Property.PRIORITY not in properties:
-        return False
-    return bool(get_property(properties.encode(errors="replace"), _NAME))
-
-
 def queue_of_priority(topic: TopicConfig, properties: str, batch: bytes = b"") -> int:
     """Return the queue for a message or batch in a priority topic.
 

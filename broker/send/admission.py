@@ -7,7 +7,6 @@ handler.
 
 from __future__ import annotations
 
-from broker.messages.priorities import has_priorities
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
@@ -44,7 +43,7 @@ def allows_fast_path(topic: TopicConfig, broker_name: str) -> bool:
     return (
         topic_rejection(name, topic, broker_name) is None
         and not name.startswith(_CONSUMER_GROUP_PREFIXES)
-        and not (topic.attributes and (has_priorities(topic) or _guards_backlog(topic)))
+        and not (topic.attributes and (topic.has_priorities or _guards_backlog(topic)))
     )
 
 

@@ -25,7 +25,7 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.expiry import has_ttl
 from broker.messages.half_messages import is_half
-from broker.messages.priorities import PRIORITY_ATTRIBUTES, names_priority, queue_of_priority
+from broker.messages.priorities import PRIORITY_ATTRIBUTES, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.topic_orders import TopicOrders
@@ -56,6 +56,7 @@ from dledger.errors import (
 from dledger.message import (
     Property,
     get_property,
+    iter_batch,
     java_hash,
     offset_message_id,
     offset_message_ids,
@@ -68,8 +69,7 @@ from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
-_SHARDING_KEY = Property.SHARDING_KEY.encode()
-_WARNED_TOPICS_MAX = 1000
+_WARNINGS_MAX = 1000
 
 
 class QueueChoice:
@@ -92,12 +92,17 @@ class QueueChoice:
         return self._next % count
 
 
-def shard_key_of(properties: str) -> str:
-    """Return the shard key in a properties string, or "" if there is none."""
-    if Property.SHARDING_KEY not in properties:
-        return ""
-    key = get_property(properties.encode(errors="replace"), _SHARDING_KEY)
-    return (key or b"").decode(errors="replace")
+def _property_of(name: str, header: _Header, batch: bytes) -> str:
+    """Return a property of a message, or its first value in a batch, or "" if there is none.
+
+    Raises:
+        MessageRejectedError: The batch is malformed.
+    """
+    wanted, shared = name.encode(), header.properties.encode(errors="replace")
+    # Search first, because parsing is slow.
+    each = (raw for _, _, raw in iter_batch(batch)) if wanted in batch else (shared,)
+    found = (get_property(raw, wanted) for raw in each if wanted in raw)
+    return next(filter(None, found), b"").decode(errors="replace")
 
 
 _FORWARDED_MARK = EXT_BORN_HOST.encode()
@@ -155,7 +160,7 @@ class SendProcessor:
         self._ttl_topics = TtlTopics(context)
         self.backlogs = BacklogLimits(context)
         self._queues = QueueChoice(context.topic_orders)
-        self._warned_topics: set[str] = set()
+        self._warned: set[tuple[str, str]] = set()
         self.fast_path = RemotingFastPath(context, encoder, store_host=store_host, fail=self._fail)
 
     @handles(
@@ -209,14 +214,11 @@ class SendProcessor:
             raise rejection
         identity = _identity(header)
         is_batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
-        if identity is not None:  # dledger's producer has already applied the priority
-            queue_id = self._choose_queue(topic, header.queue_id, header.properties)
-        elif topic.has_priorities:
-            queue_id = queue_of_priority(topic, header.properties, _batch_of(command, header))
-        else:
-            queue_id = self._choose_queue(topic, header.queue_id, header.properties)
-            if names_priority(header.properties, _batch_of(command, header)):
-                self._warn_ignored_priority(topic.name)
+        batch = _batch_of(command, header)
+        if identity is None:
+            queue_id = self._choose_queue(topic, header, batch)
+        else:  # a producer that uses sequence numbers has already applied priority and shard key
+            queue_id = _checked_queue(topic, header.queue_id)
         if not is_batch and is_half(header.sys_flag, header.properties):
             self.backlogs.check(topic, 1, len(command.body))
             if has_ttl(header.properties.encode(errors="replace")):
@@ -304,13 +306,12 @@ class SendProcessor:
         if backlog is not None:
             backlog.begin_send(count, encoder.size_bytes)
 
-    def _warn_ignored_priority(self, topic: str) -> None:
-        if topic not in self._warned_topics and len(self._warned_topics) < _WARNED_TOPICS_MAX:
-            self._warned_topics.add(topic)
+    def _warn_ignored(self, option: str, topic: str, reason: str) -> None:
+        """Log once per topic that an option has no effect. RocketMQ accepts these sends too."""
+        if (option, topic) not in self._warned and len(self._warned) < _WARNINGS_MAX:
+            self._warned.add((option, topic))
             logger.warning(
-                "option has no effect: option=priority topic=%s reason=the topic has no "
-                "priorities; create it with `dledger topic create --priorities`",
-                topic,
+                "option has no effect: option=%s topic=%s reason=%s", option, topic, reason
             )
 
     def _divert_dead(self, header: _Header) -> None:
@@ -385,15 +386,19 @@ class SendProcessor:
     def _fail(self, connection: Connection, command: Command, error: DLedgerError) -> None:
         respond(connection, command, error, self._redirect)
 
-    def _choose_queue(self, topic: TopicConfig, wanted: int, properties: str) -> int:
-        limit = max(topic.write_queue_count, topic.read_queue_count)
-        if wanted >= limit:
-            raise InvalidParameterError(
-                f"request queueId[{wanted}] is illegal, topic {topic.name} has {limit} queues"
-            )
-        if wanted >= 0:
-            return wanted
-        return self._queues.choose(topic, shard_key_of(properties))
+    def _choose_queue(self, topic: TopicConfig, header: _Header, batch: bytes) -> int:
+        has_priority = _property_of(Property.PRIORITY, header, batch)
+        if topic.has_priorities:
+            if has_priority and _property_of(Property.SHARDING_KEY, header, batch):
+                reason = "the priority selects the queue; set only one of them"
+                self._warn_ignored("shard_key", topic.name, reason)
+            return queue_of_priority(topic, header.properties, batch)
+        if has_priority:
+            reason = "the topic has no priorities; see `dledger topic create --priorities`"
+            self._warn_ignored("priority", topic.name, reason)
+        if header.queue_id >= 0:
+            return _checked_queue(topic, header.queue_id)
+        return self._queues.choose(topic, _property_of(Property.SHARDING_KEY, header, batch))
 
     def _new_topic(self, header: _Header, batch: bytes) -> TopicConfig:
         """Return the configuration of the topic that this send creates automatically.
@@ -425,16 +430,24 @@ class SendProcessor:
             name, cluster_name=settings.cluster_name, broker_name=settings.broker_name
         ):
             raise TopicNotFoundError(f"topic[{name}] not exist, apply first please!")
+        has_priority = _property_of(Property.PRIORITY, header, batch)
         count = min(max(1, header.default_topic_queue_count), template.write_queue_count)
         return TopicConfig(
             name=name,
             read_queue_count=count,
             write_queue_count=count,
             permission=template.permission & ~int(Permission.INHERIT),
-            attributes=(
-                dict(PRIORITY_ATTRIBUTES) if names_priority(header.properties, batch) else {}
-            ),
+            attributes=dict(PRIORITY_ATTRIBUTES) if has_priority else {},
         )
+
+
+def _checked_queue(topic: TopicConfig, wanted: int) -> int:
+    limit = max(topic.write_queue_count, topic.read_queue_count)
+    if wanted >= limit:
+        raise InvalidParameterError(
+            f"request queueId[{wanted}] is illegal, topic {topic.name} has {limit} queues"
+        )
+    return wanted
 
 
 def _batch_of(command: Command, header: _Header) -> bytes:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from cli.errors import CommandError
 from dledger.errors import MessageRejectedError
-from dledger.message import RESERVED_PROPERTIES, Message
+from dledger.message import RESERVED_PROPERTIES, Message, Property
 
 # Fields of `dledger consume --json` that describe the stored original. They are ignored.
 _IGNORED_FIELDS: Final = frozenset(
@@ -30,6 +30,8 @@ _IGNORED_FIELDS: Final = frozenset(
         "reconsume_times",
     }
 )
+# A copy keeps its shard key and priority.
+_DROPPED_PROPERTIES: Final = RESERVED_PROPERTIES - {Property.SHARDING_KEY, Property.PRIORITY}
 _CONTENT: Final = frozenset(
     {"body", "body_base64", "tags", "keys", "properties", "shard_key", "delay"}
 )
@@ -83,7 +85,7 @@ class MessageParser:
             raise MessageRejectedError("keys and property values must be strings")
         if "offset_message_id" in content:  # a consumed message: drop the broker's properties
             properties = {
-                name: value for name, value in properties.items() if name not in RESERVED_PROPERTIES
+                name: value for name, value in properties.items() if name not in _DROPPED_PROPERTIES
             }
         delay = _field(content, "delay", (int, float), self.delay)
         return Outgoing(

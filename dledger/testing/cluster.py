@@ -27,6 +27,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from dledger.access.credentials import read_credentials
 from dledger.client.admin.client import AsyncAdmin
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.config import build_config
@@ -43,6 +44,7 @@ from dledger.testing.resources import (
 from dledger.testing.server_loader import BrokerConfig, NameserverConfig
 from dledger.testing.server_threads import NameserverHost, ReplicaHost, ReplicaState
 from dledger.testing.skipping_clock import SkippingClock
+from dledger.tls.config import TlsSection
 
 T = TypeVar("T")
 
@@ -164,9 +166,10 @@ class LocalCluster(Lifetime):
         try:
             port = self._ports.take()
             self._nameserver_address = f"{HOST}:{port}"
-            self._nameserver = NameserverHost(NameserverConfig(host=HOST, port=port))
+            values = {**self._nameserver_settings(), "host": HOST, "port": port}
+            self._nameserver = NameserverHost(build_config(NameserverConfig, values))
             self._nameserver.start()
-            self._admin = AsyncAdmin(nameserver=self._nameserver_address)
+            self._admin = self._make_admin()
             self._nameserver.run(self._admin.start())
             for size in self._sizes:
                 self._make_group(size)
@@ -444,6 +447,21 @@ class LocalCluster(Lifetime):
         return name
 
     # --- internals ----------------------------------------------------------------------------
+
+    def _nameserver_settings(self) -> dict[str, Any]:
+        return {"tls": self._settings.get("tls", {})}
+
+    def _make_admin(self) -> AsyncAdmin:
+        """Return an admin client that uses the brokers' own TLS settings and user, if any."""
+        tls = build_config(TlsSection, self._settings.get("tls", {})).for_dialing()
+        path = self._settings.get("access", {}).get("credentials")
+        user = None if path is None else read_credentials(path)
+        return AsyncAdmin(
+            nameserver=self._nameserver_address,
+            tls=tls,
+            access_key=None if user is None else user.access_key,
+            secret_key=None if user is None else user.secret_key,
+        )
 
     def _make_group(self, size: int) -> str:
         assert self._home is not None

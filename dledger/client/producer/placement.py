@@ -37,6 +37,8 @@ def placement(
         if any(_level(each.properties.get(Property.PRIORITY, 0)) != valid[0] for each in messages):
             reason = "a batch has one priority, its highest; send one batch per priority"
             ignored.warn("priority", reason, topic)
+        if any(Property.SHARDING_KEY in properties for properties in named):
+            ignored.warn("shard_key", "the priority selects the queue; set only one of them", topic)
         return Priority(max(valid)), None
     keys = {message.properties.get(Property.SHARDING_KEY) for message in messages}
     if len(keys) > 1:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import datetime
+import functools
 import logging
 import math
 import weakref
@@ -480,12 +481,21 @@ class AsyncProducer(AsyncLifetime):
         if self._tracer is not None:
             self._tracer.sending((message,), (pending.key,), unknown)
 
-    async def request(self, message: Message, *, timeout_s: float = 3.0) -> ReceivedMessage:
+    async def request(
+        self,
+        message: Message,
+        *,
+        timeout_s: float = 3.0,
+        queue: Target = None,
+        shard_key: str | None = None,
+        priority: int | None = None,
+    ) -> ReceivedMessage:
         """Send a request message and wait for a consumer's reply.
 
         Args:
             message: The request message.
             timeout_s: Total time for the send, the processing and the reply.
+            queue, shard_key, priority: As for `send`.
 
         Returns:
             The reply, with the body and properties that the consumer passed to `reply`.
@@ -499,7 +509,8 @@ class AsyncProducer(AsyncLifetime):
         """
         self._check_open()
         exchange = RequestExchange(self._session, message, timeout_s)
-        return await exchange.run(self.send, guess_queues=self.config.default_topic_queue_count)
+        send = functools.partial(self.send, queue=queue, shard_key=shard_key, priority=priority)
+        return await exchange.run(send, guess_queues=self.config.default_topic_queue_count)
 
     async def reply(
         self, request: ReceivedMessage, body: bytes, *, properties: dict[str, str] | None = None

@@ -22,12 +22,13 @@ def test_json_output_of_consume_round_trips():
             "UNIQ_KEY": "AB",
             "TIMER_DELAY_MS": "5",
             "own": "=",
+            "__SHARDINGKEY": "k",
         },
         queue_id=3,
     )
     sent = JSON.read(json_line(came)).message
     assert (sent.topic, sent.body, sent.tags, sent.keys) == ("new", came.body, "a", ["k1", "k2"])
-    assert sent.properties == {"own": "="}
+    assert sent.properties == {"own": "=", "__SHARDINGKEY": "k"}
     came = ReceivedMessage(topic="old", body=b"\xff\x00")
     assert JSON.read(json_line(came)).message.body == came.body
 

@@ -1,0 +1,159 @@
+"""A test cluster like one in production: two broker groups, users and TLS.
+
+As a pytest plugin, this module puts such a cluster in place of every `LocalCluster`:
+
+    pytest -p tests.support.realistic_cluster [--group-down] tests/integration/client
+
+Tests that use no `LocalCluster`, such as those with fake servers, are deselected. While the cluster
+runs, clients and child processes get their user and CA from the environment.
+"""
+
+import contextlib
+import inspect
+import os
+import shutil
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import dledger.testing
+import dledger.testing.async_cluster
+import dledger.testing.cluster
+from dledger.access.credentials import (
+    Credentials,
+    make_credentials,
+    make_secret,
+    write_credentials,
+)
+from dledger.client.admin.users import UserRule
+from dledger.testing import LocalCluster
+from tests.support.certificates import Certificates
+from tests.support.waiting import wait_until
+
+DOWN = "broker-b"
+PRIORITIES = {"message.type": "PRIORITY"}
+APPLICATION = (
+    UserRule(resource="Topic:*", actions=("Pub", "Sub")),
+    UserRule(resource="Group:*", actions=("Sub",)),
+)
+DEVELOPER = tuple(
+    UserRule(resource=f"{kind}:*", actions=("All",)) for kind in ("Topic", "Group", "Cluster")
+)
+
+
+class RealisticCluster(LocalCluster):
+    """A `LocalCluster` whose servers all require TLS and a user.
+
+    Attributes:
+        user: The credentials of an ordinary user who has `rules`.
+        is_group_down: Whether broker-b is without a majority, except within `whole`.
+    """
+
+    is_group_down = False
+    rules = DEVELOPER
+
+    def __init__(self, replicas=3, groups=1, *, directory=None, settings=None):
+        sizes = [replicas] * groups if isinstance(groups, int) else list(groups)
+        if len(sizes) == 1:
+            sizes.append(3 if self.is_group_down else 1)
+        self._ends = contextlib.ExitStack()
+        self._folder = Path(tempfile.mkdtemp())
+        self._ends.callback(shutil.rmtree, self._folder)
+        self._pid = os.getpid()
+        self.certificates = Certificates(self._folder)
+        self.user = Credentials(access_key="app", secret_key=make_secret())
+        own = self._folder / "own.toml"
+        write_credentials(own, make_credentials())
+        tls = {
+            "mode": "enforcing",
+            "certificate": str(self.certificates.file()),
+            "ca": str(self.certificates.ca),
+        }
+        secured = {"tls": tls, "access": {"credentials": str(own)}, **(settings or {})}
+        super().__init__(groups=sizes, directory=directory, settings=secured)
+
+    def _nameserver_settings(self):
+        credentials = self._settings["access"]["credentials"]
+        return {**super()._nameserver_settings(), "credentials": credentials, "access": "reads"}
+
+    def start(self):
+        super().start()
+        self.manage(lambda admin: admin.users().create(self.user.access_key, self.user.secret_key))
+        self.manage(lambda admin: admin.users().grant(self.user.access_key, self.rules))
+        environment = {
+            "DLEDGER_ACCESS_KEY": self.user.access_key,
+            "DLEDGER_SECRET_KEY": self.user.secret_key,
+            "DLEDGER_TLS_CA": str(self.certificates.ca),
+        }
+        self._ends.enter_context(mock.patch.dict(os.environ, environment))
+        if self.is_group_down:
+            self.lose_majority()
+
+    def close(self):
+        super().close()
+        if os.getpid() == self._pid:
+            self._ends.close()
+
+    def manage(self, work):
+        """Run `work(admin)` as the cluster's own user and return its result."""
+        nameserver, admin = self._running()
+        return nameserver.run(work(admin))
+
+    def lose_majority(self):
+        """Kill the leader of broker-b and as many followers as it takes to prevent an election."""
+        leader = self.kill_leader(DOWN)
+        followers = [replica for replica in self.replicas(DOWN) if replica != leader]
+        for replica in followers[: len(followers) // 2]:
+            self.kill(replica)
+
+    @contextlib.contextmanager
+    def whole(self):
+        """Have all broker groups serve within the block, as changes to topics require."""
+        if not self.is_group_down:
+            yield
+            return
+        self.restart(*[name for name in self.replicas(DOWN) if self.state(name) == "down"])
+        self.wait_until_serving()
+        yield
+        self.lose_majority()
+
+    def create_topic(self, name, *, queue_count=None, groups=None, attributes=None):
+        with self.whole():
+            super().create_topic(name, queue_count=queue_count, groups=groups)
+            if attributes:
+                self.manage(lambda admin: admin.inspector().change_topic(name, attributes))
+            if attributes == PRIORITIES:
+                wait_until(lambda: self._route(name).has_priorities, "the route has priorities")
+
+    def _route(self, topic):
+        return self.manage(lambda admin: admin._session.route(topic, refresh=True))
+
+
+def pytest_addoption(parser):
+    parser.addoption("--group-down", action="store_true", help="keep one broker group down")
+
+
+def pytest_configure(config):
+    RealisticCluster.is_group_down = config.getoption("--group-down")
+    for module in (dledger.testing, dledger.testing.cluster, dledger.testing.async_cluster):
+        module.LocalCluster = RealisticCluster
+
+
+def pytest_collection_modifyitems(config, items):
+    """Keep the tests that run on a real cluster."""
+    kept = [item for item in items if _uses_cluster(item)]
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = kept
+
+
+def _uses_cluster(item):
+    """Return whether a test, or a fixture or helper in its module, names a real cluster."""
+    names = (item.function.__name__, *item.fixturenames, *item.function.__code__.co_names)
+    found = [inspect.unwrap(vars(item.module).get(name)) for name in names]
+    own = [
+        each
+        for each in found
+        if inspect.isfunction(each) and each.__module__ == item.module.__name__
+    ]
+    source = "".join(map(inspect.getsource, own))
+    return "LocalCluster" in source or "RealisticCluster" in source
