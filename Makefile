@@ -22,7 +22,7 @@ export PATH := $(PATH):$(CURDIR)/build/tools
 .PHONY: help demo test test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs definitions wheel clean
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
-	interop-kombu interop-standstill interop-traces test-late-sockets test-lowest test-realistic
+	interop-kombu interop-rabbitmq interop-standstill interop-traces test-late-sockets test-lowest test-realistic
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
@@ -133,6 +133,10 @@ interop-go interop-node: interop-%: $(STAMP)
 # kombu's own tests of transports, against the processes of `dledger up`: docs/celery.md
 interop-kombu: $(STAMP)
 	PYTHONPATH=. $(BIN)/python -m interop.celery.run kombu
+
+# Random Celery scenarios here and on RabbitMQ, which micromamba installs: docs/celery.md
+interop-rabbitmq: $(STAMP)
+	PYTHONPATH=. $(BIN)/python -m interop.celery.differential
 
 # One trace through services in Python and Java, with OpenTelemetry's agent (JDK, Maven).
 interop-traces: $(STAMP)

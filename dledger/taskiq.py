@@ -31,7 +31,7 @@ from dledger.client.workqueue.client import PRIORITY_MAX, WorkQueueClient
 from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
 from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
 from dledger.client.workqueue.receiver import QueueReceiver
-from dledger.errors import ConfigError, DLedgerError, InvalidParameterError
+from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.message import Message
 from dledger.tls.config import TlsConfig
 
@@ -141,12 +141,11 @@ class DLedgerBroker(AsyncBroker):
         labels = message.labels
         queue = _label(labels, "queue_name") or self.queue_name
         delay_s, level = _number(labels, "delay"), _number(labels, "priority")
-        client = (await self._connection()).client
-        if level > 0 or self._max_priority is not None:
-            await client.ensure_topic(queue)
-            highest = self._max_priority or DEFAULT_PRIORITY_MAX
-            await client.prioritize(queue, highest, extends=self._max_priority is not None)
-        has_priority = client.has_priorities(queue) or _label(labels, "priority")
+        connection = await self._connection()
+        client = connection.client
+        if _label(labels, "priority") or self._max_priority is not None:
+            await connection.prioritize(queue, self._max_priority)
+        has_priority = level > 0 or client.has_priorities(queue)
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
@@ -207,12 +206,25 @@ class _Connection:
         self.listeners: set[_Listener] = set()
         self._starting = asyncio.Lock()
         self._is_started = False
+        self._unchangeable: set[str] = set()  # queues that this user may not give priorities
 
     async def start(self) -> None:
         async with self._starting:
             if not self._is_started:
                 await self.client.start()
                 self._is_started = True
+
+    async def prioritize(self, queue: str, priority_max: int | None) -> None:
+        """Give a queue priorities if this user may; otherwise warn once."""
+        if queue in self._unchangeable:
+            return
+        try:
+            await self.client.ensure_topic(queue)
+            highest = priority_max or DEFAULT_PRIORITY_MAX
+            await self.client.prioritize(queue, highest, extends=priority_max is not None)
+        except PermissionDeniedError as error:
+            self._unchangeable.add(queue)
+            logger.warning("cannot give a queue priorities: queue=%s error=%s", queue, error)
 
     async def close(self) -> None:
         for listener in list(self.listeners):

@@ -45,8 +45,8 @@ class Site:
 
 
 @contextlib.contextmanager
-def plain_site(replicas=1):
-    with LocalCluster(replicas=replicas) as cluster:
+def plain_site(replicas=1, **settings):
+    with LocalCluster(replicas=replicas, settings=settings) as cluster:
         yield Site(cluster, f"dledger://{cluster.nameserver}", {"nameserver": cluster.nameserver})
 
 
