@@ -20,7 +20,6 @@ import msgspec
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.exchanges.envelopes import Routing, routing_of
 from broker.messages.copies import copy_of
-from broker.messages.priorities import has_priorities
 from broker.pop.selection import PopCriteria, QueueView, SelectedMessage
 from broker.replicated import bindings
 from broker.replicated.commands import encode_entry
@@ -179,7 +178,7 @@ class ExchangeRouter:
     ) -> None:
         """Store the messages of one pop in a task queue, and acknowledge them."""
         # Without priorities all copies go to one queue, which keeps the exchange's order.
-        highest = max(0, target.write_queue_count - 1) if has_priorities(target) else 0
+        highest = max(0, target.write_queue_count - 1) if target.has_priorities else 0
         by_queue: defaultdict[int, list[SelectedMessage]] = defaultdict(list)
         for message in messages:
             routing = self._routing(message.physical_offset, message.size_bytes) or Routing()
