@@ -188,7 +188,7 @@ class Broker:
         """The means by which a test cluster skips time."""
         services = self._require()
         assert self._retention is not None
-        return TimeSkipper(services, self._retention.run_once)
+        return TimeSkipper(services, self._retention)
 
     @property
     def failure(self) -> BaseException | None:

@@ -8,11 +8,9 @@ keep real time.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from typing import Final
 
-from broker.replicated.commands import encode_entry
-from broker.replicated.group_clock import TimeSeen
+from broker.admin.retention_schedule import RetentionSchedule
 from broker.wiring import Services
 
 _POLL_S: Final = 0.005
@@ -24,18 +22,15 @@ class TimeSkipper:
     Methods raise the errors of `RaftNode.submit`.
     """
 
-    def __init__(self, services: Services, run_retention: Callable[[], Awaitable[None]]) -> None:
-        """`run_retention` runs one retention pass."""
+    def __init__(self, services: Services, retention: RetentionSchedule) -> None:
         self._services = services
         self._context = services.context
-        self._run_retention = run_retention
+        self._retention = retention
 
     async def mark(self) -> int:
         """Date everything in the log by the group clock, and return that clock's time."""
-        context = self._context
-        now_ms = context.group_clock.now_ms()
-        seen = TimeSeen(now_ms, context.log.offset_end, context.store.retained_offset)
-        await context.raft.submit(encode_entry(seen))
+        now_ms = self._context.group_clock.now_ms()
+        await self._retention.date_log()
         return now_ms
 
     async def skip_to(self, group_ms: int) -> None:
@@ -51,4 +46,4 @@ class TimeSkipper:
         while (due_ms := context.store.timers.next_due_ms()) is not None and due_ms <= wall_ms:
             context.gate.check()
             await asyncio.sleep(_POLL_S)
-        await self._run_retention()
+        await self._retention.run_once()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+from typing import Final
 
 from broker.context import FATAL_ERRORS
 from broker.disk.retention import Retention
@@ -11,6 +13,9 @@ from broker.topics.task_queues import TaskQueues
 from dledger.errors import DiskFullError, DLedgerError
 
 logger = logging.getLogger(__name__)
+
+POLL_S: Final = 1.0
+_EARLY_S: Final = 0.005  # a timer can fire slightly before its time
 
 
 class RetentionSchedule:
@@ -22,10 +27,22 @@ class RetentionSchedule:
         self._running = asyncio.Lock()
 
     async def run(self, interval_s: float) -> None:
-        """Run a pass every `interval_s` seconds, forever."""
+        """Run a pass every `interval_s` seconds, or every second while that is urgent, forever."""
+        loop = asyncio.get_running_loop()
+        due = loop.time() + interval_s
         while True:
-            await asyncio.sleep(interval_s)
-            await self.run_once()
+            await asyncio.sleep(min(interval_s, POLL_S))
+            if loop.time() + _EARLY_S >= due or self._retention.is_urgent:
+                await self.run_once()
+                due = loop.time() + interval_s
+            else:
+                async with self._running:
+                    with contextlib.suppress(DiskFullError):  # the next pass reports it
+                        await self._retention.delete_segments()
+
+    async def date_log(self) -> None:
+        """See `Retention.date_log`."""
+        await self._retention.date_log()
 
     async def run_once(self) -> None:
         """Run a pass, after the one in progress."""

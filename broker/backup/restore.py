@@ -9,15 +9,20 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from broker.backup.create import STAGING, BackupError, copy_file, copy_snapshot
 from broker.backup.manifest import Manifest, read_manifest
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
+from broker.replicated.command_types import CommandType
 from broker.replicated.messages_command import HEAD
+from broker.replicated.move_command import MoveBuilder, decode_move, restamped
 from broker.replicated.state_machine import messages_of
 from dledger.errors import CorruptRecordError
+from dledger.message import stored_physical_offset
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
 from dledger.runtime.private_files import chown_to_parent
 from store.durable_io import make_directory, sync_directory
@@ -167,7 +172,28 @@ def _cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> None:
         raise BackupError(
             "the backup does not go back to the requested time; take backups more often"
         )
-    log.truncate_from(low)
+    # Messages that were stored earlier may have been moved later, out of segments that are gone.
+    with tempfile.TemporaryFile(dir=snapshots.directory) as spool:
+        sizes = [spool.write(command) for command in _moves_from(log, low)]
+        log.truncate_from(low)
+        spool.seek(0)
+        for size_bytes in sizes:
+            command = restamped(spool.read(size_bytes), log.offset_end + log.record_header_bytes)
+            log.append(log.last_index + 1, log.last_term, command)
+
+
+def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
+    """Yield MOVE_MESSAGES commands for the messages that only entries from `first` on contain."""
+    while entries := log.read_entries(first, _NEAR_ENTRIES, _NEAR_BYTES):
+        first += len(entries)
+        for entry in entries:
+            if entry.body[0] == CommandType.MOVE_MESSAGES:
+                command = MoveBuilder()
+                for _, message in decode_move(entry.body):
+                    if stored_physical_offset(message.stored) < log.offset_min:
+                        command.add(message)
+                if command.count:
+                    yield command.encode(0)
 
 
 def _stored_ms(log: CommitLog, index: int) -> int | None:

@@ -19,7 +19,9 @@ from pathlib import Path
 from typing import Final
 
 from broker.disk.maintenance_thread import Maintenance
+from broker.replicated.command_types import CommandType
 from broker.replicated.messages_command import decode_messages
+from broker.replicated.move_command import index_move
 from broker.replicated.state_machine import Entry, messages_of
 from dledger.errors import DiskFailureError, DiskFullError
 from dledger.runtime.start_progress import StartProgress
@@ -42,8 +44,9 @@ def changes_of(entries: Iterable[Entry]) -> IndexChanges:
     """Return the ConsumeQueue units and key records of log entries. No I/O."""
     changes = IndexChanges()
     for entry in entries:
-        body = messages_of(entry.body)
-        if body is not None:
+        if entry.body[0] == CommandType.MOVE_MESSAGES:
+            index_move(changes, entry.body)
+        elif (body := messages_of(entry.body)) is not None:
             command = decode_messages(body)
             for topic_id, queue_id, first, units in command.runs:
                 changes.units.append(((topic_id, queue_id), first, units))

@@ -1,250 +1,90 @@
 """Retention: the leader decides which messages expire, and each replica deletes its files.
 
-The leader checks its sealed segments. If the oldest are too old, the log is too large or the disk
-is nearly full, it proposes two steps:
+A message expires when it is older than its topic's retention, or when the log is too large or the
+disk nearly full and it is among the oldest. In a topic that is kept until consumed, it must also be
+acknowledged by all consumer groups. The leader proposes three steps:
 
-1. TRIM_QUEUES raises the minimum offset of every queue with messages in those segments.
-2. TRIM_LOG allows the log before a physical offset to be deleted.
+1. TRIM_QUEUES raises the minimum offset of every queue with expired messages.
+2. MOVE_MESSAGES copies the remaining messages out of the oldest segments (`compaction`).
+3. TRIM_LOG allows the log before a physical offset to be deleted.
 
 Each replica then deletes its own segments that end at or before that offset, as soon as no
-snapshot, unapplied entry or lagging follower needs them.
-
-Messages that are deleted before a consumer group has read them are counted and logged.
+snapshot, unapplied entry or lagging follower needs them. If leadership is lost between two steps,
+the next leader finishes the job.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from broker.context import BrokerContext
+from broker import system_topics
+from broker.context import FATAL_ERRORS, BrokerContext
+from broker.disk.compaction import Compactor, moved_bytes
+from broker.disk.disk_budget import DiskBudget
 from broker.disk.maintenance_thread import Maintenance
+from broker.disk.queue_positions import QueuePositions
+from broker.disk.queue_trimmer import trim_queues
 from broker.disk.segment_age import DatedSegment, SegmentAges
+from broker.disk.segment_deleter import SegmentDeleter
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
+from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
+from broker.replicated.feature_levels import Level
+from broker.replicated.group_clock import complete_by
+from broker.topics.consumption import Consumption
 from broker.transactions.half_message_preservation import preserve_half_messages
-from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
+from dledger.errors import DiskFullError, DLedgerError
+from dledger.retention import FOREVER_MS
 from store.filesystem import FileSystem
+from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
 
-GROUPS_PER_ITERATION: Final = 50  # between yields to the event loop
-COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
-_NAMED_MAX: Final = 20  # warnings per retention pass
+QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
+# The state has its own copy of these topics' messages for as long as they matter.
+_EXPENDABLE_TOPICS: Final = (
+    system_topics.SCHEDULE_TOPIC,
+    system_topics.TIMER_TOPIC,
+    "RMQ_SYS_TRANS_HALF_TOPIC",
+    "RMQ_SYS_TRANS_OP_HALF_TOPIC",
+)
 
 
-class UnconsumedTracker:
-    """Tracker of the unconsumed messages that one retention pass deletes."""
+def age_boundary(segments: Sequence[DatedSegment], expired_ms: int) -> int:
+    """Return the end of the oldest segments whose messages were stored before a time, or 0.
 
-    def __init__(self, context: BrokerContext) -> None:
-        self._context = context
-        self._offsets: dict[tuple[int, int], list[tuple[str, int]]] = {}
-        self._lost: Counter[tuple[str, str]] = Counter()
-
-    async def load_offsets(self) -> None:
-        """Load the consumer offsets, skipping consumer groups that have left the topic."""
-        store, has_left = self._context.store, self._context.clients.has_left
-        for number, group in enumerate(store.groups_with_offsets(), 1):
-            for (name, queue_id), offset in store.consumer_offsets(group).items():
-                topic = store.topic(name)
-                if topic is not None and not has_left(group, name):
-                    key = (topic.topic_id, queue_id)
-                    self._offsets.setdefault(key, []).append((group, offset))
-            if number % GROUPS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
-
-    def record(self, topic: str, queue: tuple[int, int], low: int, minimum: int) -> None:
-        """Record that a queue's messages in `[low, minimum)` are being deleted."""
-        for group, offset in self._offsets.get(queue, ()):
-            count = minimum - max(low, offset)
-            if count > 0:
-                self._lost[topic, group] += count
-
-    def report(self, why: str) -> None:
-        """Count and log the messages that were deleted before a consumer group read them."""
-        totals = self._context.counters.unread_deleted
-        for key, count in self._lost.items():
-            if key in totals or len(totals) < COUNTED_MAX:
-                totals[key] = totals.get(key, 0) + count
-        for (topic, group), count in self._lost.most_common(_NAMED_MAX):
-            logger.warning(
-                "retention deleted messages that a consumer group had not read: count=%d "
-                "topic=%s group=%s reason=%s",
-                count,
-                topic,
-                group,
-                why,
-            )
-        if len(self._lost) > _NAMED_MAX:
-            logger.warning(
-                "retention also deleted unread messages of consumer groups not listed "
-                "above: groups=%d",
-                len(self._lost) - _NAMED_MAX,
-            )
-
-
-MINIMUMS_PER_COMMAND: Final = 1000
-QUEUES_PER_ITERATION: Final = 128  # between yields to the event loop: about 2 ms
-
-
-def choose_boundary(
-    segments: Sequence[DatedSegment],
-    *,
-    now_ms: int,
-    retention_ms: int,
-    bytes_max: int,
-    bytes_short: int,
-    log_bytes: int,
-    index_max: int,
-) -> int | None:
-    """Return the physical offset before which the log may be deleted, or None. No I/O.
-
-    Args:
-        segments: The sealed segments, oldest first. A segment without messages takes the age of
-            the next segment that has some.
-        now_ms: The current time, on the clock that dated the segments.
-        retention_ms: The maximum age of messages.
-        bytes_max: The maximum size of the log, or 0 for no limit.
-        bytes_short: The number of bytes that must be freed.
-        log_bytes: The current size of the log.
-        index_max: The oldest entry that must be kept.
+    A segment without messages takes the age of the next segment that has some.
     """
-    ages: list[int | None] = []
-    newer: int | None = None
-    for segment in reversed(segments):
-        newer = segment.newest_ms if segment.newest_ms is not None else newer
-        ages.append(newer)
-    boundary: int | None = None
-    dropped = 0
-    for segment, newest_ms in zip(segments, reversed(ages), strict=True):
-        is_old = newest_ms is not None and now_ms - newest_ms > retention_ms
-        is_too_much = bool(bytes_max) and log_bytes - dropped > bytes_max
-        # Only a prefix of the log can be deleted, so stop at the first segment that must stay.
-        if segment.facts.last_index >= index_max:
-            break
-        if not (is_old or is_too_much or dropped < bytes_short):
-            break
-        boundary = segment.facts.end
-        dropped += segment.facts.end - segment.facts.base
+    boundary = 0
+    for segment in segments:
+        if segment.newest_ms is not None:
+            if segment.newest_ms >= expired_ms:
+                break
+            boundary = segment.facts.end
     return boundary
 
 
-@dataclass
-class _FollowerWait:
-    """The progress of a follower that delays the deletion of segments.
+def space_boundary(
+    segments: Sequence[DatedSegment], needed_bytes: int, kept_before: Callable[[int], int]
+) -> int:
+    """Return the end of the oldest segments that free `needed_bytes`, or as much as possible.
 
-    Attributes:
-        begun: The time at which the wait started.
-        moved: The time at which the follower last made progress.
-        goal: The index that the follower must pass to end the wait.
+    Args:
+        segments: The sealed segments, oldest first.
+        needed_bytes: The space to free. If it is not positive, return 0.
+        kept_before: Returns the size of the messages before a physical offset that must stay.
     """
-
-    begun: float
-    moved: float
-    goal: int
-    match_index: int = 0
-    snapshot_index: int = 0
-    snapshot_bytes: int = 0
-    is_over: bool = False
-
-    def update(self, now: float, theirs: Mapping[str, int]) -> None:
-        """Record `now` as the time of the follower's last progress, if it has advanced.
-
-        Resent chunks of the same snapshot are not progress. A newer snapshot is measured from zero,
-        because it may be smaller than the part of an older one that was received.
-        """
-        match = theirs["match_index"]
-        snapshot = theirs.get("snapshot_index", 0)
-        received = theirs.get("snapshot_bytes", 0)
-        if snapshot and snapshot != self.snapshot_index:
-            self.snapshot_index, self.snapshot_bytes = snapshot, 0
-        if match > self.match_index or received > self.snapshot_bytes:
-            self.moved = now
-            self.match_index = max(self.match_index, match)
-            self.snapshot_bytes = max(self.snapshot_bytes, received)
-
-
-class FollowerRetention:
-    """Policy for keeping old segments for followers that still need them. No I/O.
-
-    Segments are kept for a follower that makes progress, however slowly. If the log were truncated
-    during a snapshot transfer or the following catch-up, the follower would need a new snapshot,
-    and might never catch up. They are not kept for a follower that makes no progress for `wait_s`
-    (a full or failed disk, a paused process, a lost connection). If this replica is low on space,
-    the follower gets only `wait_s` per segment, and otherwise has to start over.
-    """
-
-    def __init__(self, wait_s: float) -> None:
-        self._wait_s = wait_s
-        self._waits: dict[str, _FollowerWait] = {}
-
-    def needed_index(
-        self,
-        now: float,
-        oldest: int | None,
-        progress: Mapping[str, Mapping[str, int]],
-        *,
-        is_short: bool = False,
-    ) -> int | None:
-        """Return the oldest log index that must be retained for lagging followers, or None.
-
-        Args:
-            now: The monotonic time.
-            oldest: The last index of the oldest segment, if that is to be deleted.
-            progress: The result of `RaftNode.peer_progress`. A disconnected follower counts only
-                if the wait for it began while it was connected. Otherwise it gets a snapshot if it
-                returns too late.
-            is_short: Whether this replica is low on disk space.
-        """
-        needed = [
-            theirs["match_index"]
-            for peer, theirs in progress.items()
-            if (theirs["connected"] or peer in self._waits)
-            and not self._is_over(peer, now, oldest, theirs, is_short=is_short)
-        ]
-        for peer in self._waits.keys() - progress.keys():
-            del self._waits[peer]
-        return min(needed, default=None)
-
-    def _is_over(
-        self,
-        peer: str,
-        now: float,
-        oldest: int | None,
-        theirs: Mapping[str, int],
-        *,
-        is_short: bool,
-    ) -> bool:
-        """Return whether to stop keeping segments for a follower."""
-        match = theirs["match_index"]
-        wait = self._waits.get(peer)
-        if wait is not None and match > wait.goal:
-            wait = None
-        if wait is None:
-            self._waits.pop(peer, None)
-            if oldest is None or match > oldest:
-                return not theirs["connected"]
-            wait = self._waits[peer] = _FollowerWait(now, now, oldest, match)
-        wait.update(now, theirs)
-        waited_s = now - (wait.begun if is_short else wait.moved)
-        is_over = waited_s >= self._wait_s
-        if is_over and not wait.is_over:
-            logger.warning(
-                "retention stops waiting for a lagging replica, which may need a snapshot "
-                "to catch up: replica=%s match_index=%d waited_s=%.1f disk_nearly_full=%s",
-                peer,
-                match,
-                waited_s,
-                is_short,
-            )
-        wait.is_over = is_over
-        return is_over
+    if needed_bytes <= 0 or not segments:
+        return 0
+    start, ends = segments[0].facts.base, [segment.facts.end for segment in segments]
+    at = bisect_left(ends, needed_bytes, key=lambda end: end - start - kept_before(end))
+    return ends[min(at, len(ends) - 1)]
 
 
 class Retention:
@@ -262,206 +102,198 @@ class Retention:
         """`wall_clocks` fetches the wall clock times of other replicas."""
         self._context = context
         self._stores = stores
-        self._snapshotter = snapshotter
-        self._maintenance = maintenance
-        self._fs = fs
-        self._followers = FollowerRetention(context.config.timing.retention_wait_s)
         self._wall_clocks = wall_clocks
+        self._budget = DiskBudget(context, stores, fs)
+        self._deleter = SegmentDeleter(context, stores, snapshotter, maintenance, self._budget)
         self._ages = SegmentAges(context, stores)
+        self._positions = QueuePositions(stores.store, stores.log)
+        self._compactor = Compactor(context, self._positions)
+        self._checked_offset = 0  # the end of the log at the leader's last pass
 
-    async def run(self, interval_s: float) -> None:
-        """Run a retention pass every `interval_s` seconds, forever."""
-        while True:
-            await asyncio.sleep(interval_s)
-            try:
-                await self.run_once()
-            except DiskFullError as error:
-                logger.warning("retention cannot delete old messages: reason=%s", error)
+    @property
+    def is_urgent(self) -> bool:
+        """Whether this leader's disk is short, or fills so fast that a pass should run now."""
+        if not self._context.raft.is_serving:
+            return False
+        grown_bytes = self._stores.log.offset_end - self._checked_offset
+        return self._budget.bytes_short() > 0 or grown_bytes > max(
+            self._budget.usable_bytes() // 16, 1 << 20
+        )
 
     async def run_once(self) -> None:
-        """Run one retention pass.
-
-        Raises:
-            DiskFullError: There is no space for the snapshot that must precede the deletion.
-            DiskFailureError: The disk failed.
-        """
-        if self._context.raft.is_serving:
+        """Run one retention pass. Raises like `delete_segments`."""
+        store = self._stores.store
+        if self._context.raft.is_serving and store.index.last_index == store.applied_index:
+            self._checked_offset = self._stores.log.offset_end
             try:
-                await self._trim_state()
-            except DiskFailureError:
+                await self._expire()
+            except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.info("retention failed to delete old messages, will retry: reason=%s", error)
-        await self._shorten_log()
+                logger.info("retention could not finish its pass, will retry: reason=%s", error)
+        await self.delete_segments()
 
-    # --- on the leader ----------------------------------------------------------------------
+    async def delete_segments(self) -> None:
+        """Delete this replica's released segments. See `SegmentDeleter.delete_released`."""
+        await self._deleter.delete_released()
 
-    async def _trim_state(self) -> None:
-        section = self._context.config.store
-        stores = self._stores
-        retention_ms = int(section.retention_hours * 3_600_000)
-        clock = self._context.group_clock
-        if clock.runs:
-            await self._ages.replicate_time(retention_ms)
-        now_ms = clock.now_ms()
-        by_age = partial(
-            choose_boundary,
-            self._ages.dated(),
-            retention_ms=retention_ms,
-            log_bytes=stores.log.size_bytes,
-        )
-        bytes_short = self._bytes_short()
-        choose = partial(by_age, bytes_max=section.retention_bytes, bytes_short=bytes_short)
-        applied = stores.store.applied_index
-        wanted = choose(index_max=applied, now_ms=now_ms)
-        if wanted is None or wanted <= stores.store.retained_offset:
-            return
-        if not clock.runs:
+    async def date_log(self) -> None:
+        """End the active segment and record the time of the whole log. For skipping time in tests.
+
+        Raises:
+            DLedgerError: As for `RaftNode.submit`.
+        """
+        self._stores.log.roll()
+        await self._ages.mark(self._stores.log.offset_end, self._retentions(self._policies()))
+
+    async def _expire(self) -> None:
+        context, log, budget = self._context, self._stores.log, self._budget
+        policies = self._policies()
+        retentions = self._retentions(policies)
+        if context.group_clock.runs:
+            await self._ages.replicate_time(retentions, self._message_count(policies))
+        self._positions.forget_deleted()
+        unconsumed = await self._unconsumed(policies)
+        kept_bytes = self._kept_before(unconsumed, log.offset_end)
+        budget.reserve_for(kept_bytes)
+
+        segments = self._ages.dated()
+        old = await self._age_boundary(segments, retentions[0])
+        bytes_short = max(budget.bytes_short(), int(budget.must_free_for_followers()))
+        bytes_max = context.config.store.retention_bytes
+        # Unconsumed messages that are kept do not count toward the size limit.
+        needed_bytes = max(bytes_short, bytes_max and log.size_bytes - kept_bytes - bytes_max)
+        forced = space_boundary(segments, needed_bytes, partial(self._kept_before, unconsumed))
+        # A shorter retention than the cluster's frees space anywhere in the log.
+        target = log.offset_end if min(retentions) < retentions[0] else max(old, forced)
+        # Never expire an entry that is unapplied here, or that a progressing follower needs.
+        needed_index = self._deleter.needed_index(is_due=target > log.offset_min)
+        ends = [s.end for s, _ in segments if s.end <= target and s.last_index < needed_index]
+        old, forced = (min(boundary, max(ends, default=0)) for boundary in (old, forced))
+
+        is_short = bytes_short > 0 and forced > old
+        reason = "the disk is nearly full" if is_short else "retention"
+        await trim_queues(context, await self._minimums(policies, unconsumed, old, forced), reason)
+        if ends := [end for end in ends if end > context.store.retained_offset]:
+            queues = self._queues(expendable=False)
+            async for end in self._compactor.empty(ends, queues, is_short=is_short):
+                await self._trim_log(end, reason, logging.WARNING if is_short else logging.INFO)
+                await self.delete_segments()
+
+    def _policies(self) -> dict[int, RetentionPolicy]:
+        """Return the policies that differ from the cluster's retention, by topic ID."""
+        store = self._stores.store
+        if store.level < Level.FOURTH_RELEASE:
+            return {}
+        policies = ((topic.topic_id, policy_of(topic)) for topic in store.topics.values())
+        return {
+            topic_id: policy
+            for topic_id, policy in policies
+            if policy.keep_until_consumed or policy.retention_ms is not None
+        }
+
+    def _retentions(self, policies: Mapping[int, RetentionPolicy]) -> list[int]:
+        """Return the cluster's retention, followed by the topics' own finite retentions, in ms."""
+        own = {policy.retention_ms or FOREVER_MS for policy in policies.values()}
+        cluster_ms = int(self._context.config.store.retention_hours * 3_600_000)
+        return [cluster_ms, *sorted(each for each in own if each < FOREVER_MS)]
+
+    def _message_count(self, policies: Mapping[int, RetentionPolicy]) -> int:
+        """Return the number of messages ever stored in the topics with their own retention."""
+        own = {topic_id for topic_id, policy in policies.items() if policy.retention_ms}
+        queues = self._stores.store.queues.items() if own else ()
+        return sum(high for (topic_id, _), (_, high) in queues if topic_id in own)
+
+    def _queues(self, *, expendable: bool) -> list[Queue]:
+        store = self._stores.store
+        topics = map(store.topic, _EXPENDABLE_TOPICS)
+        topic_ids = {topic.topic_id for topic in topics if topic is not None}
+        return [queue for queue in store.queues if (queue[0] in topic_ids) == expendable]
+
+    async def _unconsumed(self, policies: Mapping[int, RetentionPolicy]) -> dict[Queue, int]:
+        """Return the first unconsumed offset of each queue that keeps messages until consumed."""
+        store = self._stores.store
+        kept = {topic_id for topic_id, policy in policies.items() if policy.keep_until_consumed}
+        bounds = store.queues.items() if kept else ()
+        queues = [queue for queue, (low, high) in bounds if queue[0] in kept and low < high]
+        if not queues:
+            return {}
+        consumption, offsets = await Consumption.load(self._context), {}
+        for number, queue in enumerate(queues, 1):
+            if (topic := store.topic_by_id(queue[0])) is not None:
+                offsets[queue] = consumption.first_unconsumed(topic, queue[1]).offset
+            if number % QUEUES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        return offsets
+
+    def _kept_before(self, unconsumed: Mapping[Queue, int], end: int) -> int:
+        """Return the size of the unconsumed messages that lie before a physical offset."""
+        extents = self._positions.extents_before
+        return sum(moved_bytes(extents(queue, end, start)) for queue, start in unconsumed.items())
+
+    async def _age_boundary(self, segments: Sequence[DatedSegment], retention_ms: int) -> int:
+        """Return the end of the segments that are older than the cluster's retention, or 0."""
+        context = self._context
+        now_ms = context.group_clock.now_ms()
+        if not context.group_clock.runs and age_boundary(segments, now_ms - retention_ms):
             # Without the group clock, use the slowest wall clock. One clock that runs ahead must
             # not delete messages for good.
-            peers = [peer for peer, theirs in self._progress().items() if theirs["connected"]]
+            progress = context.raft.peer_progress()
+            peers = [peer for peer, theirs in progress.items() if theirs["connected"]]
             now_ms = min([now_ms, *await self._wall_clocks(peers)])
-        # Never expire an entry that is unapplied here, or that a progressing follower needs.
-        boundary = choose(index_max=min(applied, self._needed_index()), now_ms=now_ms)
-        if boundary is None or boundary <= stores.store.retained_offset:
-            return
+        return age_boundary(segments, now_ms - retention_ms)
+
+    async def _minimums(
+        self,
+        policies: Mapping[int, RetentionPolicy],
+        unconsumed: Mapping[Queue, int],
+        old: int,
+        forced: int,
+    ) -> list[tuple[Queue, int]]:
+        """Return the new minimum offset of each queue that has expired messages.
+
+        Args:
+            policies, unconsumed: From the methods of the same name.
+            old: The end of the segments that are older than the cluster's retention.
+            forced: The end of the segments that must go for lack of space.
+        """
+        store, positions = self._stores.store, self._positions
+        now_ms, (cluster_ms, *own) = self._context.group_clock.now_ms(), self._retentions(policies)
+        expired = {each: complete_by(store.rows, now_ms - each) for each in (cluster_ms, *own)}
+        # The cluster's retention goes by segments. Only moved messages outlive their segment.
+        old = max(old, min(expired[cluster_ms], store.retained_offset))
+        minimums = []
+        for number, queue in enumerate(list(store.queues), 1):
+            low, _ = store.queue_bounds(*queue)
+            policy = policies.get(queue[0])
+            own_ms = None if policy is None else policy.retention_ms
+            boundary = old if own_ms is None else expired.get(own_ms, 0)
+            minimum = positions.first_from(queue, max(boundary, forced))
+            if policy is not None and policy.keep_until_consumed:
+                first_stored = positions.first_from(queue, 0)
+                minimum = max(first_stored, min(minimum, unconsumed.get(queue, low)))
+            if minimum > low:
+                minimums.append((queue, minimum))
+            if number % QUEUES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        return minimums
+
+    async def _trim_log(self, end: int, reason: str, level: int) -> None:
+        """Allow the log before `end` to be deleted. Only expendable messages may be left in it."""
+        context, store = self._context, self._stores.store
         try:
-            await preserve_half_messages(self._context, boundary)
+            await preserve_half_messages(context, end)
         except DiskFullError as error:
             # Freeing space takes priority, as it does over unconsumed messages.
             logger.warning(
-                (
-                    "retention cannot preserve the messages of open transactions before "
-                    "deleting old log segments; they may be lost: reason=%s"
-                ),
+                "cannot copy the messages of open transactions before deleting old segments; "
+                "they may be lost: reason=%s",
                 error,
             )
-        old = by_age(bytes_max=0, bytes_short=0, index_max=applied, now_ms=now_ms)
-        is_for_space = boundary > (old or 0) and bytes_short > 0
-        unread = UnconsumedTracker(self._context)
-        await unread.load_offsets()
-        count = await self._trim_queues(boundary, unread)
-        why = "the disk is nearly full" if is_for_space else "retention"
-        unread.report(why)
-        # TRIM_LOG must follow every TRIM_QUEUES, so that no queue points into a deleted segment. If
-        # leadership is lost in between, the next leader finishes the job.
-        await self._context.raft.submit(commands.encode_trim_log(boundary))
-        level = logging.WARNING if is_for_space else logging.INFO
+        firsts = [(q, self._positions.first_from(q, end)) for q in self._queues(expendable=True)]
+        minimums = [(q, first) for q, first in firsts if first > store.queue_bounds(*q)[0]]
+        await trim_queues(context, minimums, reason)
+        await context.raft.submit(commands.encode_trim_log(end))
         logger.log(
-            level,
-            (
-                "retention deleted old messages from the start of the log: offset_min=%d "
-                "queues=%d reason=%s"
-            ),
-            boundary,
-            count,
-            why,
+            level, "retention released the start of the log: offset_min=%d reason=%s", end, reason
         )
-
-    async def _trim_queues(self, boundary: int, unread: UnconsumedTracker) -> int:
-        """Raise the minimum offset of each queue with messages before `boundary`.
-
-        Return the number of such queues.
-        """
-        names = {topic.topic_id: name for name, topic in self._stores.store.topics.items()}
-        store, raft = self._stores.store, self._context.raft
-        count = 0
-        minimums: list[tuple[int, int, int]] = []
-        for number, (topic_id, queue_id) in enumerate(list(store.queues)):
-            low, _ = store.queue_bounds(topic_id, queue_id)
-            minimum = self._first_kept(topic_id, queue_id, boundary)
-            if minimum > low:
-                minimums.append((topic_id, queue_id, minimum))
-                unread.record(names.get(topic_id, ""), (topic_id, queue_id), low, minimum)
-                count += 1
-            if len(minimums) == MINIMUMS_PER_COMMAND:
-                await raft.submit(commands.encode_trim_queues(minimums))
-                minimums = []
-            elif number % QUEUES_PER_ITERATION == QUEUES_PER_ITERATION - 1:
-                await asyncio.sleep(0)
-        if minimums:
-            await raft.submit(commands.encode_trim_queues(minimums))
-        return count
-
-    def _first_kept(self, topic_id: int, queue_id: int, boundary: int) -> int:
-        """Return the first queue offset whose message is at or after `boundary`.
-
-        Physical offsets increase within a queue, so later appends cannot invalidate the result.
-        """
-        store = self._stores.store
-        low, high = store.queue_bounds(topic_id, queue_id)
-        first = True
-        while low < high:
-            # Probe the first message first: most queues have nothing to delete.
-            middle = low if first else (low + high) // 2
-            first = False
-            unit = store.read_units(topic_id, queue_id, middle, 1)[0]
-            if unit.physical_offset < boundary:
-                low = middle + 1
-            else:
-                high = middle
-        return low
-
-    def _progress(self) -> dict[str, dict[str, int]]:
-        return self._context.raft.peer_progress()
-
-    def _needed_index(self) -> int:
-        """Return the oldest index that must be kept for followers."""
-        oldest = next((facts.last_index for facts in self._stores.log.segments()), None)
-        needed = self._followers.needed_index(
-            self._context.clock.monotonic(), oldest, self._progress(), is_short=self._is_short()
-        )
-        return self._stores.store.applied_index if needed is None else needed
-
-    def _bytes_short(self) -> int:
-        """Return the number of bytes that retention must free on disk.
-
-        The result is at least 1 if followers with full disks are blocking writes.
-        """
-        config = self._context.config
-        wanted_bytes = config.store.retention_free_bytes
-        least = 1 if wanted_bytes and self._context.raft.full_replicas else 0
-        return max(least, wanted_bytes - self._fs.free_bytes(config.data_directory))
-
-    def _is_short(self) -> bool:
-        """Return whether space is too low to keep extra segments for slow followers.
-
-        The threshold is above the one at which the leader transfers leadership.
-        """
-        config = self._context.config
-        least = max(config.store.retention_free_bytes, 4 * config.store.disk_free_min_bytes)
-        return self._fs.free_bytes(config.data_directory) < least
-
-    # --- on every replica -------------------------------------------------------------------
-
-    async def _shorten_log(self) -> None:
-        stores = self._stores
-        limit = stores.store.retained_offset
-        doomed = [facts for facts in stores.log.segments() if facts.end <= limit]
-        if not doomed:
-            return
-        try:
-            # After a crash, the state is rebuilt from the newest snapshot and the log after it. A
-            # segment may therefore be deleted only when a durable snapshot covers it.
-            newest = await self._snapshotter.covering(doomed[-1].last_index)
-        except DiskFullError as error:
-            # Deleting the segments that the existing snapshot covers frees space for the next.
-            if stores.snapshots.newest is None:
-                raise
-            logger.warning(
-                (
-                    "retention cannot take a snapshot, so it deletes only the log segments "
-                    "that the previous snapshot covers: reason=%s"
-                ),
-                error,
-            )
-            newest = stores.snapshots.newest
-        # Keep every entry needed for recovery, for applying, or by a lagging follower.
-        index_max = min(newest.applied_index, stores.store.applied_index, self._needed_index())
-        removal = stores.log.detach_old_segments(limit, index_max)
-        if removal is None:
-            return
-        try:
-            await self._maintenance.run(removal.run)
-        except OSError as error:
-            raise DiskFailureError(f"cannot remove old log segments: {error}") from error

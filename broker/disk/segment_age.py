@@ -19,6 +19,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.group_clock import (
     TimeSeen,
     clock_ms,
+    complete_by,
     complete_since,
     first_mark,
     newest_mark,
@@ -34,6 +35,7 @@ ENTRIES_SCANNED_MAX: Final = 32
 _NEAR: Final = 10_000
 # Elapsed time that is not replicated is lost if all replicas stop at once.
 TIME_INTERVAL_MS: Final = 60_000
+MARKS_PER_RETENTION: Final = 20  # a topic's messages outlive its own retention by at most 5%
 
 
 class DatedSegment(NamedTuple):
@@ -88,17 +90,31 @@ class SegmentAges:
         # Cache by base offset, valid for one term: a leader's sealed segments never change.
         self._newest_ms: dict[int, int | None] = {}
         self._term = 0
+        self._marked_count = 0  # see `replicate_time`
 
-    async def replicate_time(self, retention_ms: int) -> None:
-        """Replicate the broker group's clock and the end offset of the sealed segments, if due."""
-        store, now_ms = self._stores.store, self._context.group_clock.now_ms()
-        complete = max((facts.end for facts in self._stores.log.segments()), default=0)
-        due_ms = min(TIME_INTERVAL_MS, max(1000, retention_ms // 50))
-        held_ms = clock_ms(store.rows)
-        if held_ms is None or now_ms - held_ms >= due_ms or complete > newest_mark(store.rows):
-            command = TimeSeen(now_ms, complete, store.retained_offset)
+    async def replicate_time(self, retentions: Sequence[int], message_count: int) -> None:
+        """Replicate the broker group's clock and how far the log is complete, if that is due.
+
+        Args:
+            retentions: The cluster's retention, followed by the topics' own, in ms.
+            message_count: The number of messages ever stored in topics with their own retention.
+                These topics expire message by message, so their part of the log is dated often.
+        """
+        log, rows = self._stores.log, self._stores.store.rows
+        now_ms, held_ms = self._context.group_clock.now_ms(), clock_ms(rows)
+        complete = max((facts.end for facts in log.segments()), default=0)
+        marked_ms = complete_since(rows, max(0, newest_mark(rows))) or 0
+        is_exact = (
+            len(retentions) > 1
+            and message_count != self._marked_count
+            and now_ms - marked_ms >= min(retentions[1:]) // MARKS_PER_RETENTION
+        )
+        if is_exact:
+            complete = log.offset_end
+        due_ms = min(TIME_INTERVAL_MS, max(1000, min(retentions) // 50))
+        if held_ms is None or now_ms - held_ms >= due_ms or complete > newest_mark(rows):
             try:
-                await self._context.raft.submit(encode_entry(command))
+                await self.mark(complete, retentions)
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
@@ -107,6 +123,21 @@ class SegmentAges:
                     "messages, will retry: reason=%s",
                     error,
                 )
+            else:
+                if is_exact:
+                    self._marked_count = message_count
+
+    async def mark(self, complete: int, retentions: Sequence[int]) -> None:
+        """Replicate the clock, and that the log is now complete up to a physical offset.
+
+        Raises:
+            DLedgerError: As for `RaftNode.submit`.
+        """
+        store, now_ms = self._stores.store, self._context.group_clock.now_ms()
+        # Moved messages are dated by the marks of deleted segments, until they are too old anyway.
+        oldest_needed = complete_by(store.rows, now_ms - max(retentions))
+        gone = max(0, min(store.retained_offset, oldest_needed - 1))
+        await self._context.raft.submit(encode_entry(TimeSeen(now_ms, complete, gone)))
 
     def dated(self) -> list[DatedSegment]:
         """Return the sealed segments with the store time of each one's newest message."""

@@ -456,7 +456,9 @@ class PullProcessor:
         pull.count_max, pull.bytes_max = read_limits(
             self._context, pull.group, pull.count_max, pull.bytes_max
         )
-        key = (pull.topic_id, pull.queue_id, start, bounds, pull.count_max, pull.bytes_max)
+        # A selection names physical offsets, which compaction replaces before it trims the log.
+        version = (bounds, store.retained_offset)
+        key = (pull.topic_id, pull.queue_id, start, version, pull.count_max, pull.bytes_max)
         expiry = self._expired.filter_for(pull.group, store.topic(pull.topic))
         plain = pull.codes is None and pull.sql is None and expiry is None
         if plain and self._selected is not None and self._selected[0] == key:

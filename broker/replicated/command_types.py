@@ -33,6 +33,7 @@ class CommandType(IntEnum):
     TRIM_LOG = 0x41
     DIGEST = 0x42
     RAISE_LEVEL = 0x43
+    MOVE_MESSAGES = 0x44
     POP_MESSAGES = 0x50
     ACK_MESSAGES = 0x51
     CHANGE_VISIBILITY = 0x52

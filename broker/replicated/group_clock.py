@@ -117,6 +117,20 @@ def complete_since(rows: RowReader, physical_offset: int) -> int | None:
     return int(_NUMBER.unpack(found[0][1])[0]) if found else None
 
 
+def complete_by(rows: RowReader, time_ms: int) -> int:
+    """Return the physical offset that the log is known to have reached by a time, or 0."""
+    reached, low, high = 0, 0, newest_mark(rows)
+    while low <= high:  # the marks' times increase with their offsets
+        middle = (low + high) // 2
+        found = rows.scan(GROUP_TIME, _MARK, start=_MARK + _NUMBER.pack(middle), limit=1)
+        if found and _NUMBER.unpack(found[0][1])[0] <= time_ms:
+            reached = _NUMBER.unpack_from(found[0][0], 1)[0]
+            low = reached + 1
+        else:
+            high = middle - 1
+    return int(reached)
+
+
 def _number(rows: RowReader | RowChanges, key: bytes) -> int | None:
     raw = rows.get(GROUP_TIME, key)
     return None if raw is None else int(_NUMBER.unpack(raw)[0])

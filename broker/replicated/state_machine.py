@@ -51,6 +51,7 @@ from broker.replicated.metadata_commands import (
     TrimQueues,
     offsets_of,
 )
+from broker.replicated.move_command import index_move
 from broker.replicated.offset_resets import without_stale_commits
 from broker.replicated.topic_generations import begin_generation, end_generation
 from dledger.errors import StoreError, invariant
@@ -326,6 +327,9 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
     if type_ == CommandType.MESSAGES:
         return _apply_messages(batch, index, body, effects)
     if type_ < RAFT_TYPES_END:
+        return None
+    if type_ == CommandType.MOVE_MESSAGES:
+        index_move(batch.indexed, body)
         return None
     if timer_commands.is_timer_command(type_):
         return timer_commands.apply(batch, index, body, effects, _apply_messages)

@@ -14,6 +14,7 @@ from dledger.message import (
     Property,
     decode_properties,
     decode_stored,
+    stored_physical_offset,
     stored_properties,
     stored_store_timestamp,
     stored_topic,
@@ -90,7 +91,8 @@ class MessageReader:
         if offset_max == first:
             return True
         unit = self._store.read_units(topic_id, queue_id, first, 1)[0]
-        return self._log.offset_end - unit.physical_offset <= young_bytes
+        origin = stored_physical_offset(self._log.read(unit.physical_offset, unit.size_bytes))
+        return self._log.offset_end - origin <= young_bytes
 
     async def find_by_key(
         self,
@@ -120,7 +122,7 @@ class MessageReader:
         )
         for candidates in steps:
             for physical_offset in candidates:
-                data = self.view(physical_offset)
+                data = self._at(physical_offset)
                 if (
                     data is not None
                     and begin_ms <= stored_store_timestamp(data) <= end_ms
@@ -137,7 +139,21 @@ class MessageReader:
         return found
 
     def view(self, physical_offset: int) -> memoryview | None:
-        """Return the stored message that starts at a physical offset, or None.
+        """Return the stored message that was appended at a physical offset, or None.
+
+        The message is also found after compaction has moved it.
+        """
+        data = self._at(physical_offset)
+        if data is not None:
+            return data
+        for moved_offset in self._store.index.find_moved(physical_offset):
+            data = self._at(moved_offset)
+            if data is not None and stored_physical_offset(data) == physical_offset:
+                return data
+        return None
+
+    def _at(self, physical_offset: int) -> memoryview | None:
+        """Return the stored message that now starts at a physical offset, or None.
 
         The offset comes from a client and may point anywhere, even into a body that looks like a
         message. So the bytes must decode as a message, and that message's ConsumeQueue unit must

@@ -12,7 +12,7 @@ from random import Random
 from types import ModuleType
 from typing import Any
 
-from broker.disk import indexer, retention
+from broker.disk import compaction, indexer, queue_trimmer, retention
 from broker.pop import selection
 from broker.pull import handler
 from broker.topics import queue_changes
@@ -26,7 +26,9 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (selection, "RUNS_SEEN_MAX", 3),
     (selection, "RUNS_MAX", 8),
     (handler, "UNITS_SCANNED_MAX", 6),
-    (retention, "MINIMUMS_PER_COMMAND", 2),
+    (queue_trimmer, "MINIMUMS_PER_COMMAND", 2),
+    (compaction, "COMMAND_BYTES", 1000),
+    (compaction, "QUEUES_PER_ITERATION", 2),
     (retention, "QUEUES_PER_ITERATION", 2),
     (index_buffer, "ENTRIES_MAX", 25),
     (index_buffer, "SIZE_BYTES_MAX", 1000),

@@ -176,6 +176,12 @@ class ActiveSegment:
             if size_bytes > TINY_RECORD_BYTES or not fits:
                 raise
 
+    def roll(self, base: int) -> None:
+        """Start a new segment at a physical offset, unless the active one is empty."""
+        self._health.check()
+        if self.segment is not None and self.segment.length:
+            self._roll(self._margin_bytes, base)
+
     def segment_for_write(self, size_bytes: int, base: int) -> Segment:
         """Call `reserve` and return the segment that receives the next write."""
         self.reserve(size_bytes, base)
@@ -513,6 +519,10 @@ class CommitLog:
             DiskFailureError: The log has failed.
         """
         self._active.reserve(size_bytes, self._offset_end)
+
+    def roll(self) -> None:
+        """Start a new segment, unless the active one is empty. Raises like `reserve`."""
+        self._active.roll(self._offset_end)
 
     def append(self, index: int, term: int, body: bytes | bytearray | memoryview) -> None:
         """Append one entry to the end of the log.

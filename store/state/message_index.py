@@ -264,10 +264,10 @@ class MessageIndex:
 
     def find_moved(self, origin: int) -> Iterator[int]:
         """Yield the physical offsets to which a message may have been moved, newest first."""
-        stem = keys.moved_stem(origin)
         for part in self._parts():
             covered = part.range
             if covered.origin_min <= origin <= covered.origin_max:
+                stem = keys.moved_stem(origin)
                 reader = (
                     part if isinstance(part, IndexBuffer) else self._reading(covered.first_index)
                 )

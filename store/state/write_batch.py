@@ -61,6 +61,9 @@ class WriteBatch:
 
     All read methods include the batch's pending changes. The proposer of a log entry has already
     validated its names: 1 to 255 bytes of UTF-8.
+
+    Attributes:
+        indexed: The batch's additions to the message index.
     """
 
     def __init__(
@@ -82,7 +85,7 @@ class WriteBatch:
         self._offsets: dict[bytes, bytes] = {}
         self._bounds: dict[tuple[int, int], tuple[int, int]] = {}  # of the changed queues
         self._is_trimmed = False
-        self._indexed = IndexChanges()
+        self.indexed = IndexChanges()
         self._producers = ProducerStateChanges(tables.producers)
         self.timers = timer_table.TimerChanges(environment)
         self.rows = RowChanges(environment)
@@ -261,7 +264,7 @@ class WriteBatch:
         """
         queue = (topic_id, queue_id)
         # The index takes the units of a deleted topic too, as it does when it is rebuilt.
-        self._indexed.units.append((queue, first_offset, units))
+        self.indexed.units.append((queue, first_offset, units))
         if topic_id not in self._tables.topic_names:
             return None
         low, high = self._bounds.get(queue) or self._base.bounds.get(queue, (0, 0))
@@ -314,7 +317,7 @@ class WriteBatch:
             key_bytes=key_bytes,
             records_bytes=len(records),
         )
-        self._indexed.keys[key_bytes].append(records)
+        self.indexed.keys[key_bytes].append(records)
 
     @property
     def digest(self) -> bytes:
@@ -391,7 +394,7 @@ class WriteBatch:
                 del bounds[queue]
         # An index that is behind the state gets these entries from the log, after the earlier ones.
         if self._index.last_index == self._base.applied_index:
-            self._index.add(self._indexed, tables.applied_index, tables.applied_term)
+            self._index.add(self.indexed, tables.applied_index, tables.applied_term)
         return tables
 
     def _needs_transaction(self) -> bool:

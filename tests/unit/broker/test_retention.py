@@ -11,9 +11,10 @@ from typing import Any, NoReturn
 import pytest
 
 from broker.disk import snapshot_scheduler
+from broker.disk.follower_retention import FollowerRetention
 from broker.disk.maintenance_thread import InlineMaintenance
-from broker.disk.retention import DatedSegment, FollowerRetention, Retention, choose_boundary
-from broker.disk.segment_age import before_marks
+from broker.disk.retention import Retention, age_boundary, space_boundary
+from broker.disk.segment_age import DatedSegment, before_marks
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
 from broker.replicated.command_types import CommandType
@@ -56,50 +57,41 @@ def segments(*newest_hours: float | None) -> list[DatedSegment]:
     ]
 
 
-def boundary(found: list[DatedSegment], **changes: int) -> int | None:
-    values = {
-        "now_ms": 1000 * HOUR,
-        "retention_ms": 72 * HOUR,
-        "bytes_max": 0,
-        "bytes_short": 0,
-        "log_bytes": 100 * len(found) + 50,
-        "index_max": 1000,
-        **changes,
-    }
-    return choose_boundary(found, **values)
+@pytest.mark.parametrize(
+    ("ages", "expected"),
+    [
+        ([], 0),
+        ([71, 50, 1], 0),
+        ([100, 73, 71], 200),
+        ([100, 73, 72], 200),
+        ([100, 73, 72.5], 300),
+        # A segment without messages is as old as the next one.
+        ([None, 73, 1], 200),
+        ([None, 1], 0),
+        ([None, None], 0),
+        # A recent segment protects later ones that a slow clock made look old.
+        ([100, 1, 100], 100),
+    ],
+)
+def test_only_the_oldest_segments_expire(ages: list[float | None], expected: int) -> None:
+    assert age_boundary(segments(*ages), (1000 - 72) * HOUR) == expected
 
 
 @pytest.mark.parametrize(
-    ("ages", "changes", "expected"),
+    ("needed", "kept", "expected"),
     [
-        ([], {}, None),
-        ([71, 50, 1], {}, None),
-        ([100, 73, 71], {}, 200),
-        ([100, 73, 72.5], {}, 300),
-        # A segment without messages is as old as the next one.
-        ([None, 73, 1], {}, 200),
-        ([None, 1], {}, None),
-        ([None, None], {}, None),
-        # A recent segment protects later ones that a slow clock made look old.
-        ([100, 1, 100], {}, 100),
-        # Entries from index_max on are still needed.
-        ([100, 100, 100], {"index_max": 20}, 100),
-        ([100, 100, 100], {"index_max": 21}, 200),
-        ([100, 100, 100], {"index_max": 0}, None),
-        # Size limits. The log has 350 bytes.
-        ([1, 1, 1], {"bytes_max": 350}, None),
-        ([1, 1, 1], {"bytes_max": 349}, 100),
-        ([1, 1, 1], {"bytes_max": 149}, 300),
-        ([1, 1, 1], {"bytes_max": 1}, 300),
-        ([1, 1, 1], {"bytes_short": 1}, 100),
-        ([1, 1, 1], {"bytes_short": 101}, 200),
-        ([1, 1, 1], {"bytes_short": 101, "index_max": 11}, 100),
+        (0, 0, 0),
+        (1, 0, 100),
+        (100, 0, 100),
+        (101, 0, 200),
+        (999, 0, 300),
+        (1, 100, 200),
+        (51, 150, 300),
     ],
 )
-def test_the_boundary_respects_age_size_and_needed_entries(
-    ages: list[float | None], changes: dict[str, int], expected: int | None
-) -> None:
-    assert boundary(segments(*ages), **changes) == expected
+def test_enough_segments_go_to_free_the_needed_space(needed: int, kept: int, expected: int) -> None:
+    """The first `kept` bytes of the log must stay, so they free nothing."""
+    assert space_boundary(segments(1, 1, 1), needed, lambda end: min(end, kept)) == expected
 
 
 @pytest.fixture
@@ -287,13 +279,15 @@ class Leader:
             log=self.log,
             clients=SimpleNamespace(has_left=lambda _group, _topic: False),
             counters=Counters(),
+            gate=SimpleNamespace(reserved_bytes=0, is_disk_short=False),
         )
         stores = Stores(self.log, self.store, Snapshots(directory / "snapshots"))
         maintenance = InlineMaintenance()
+        self.snapshotter = Snapshotter(stores, maintenance)
         self.retention = Retention(
             context,
             stores,
-            Snapshotter(stores, maintenance),
+            self.snapshotter,
             maintenance,
             SimulatedFileSystem(),
             self.wall_clocks,
@@ -439,6 +433,15 @@ def test_a_timestamp_from_a_slow_clock_does_not_age_a_segment() -> None:
     ]
 
 
+def test_a_segment_that_a_follower_needs_is_not_released(leader: Leader) -> None:
+    for _ in range(3):
+        leader.append(messages(leader.clock.wall_ms() - 80 * HOUR))
+    leader.peer_progress = lambda: {"b": follower(2)}
+    assert not leader.run_once()
+    leader.peer_progress = lambda: {"b": follower(3)}
+    assert leader.run_once()
+
+
 def test_full_follower_disks_trigger_deletion_of_the_oldest_segment(leader: Leader) -> None:
     for _ in range(3):
         leader.append(messages(leader.clock.wall_ms()))
@@ -453,7 +456,7 @@ def test_the_first_snapshot_is_taken_when_the_first_segment_is_full(
     """If the disk fills up within minutes, there is no space for a snapshot later."""
 
     async def run() -> None:
-        snapshotter = leader.retention._snapshotter
+        snapshotter = leader.snapshotter
         snapshots = snapshotter._stores.snapshots
         leader.raise_level()
         taking = asyncio.create_task(snapshotter.run(3600))
@@ -478,7 +481,7 @@ def test_without_space_for_a_snapshot_the_log_is_trimmed_to_the_last_one(
 
     for _ in range(3):
         leader.append(messages(0))
-    asyncio.run(leader.retention._snapshotter.take())
+    asyncio.run(leader.snapshotter.take())
     for _ in range(4):
         leader.append(messages(0))
     with leader.store.write() as batch:

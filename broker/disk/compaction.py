@@ -1,0 +1,114 @@
+"""Compaction: moving the messages that must stay out of old segments. Leader only.
+
+All topics share the log, and only its oldest segments can be deleted. The messages in them that are
+still in a queue are therefore appended again (`broker.replicated.move_command`). Replication,
+snapshots and backups then carry them like any other entry.
+
+Messages are moved only if that frees at least as many bytes as it writes. The log thus stays within
+twice the size of its messages, and moving at most doubles the bytes written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import Final
+
+from broker.context import BrokerContext
+from broker.disk.queue_positions import QueuePositions
+from broker.replicated.move_command import MESSAGE_HEAD, MoveBuilder, MovedMessage
+from store.state import keys
+from store.state.index_buffer import Queue
+from store.state.queue_extents import Extent
+
+logger = logging.getLogger(__name__)
+
+COMMAND_BYTES: Final = 128 * 1024
+QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
+_UNITS_PER_READ: Final = 1024
+_GAIN_BYTES_MIN: Final = 1 << 20
+
+
+def moved_bytes(extents: Iterable[Extent]) -> int:
+    """Return the space that messages take in the log once they are moved."""
+    return sum(each.size_bytes + (each.stop - each.first) * MESSAGE_HEAD.size for each in extents)
+
+
+def is_worth_moving(size_bytes: int, live_bytes: int, *, is_short: bool) -> bool:
+    """Return whether to compact a part of the log. With a short disk, a smaller gain is enough."""
+    gain_bytes = size_bytes - live_bytes
+    if is_short:
+        return gain_bytes >= min(_GAIN_BYTES_MIN, size_bytes // 8)
+    return gain_bytes >= live_bytes
+
+
+class Compactor:
+    """The service that empties old segments."""
+
+    def __init__(self, context: BrokerContext, positions: QueuePositions) -> None:
+        self._context = context
+        self._positions = positions
+
+    async def empty(
+        self, ends: Sequence[int], queues: Sequence[Queue], *, is_short: bool
+    ) -> AsyncIterator[int]:
+        """Yield increasing physical offsets before which none of the queues has a message.
+
+        Args:
+            ends: The end offsets of the oldest segments, which should be deleted.
+            queues: The queues whose messages must stay.
+            is_short: Whether the disk is short of space.
+
+        Raises:
+            DLedgerError: As for `RaftNode.submit`.
+        """
+        oldest, live_bytes = await self._survey(queues, ends[-1])
+        pinned = min(oldest.values(), default=ends[-1])
+        start = max(self._context.store.retained_offset, self._context.log.offset_min)
+        size_bytes = ends[-1] - start
+        if empty := [end for end in ends if end <= pinned]:
+            yield empty[-1]
+            size_bytes = ends[-1] - empty[-1]
+        if not oldest or not is_worth_moving(size_bytes, live_bytes, is_short=is_short):
+            return
+        logger.info("compacting the log: size_bytes=%d live_bytes=%d", size_bytes, live_bytes)
+        for end in ends[len(empty) :]:
+            await self._move_before([queue for queue, at in oldest.items() if at < end], end)
+            yield end
+
+    async def _survey(self, queues: Sequence[Queue], end: int) -> tuple[dict[Queue, int], int]:
+        """Return each queue's lowest physical offset before `end`, and the messages' total size."""
+        positions, oldest, live_bytes = self._positions, {}, 0
+        for number, queue in enumerate(queues, 1):
+            if extents := list(positions.extents_before(queue, end)):
+                live_bytes += moved_bytes(extents)
+                part = min(extent.part for extent in extents)
+                firsts = [extent.first for extent in extents if extent.part == part]
+                oldest[queue] = min(positions.current(queue, first) for first in firsts)
+            if number % QUEUES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        return oldest, live_bytes
+
+    async def _move_before(self, queues: Sequence[Queue], end: int) -> None:
+        command = MoveBuilder()
+        for number, queue in enumerate(queues, 1):
+            for message in self._messages_before(queue, end):
+                if command.count and command.size_bytes + len(message.stored) > COMMAND_BYTES:
+                    full, command = command, MoveBuilder()
+                    command.add(message)  # copy it before the log can change
+                    await self._context.raft.submit(full)
+                else:
+                    command.add(message)
+            if number % QUEUES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        if command.count:
+            await self._context.raft.submit(command)
+
+    def _messages_before(self, queue: Queue, end: int) -> Iterator[MovedMessage]:
+        index, read = self._context.store.index, self._context.log.read
+        for extent in list(self._positions.extents_before(queue, end)):
+            for first in range(extent.first, extent.stop, _UNITS_PER_READ):
+                units = index.read(queue, first, min(first + _UNITS_PER_READ, extent.stop))
+                for offset, (at, size, tag_hash) in enumerate(keys.UNIT.iter_unpack(units), first):
+                    yield MovedMessage(*queue, offset, tag_hash, read(at, size))

@@ -1,0 +1,96 @@
+"""Raising the minimum offsets of queues, and reporting unconsumed messages that this deletes."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from broker import system_topics
+from broker.context import BrokerContext
+from broker.replicated import commands
+from broker.topics.consumption import Consumption
+from dledger.model import TopicConfig
+from store.state.index_buffer import Queue
+
+logger = logging.getLogger(__name__)
+
+MINIMUMS_PER_COMMAND: Final = 1000
+# A log without space still takes tiny entries (`store.log.preallocation`).
+MINIMUMS_PER_TINY_COMMAND: Final = 40
+COUNTED_MAX: Final = 10_000  # distinct (topic, consumer group) counters
+NO_GROUP: Final = ""  # the consumer group under which the messages of a topic without any count
+_NAMED_MAX: Final = 20  # warnings per retention pass
+
+Losses = Counter[tuple[str, str]]  # by topic and consumer group
+
+
+async def trim_queues(
+    context: BrokerContext, minimums: Sequence[tuple[Queue, int]], reason: str
+) -> None:
+    """Replicate new minimum offsets. Count and log the messages that were not consumed.
+
+    Raises:
+        DLedgerError: As for `RaftNode.submit`. Some of the queues may have been trimmed.
+    """
+    if not minimums:
+        return
+    raft, consumption = context.raft, await Consumption.load(context)
+    is_full = raft.is_log_full or raft.full_replicas
+    step = min(MINIMUMS_PER_TINY_COMMAND, MINIMUMS_PER_COMMAND) if is_full else MINIMUMS_PER_COMMAND
+    reported: Losses = Counter()
+    try:
+        for at in range(0, len(minimums), step):
+            some = minimums[at : at + step]
+            losses = _losses(context, consumption, some)
+            await raft.submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
+            reported.update(losses)
+    finally:
+        _report(context, reported, reason)
+
+
+def _losses(
+    context: BrokerContext, consumption: Consumption, minimums: Sequence[tuple[Queue, int]]
+) -> Losses:
+    losses: Losses = Counter()
+    for (topic_id, queue_id), minimum in minimums:
+        topic = context.store.topic_by_id(topic_id)
+        if topic is None:
+            continue
+        groups = consumption.groups_of(topic.name)
+        for group in sorted(groups):
+            losses[topic.name, group] += max(
+                0, minimum - consumption.position(group, topic, queue_id)
+            )
+        if not groups and not _is_system(context, topic):
+            low, _ = context.store.queue_bounds(topic_id, queue_id)
+            losses[topic.name, NO_GROUP] += minimum - low
+    return +losses  # without the zero counts
+
+
+def _is_system(context: BrokerContext, topic: TopicConfig) -> bool:
+    config = context.config
+    return system_topics.is_system_topic(
+        topic.name, cluster_name=config.cluster_name, broker_name=config.broker_name
+    )
+
+
+def _report(context: BrokerContext, losses: Losses, reason: str) -> None:
+    totals = context.counters.unread_deleted
+    for key, count in losses.items():
+        if key in totals or len(totals) < COUNTED_MAX:
+            totals[key] = totals.get(key, 0) + count
+    for (topic, group), count in losses.most_common(_NAMED_MAX):
+        logger.warning(
+            "retention deleted unconsumed messages: count=%d topic=%s group=%s reason=%s",
+            count,
+            topic,
+            group or "(none)",
+            reason,
+        )
+    if len(losses) > _NAMED_MAX:
+        logger.warning(
+            "retention deleted unconsumed messages of more consumer groups: groups=%d",
+            len(losses) - _NAMED_MAX,
+        )

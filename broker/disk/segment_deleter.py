@@ -1,0 +1,84 @@
+"""Deletion of the log segments that the leader has released. Runs on every replica."""
+
+from __future__ import annotations
+
+import logging
+
+from broker.context import BrokerContext
+from broker.disk.disk_budget import DiskBudget
+from broker.disk.follower_retention import FollowerRetention
+from broker.disk.maintenance_thread import Maintenance
+from broker.disk.snapshot_scheduler import Snapshotter
+from broker.disk.stores import Stores
+from dledger.errors import DiskFailureError, DiskFullError
+
+logger = logging.getLogger(__name__)
+
+
+class SegmentDeleter:
+    """The service that deletes a segment once no snapshot, unapplied entry or follower needs it."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        stores: Stores,
+        snapshotter: Snapshotter,
+        maintenance: Maintenance,
+        budget: DiskBudget,
+    ) -> None:
+        self._context = context
+        self._stores = stores
+        self._snapshotter = snapshotter
+        self._maintenance = maintenance
+        self._budget = budget
+        self._followers = FollowerRetention(context.config.timing.retention_wait_s)
+
+    def needed_index(self, *, is_due: bool = True) -> int:
+        """Return the oldest index that must be kept for applying and for followers.
+
+        With `is_due`, the oldest segment should go now, so a follower that needs it is timed.
+        """
+        oldest = self._stores.log.oldest_segment() if is_due else None
+        applied_index = self._stores.store.applied_index
+        needed = self._followers.needed_index(
+            self._context.clock.monotonic(),
+            None if oldest is None else oldest.last_index,
+            self._context.raft.peer_progress(),
+            is_short=self._budget.is_too_low_for_followers(),
+        )
+        return applied_index if needed is None else min(needed, applied_index)
+
+    async def delete_released(self) -> None:
+        """Delete the segments that the leader has released and that nothing needs any more.
+
+        Raises:
+            DiskFullError: There is no space for the snapshot that must precede the deletion.
+            DiskFailureError: The disk failed.
+        """
+        stores = self._stores
+        limit, oldest = stores.store.retained_offset, stores.log.oldest_segment()
+        if oldest is None or oldest.end > limit:
+            return
+        last_index = max(facts.last_index for facts in stores.log.segments() if facts.end <= limit)
+        try:
+            # After a crash, the state is rebuilt from the newest snapshot and the log after it. A
+            # segment may therefore be deleted only when a durable snapshot covers it.
+            newest = await self._snapshotter.covering(last_index)
+        except DiskFullError as error:
+            # Deleting the segments that the existing snapshot covers frees space for the next.
+            if stores.snapshots.newest is None:
+                raise
+            logger.warning(
+                "retention cannot take a snapshot, so it deletes only the log segments that the "
+                "previous snapshot covers: reason=%s",
+                error,
+            )
+            newest = stores.snapshots.newest
+        index_max = min(newest.applied_index, self.needed_index())
+        removal = stores.log.detach_old_segments(limit, index_max)
+        if removal is None:
+            return
+        try:
+            await self._maintenance.run(removal.run)
+        except OSError as error:
+            raise DiskFailureError(f"cannot remove old log segments: {error}") from error
