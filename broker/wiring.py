@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from broker.access.authorizer import make_authorizer
+from broker.admin.dead_letters import DeadLetterProcessor
 from broker.admin.replicas import ReplicaProcessor
 from broker.admin.settings import SettingsProcessor
 from broker.admin.users import AccessProcessor
@@ -43,6 +44,7 @@ from broker.monitoring.consume_stats import StatisticsProcessor
 from broker.monitoring.consumer_status import ConsumerStatusProcessor
 from broker.monitoring.inspection import InspectionProcessor
 from broker.monitoring.pending_messages import PendingMessagesProcessor
+from broker.monitoring.retention_risks import RetentionRiskProcessor
 from broker.monitoring.runtime_info import InfoProcessor
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetProcessor
@@ -297,6 +299,8 @@ def make_services(
         InspectionProcessor(context, reader),
         ConsumerStatusProcessor(context, reader),
         PendingMessagesProcessor(context),
+        RetentionRiskProcessor(context, reader, sends.backlogs.refusals),
+        DeadLetterProcessor(context),
         RelayProcessor(context, reader, clients, others),
         ConnectionLists(context, others),
         SettingsProcessor(context, live),

@@ -28,7 +28,9 @@ from prometheus_client.registry import Collector
 
 from broker import system_topics
 from broker.context import BrokerContext
+from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlog, Backlogs
+from broker.monitoring.retention_risks import retention_ms
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import (
     LATENCY_BUCKETS_S,
@@ -189,6 +191,7 @@ LAGS_MAX = 2000
 SAMPLES_AT_ONCE = 200
 AGES_AT_ONCE = 20  # each costs a read per queue
 Item = TypeVar("Item")
+Labels = TypeVar("Labels", bound=tuple[str, ...])
 Family = Metric
 
 
@@ -399,18 +402,44 @@ class BrokerMetrics(Collector):
         yield from self._ages(found)
         yield from self._unacked(found)
         yield from self._dead_letters(found)
-        # Start each series at 0, or Prometheus would not see the first loss as an increase.
-        deleted = dict.fromkeys(((each.topic, each.group) for each in found), 0)
-        deleted |= self._context.counters.unread_deleted
-        for part in _parts(sorted(deleted.items())):
-            family = CounterMetricFamily(
-                "dledger_unread_deleted",
-                "Messages that retention deleted before a consumer group read them.",
-                labels=["topic", "group"],
+        yield from self._retention(found)
+
+    def _retention(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
+        """Yield the retention of the consumed topics, and what it has deleted and refused."""
+        context, counters = self._context, self._context.counters
+        names = sorted({each.topic for each in backlogs})
+        for topics in _parts(list(filter(None, map(context.store.topic, names)))):
+            family = GaugeMetricFamily(
+                "dledger_topic_retention_seconds",
+                "On the leader: age at which unconsumed messages are deleted; +Inf if never.",
+                labels=["topic"],
             )
-            for label_values, count in part:
-                family.add_metric(label_values, count)
+            for topic in topics:
+                is_kept = policy_of(topic).keep_until_consumed
+                seconds = math.inf if is_kept else retention_ms(context, topic) / 1000
+                family.add_metric([topic.name], seconds)
             yield family
+        # Start each series at 0, or Prometheus would not see the first event as an increase.
+        pairs = dict.fromkeys(((each.topic, each.group) for each in backlogs), 0)
+        yield from _counters(
+            "dledger_unread_deleted",
+            "Messages that retention deleted before a consumer group read them.",
+            ["topic", "group"],
+            pairs | counters.unread_deleted,
+        )
+        yield from _counters(
+            "dledger_messages_expired",
+            "Messages skipped or dead-lettered because their time to live was over.",
+            ["topic", "group"],
+            counters.expired,
+        )
+        refusals = dict.fromkeys(names, 0) | counters.backlog_refusals
+        yield from _counters(
+            "dledger_backlog_refusals",
+            "Sends refused because a topic's backlog is at its limit or has no disk space.",
+            ["topic"],
+            {(name,): count for name, count in refusals.items()},
+        )
 
     def _ages(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the age of each backlog's oldest message; 0 for an empty backlog."""
@@ -498,6 +527,16 @@ def _gauge(name: str, text: str, value: float) -> Family:
 
 def _counter(name: str, text: str, value: float) -> Family:
     return CounterMetricFamily(name, text, value=float(value))
+
+
+def _counters(
+    name: str, text: str, labels: list[str], counts: Mapping[Labels, int]
+) -> Iterator[Family]:
+    for part in _parts(sorted(counts.items())):
+        family = CounterMetricFamily(name, text, labels=labels)
+        for values, count in part:
+            family.add_metric(values, count)
+        yield family
 
 
 def _messages(

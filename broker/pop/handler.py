@@ -13,6 +13,7 @@ names it.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
@@ -35,6 +36,7 @@ from broker.pop.request_state import (
 )
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import check_group, count_fetched, read_limits, readable_topic
+from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.latest_offset import end_offset_at, first_seen_ms
 from broker.replicated.bindings import is_routed
 from broker.replicated.commands import encode_entry
@@ -157,6 +159,7 @@ class PopProcessor:
         self._catalog = catalog
         self._reader = reader
         self._resets = resets
+        self._expired = ExpiredMessages(context, catalog)
         self._redirect = redirect
         limits = context.config.limits
         self._polls = LongPolls(
@@ -334,8 +337,15 @@ class PopProcessor:
                 scan.busy = True
                 self._contended.add(queue_ref)
                 continue
+            # Only a pop can pass expired messages, so they must trigger a notification.
+            expiry = (
+                None if request.is_notification else self._expired.filter_for(criteria.group, topic)
+            )
             choice = self._view(request, queue_id).choose(
-                now_ms, count_max=count_max - scan.count, bytes_max=bytes_max - size
+                now_ms,
+                count_max=count_max - scan.count,
+                bytes_max=bytes_max - size,
+                expiry=expiry,
             )
             self._dead_letter(request, queue_id, choice)
             scan.rest += choice.rest
@@ -348,6 +358,10 @@ class PopProcessor:
                 scan.is_unfinished |= choice.is_unfinished
             scan.count += len(choice.messages)
             size += sum(message.size_bytes for message in choice.messages)
+            if expiry is not None and expiry.dead_letters and expiry.expired:
+                scan.expired_letters = expiry.expired
+                scan.is_unfinished = True
+                break
             if scan.count >= count_max or size >= bytes_max:
                 break
         return scan
@@ -455,6 +469,11 @@ class PopProcessor:
         group, topic = request.criteria.group, request.topic
         parts: list[Part] = [choice.part for _, choice in scan.found if choice.part is not None]
         queue_refs = {(group, topic.topic_id, queue_id) for queue_id, _ in scan.found}
+        if scan.expired_letters:
+            self._busy |= queue_refs
+            storing = self._dead_letter_expired(request, scan, queue_refs, decided)
+            self._context.tasks.spawn(storing, "dead-letter-expired")
+            return
         command = PopMessages(
             group,
             self._context.clock.wall_ms(),
@@ -471,6 +490,9 @@ class PopProcessor:
                 raise InvariantError(
                     f"unexpected result of the command that pops messages: {result!r}"
                 )
+            if isinstance(result, Popped):
+                passed = itertools.compress(scan.found, result.accepted)
+                self._expired.count(group, topic.name, sum(choice.expired for _, choice in passed))
             for queue_ref in sorted(queue_refs):
                 self._follow_reset(queue_ref)
             decided(result if isinstance(result, Popped) else None, error)
@@ -480,6 +502,24 @@ class PopProcessor:
         except DLedgerError:
             self._free(queue_refs)
             raise
+
+    async def _dead_letter_expired(
+        self,
+        request: PopRequest,
+        scan: QueueScan,
+        queue_refs: set[tuple[str, int, int]],
+        decided: Callable[[Popped | None, DLedgerError | None], None],
+    ) -> None:
+        """Dead-letter the expired messages of a selection, and then propose the selection."""
+        expired, scan.expired_letters = scan.expired_letters, []
+        try:
+            await self._expired.dead_letter(request.criteria.group, expired)
+            self._propose(request, scan, decided)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            self._free(queue_refs)
+            decided(None, error)
 
     def _follow_reset(self, queue_ref: tuple[str, int, int]) -> None:
         """Mark a queue's offset reset as completed, since pops use the new offset immediately."""

@@ -39,7 +39,6 @@ OFFSETS_PER_COMMAND_MAX: Final = 10_000
 
 _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     metadata_commands.PutTopic: CommandType.PUT_TOPIC,
-    metadata_commands.AddTopicAttribute: CommandType.ADD_TOPIC_ATTRIBUTE,
     metadata_commands.DeleteTopic: CommandType.DELETE_TOPIC,
     metadata_commands.PutGroup: CommandType.PUT_GROUP,
     metadata_commands.DeleteGroup: CommandType.DELETE_GROUP,

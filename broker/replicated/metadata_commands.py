@@ -29,19 +29,6 @@ class PutTopic(msgspec.Struct, frozen=True, array_like=True):
     only_create: bool = False
 
 
-class AddTopicAttribute(msgspec.Struct, frozen=True, array_like=True):
-    """Command that sets a topic's attribute unless it is set. Result: None.
-
-    Unlike `PutTopic`, it cannot undo a concurrent change or deletion of the topic. Requires
-    `Level.FOURTH_RELEASE`.
-    """
-
-    topic_id: int
-    name: _Name
-    attribute: str
-    value: str
-
-
 class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
     """Command that deletes a topic with its messages and offsets. Result: whether it existed."""
 

@@ -1,31 +1,37 @@
-"""`dledger dlq list|show|replay`."""
+"""`dledger dlq list|show|replay|delete`."""
 
 from __future__ import annotations
 
 import asyncio
 import datetime
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cli.errors import UsageError
-from cli.options import JsonOption, NameserverOption
-from cli.output import print_json, print_line, print_notice, print_table
+from cli.errors import CommandError, UsageError
+from cli.options import JsonOption, NameserverOption, YesOption
+from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
 from cli.streams.json_output import message_to_json
-from dledger.codes import DEAD_LETTER_PREFIX
-from dledger.errors import NotFoundError
+from dledger.codes import DEAD_LETTER_PREFIX, ResponseCode
+from dledger.errors import BrokerResponseError, DLedgerError, MessageRejectedError, NotFoundError
 from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
 
-app = typer.Typer(help="Show and replay dead letters.", no_args_is_help=True)
+app = typer.Typer(help="Show, replay and delete dead letters.", no_args_is_help=True)
 
 # Messages between commits of the replay offset. An interruption can duplicate this many.
 _COMMIT_EVERY = 20
+_REFUSALS = (
+    ResponseCode.TOPIC_NOT_EXIST,
+    ResponseCode.NO_PERMISSION,
+    ResponseCode.MESSAGE_ILLEGAL,
+    ResponseCode.INVALID_PARAMETER,
+)
 
 GroupArgument = Annotated[str, typer.Argument(metavar="CONSUMER_GROUP", help="Consumer group.")]
 
@@ -114,6 +120,22 @@ class ReplayJob:
     dry_run: bool
 
 
+@dataclass
+class ReplayResult:
+    """The dead letters that were replayed, and those that the broker refused, with the reason."""
+
+    replayed: list[DeadLetter] = field(default_factory=list)
+    refused: list[tuple[DeadLetter, str]] = field(default_factory=list)
+
+    def check(self) -> None:
+        """Raise `CommandError` if any dead letter was refused."""
+        if self.refused:
+            raise CommandError(
+                f"{len(self.refused):,} dead letters were refused and stay in the queue, "
+                f"{len(self.replayed):,} were replayed; the first reason: {self.refused[0][1]}"
+            )
+
+
 @app.command("replay")
 def replay(
     group: GroupArgument,
@@ -147,22 +169,31 @@ def replay(
 ) -> None:
     """Replay dead letters, oldest first.
 
-    They also remain in the dead-letter queue. After an interruption, up to 20 may be sent twice.
+    They also remain in the dead-letter queue until retention deletes them. After an interruption,
+    up to 20 may be sent twice. A dead letter that the broker refuses waits for the next replay, and
+    the exit code is 1.
     """
     if to not in ("group", "topic"):
         raise UsageError(f"--to must be group or topic, not {to}")
     job = ReplayJob(group, to, rate, count, message_id, everything, dry_run)
 
-    letters = run_admin(nameserver, lambda admin: replay_letters(admin, job), changes=not dry_run)
+    result = run_admin(nameserver, lambda admin: replay_letters(admin, job), changes=not dry_run)
+    letters = result.replayed
     if json_output:
         print_json(
             {
                 "group": group,
                 "dry_run": dry_run,
                 "replayed": [_letter_to_json(letter) for letter in letters],
+                "refused": [
+                    {**_letter_to_json(letter), "error": error} for letter, error in result.refused
+                ],
             }
         )
+        result.check()
         return
+    for letter, error in result.refused:
+        print_notice(escape_line(f"{letter.message.message_id} was refused: {error}"))
     if dry_run:
         for letter in letters:
             target = f"group {group}" if to == "group" else f"topic {letter.original_topic}"
@@ -171,46 +202,137 @@ def replay(
     print_line(
         f"{'would replay' if dry_run else 'replayed'} {len(letters):,} dead letters of {group}"
     )
+    result.check()
 
 
-async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> list[DeadLetter]:
-    """Replay dead letters and return them. A dry run only selects them."""
+@app.command("delete")
+def delete(
+    group: GroupArgument,
+    count: Annotated[
+        int | None, typer.Option("--count", min=1, help="Delete only this many, oldest first.")
+    ] = None,
+    replayed: Annotated[
+        bool, typer.Option("--replayed", help="Delete only dead letters that were replayed.")
+    ] = False,
+    yes: YesOption = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Delete a consumer group's dead letters. Those that arrive meanwhile stay."""
+    queues = run_admin(nameserver, lambda admin: _queues(admin, admin.dead_letters(), group))
+    counts: dict[DeadLetterQueue, int] = {}
+    for queue in queues:
+        wanted = queue.count - queue.waiting if replayed else queue.count
+        counts[queue] = wanted if count is None else min(wanted, count - sum(counts.values()))
+    total = sum(counts.values())
+    if total and not yes and not confirm(f"Delete {total:,} dead letters of {group}?"):
+        print_notice("no dead letter was deleted")
+        raise typer.Abort
+
+    async def operation(admin: AsyncAdmin) -> None:
+        for queue, number in counts.items():
+            if number:
+                await admin.dead_letters().delete(queue, queue.offset_min + number)
+
+    run_admin(nameserver, operation, changes=True)
+    if json_output:
+        print_json({"group": group, "deleted": total})
+    else:
+        print_line(f"deleted {total:,} dead letters of {group}")
+
+
+async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> ReplayResult:
+    """Replay dead letters. A dry run only selects them."""
+    dead = admin.dead_letters()
+    result = ReplayResult()
+    begun = asyncio.get_running_loop().time()
+    for queue in await _queues(admin, dead, job.group):
+        if len(result.replayed) != job.count:
+            await _replay_queue(dead, queue, job, result, begun)
+    if job.message_id is not None and not result.replayed and not result.refused:
+        raise NotFoundError(f"{job.group} has no dead letter {job.message_id}")
+    return result
+
+
+async def _replay_queue(
+    dead: DeadLetters, queue: DeadLetterQueue, job: ReplayJob, result: ReplayResult, begun: float
+) -> None:
     from dledger.client.admin.dead_letters import ReplayTarget
 
-    dead = admin.dead_letters()
-    done: list[DeadLetter] = []
     loop = asyncio.get_running_loop()
-    begun = loop.time()
-    for queue in await _queues(admin, dead, job.group):
-        # Replaying a single message must not mark the earlier ones as replayed.
-        commits_progress = not job.dry_run and job.message_id is None
-        replayed = committed = queue.replayed or 0
-        start = 0 if job.everything or job.message_id else replayed
-        position = start
-        try:
-            async for letter in dead.read(queue, start):
-                if job.message_id is not None and job.message_id not in (
-                    letter.message.unique_key,
-                    letter.message.offset_message_id,
-                    letter.original_message_id,
-                ):
-                    continue
-                if not job.dry_run:
-                    await asyncio.sleep(max(0.0, begun + len(done) / job.rate - loop.time()))
+    # Replaying a single message must not mark the earlier ones as replayed.
+    progress = _Progress(dead, queue, is_recorded=not job.dry_run and job.message_id is None)
+    start = 0 if job.everything or job.message_id else queue.replayed or 0
+    try:
+        async for letter in dead.read(queue, start):
+            if job.message_id is not None and job.message_id not in (
+                letter.message.unique_key,
+                letter.message.offset_message_id,
+                letter.original_message_id,
+            ):
+                continue
+            if not job.dry_run:
+                await asyncio.sleep(max(0.0, begun + len(result.replayed) / job.rate - loop.time()))
+                try:
                     await dead.replay(letter, ReplayTarget(job.target))
-                done.append(letter)
-                position = letter.message.queue_offset + 1
-                if commits_progress and position - committed >= _COMMIT_EVERY:
-                    await dead.note_replayed(queue, position)
-                    committed = position
-                if len(done) == job.count:
-                    return done
-        finally:
-            if commits_progress and position > committed:
-                await dead.note_replayed(queue, position)
-    if job.message_id is not None and not done:
-        raise NotFoundError(f"{job.group} has no dead letter {job.message_id}")
-    return done
+                except DLedgerError as error:
+                    if not _is_refusal(error):
+                        raise
+                    result.refused.append((letter, str(error)))
+                    progress.refused(letter)
+                    continue
+            result.replayed.append(letter)
+            await progress.replayed(letter)
+            if len(result.replayed) == job.count:
+                return
+    finally:
+        await progress.commit()
+
+
+class _Progress:
+    """The replay offset of one queue, below which retention may delete dead letters.
+
+    It passes a refused dead letter only after that was copied to the end of the queue.
+    """
+
+    def __init__(self, dead: DeadLetters, queue: DeadLetterQueue, *, is_recorded: bool) -> None:
+        self._dead = dead
+        self._queue = queue
+        self._is_recorded = is_recorded
+        self._position = self._committed = queue.replayed or 0
+        self._refused: list[DeadLetter] = []
+
+    def refused(self, letter: DeadLetter) -> None:
+        """Record that a dead letter could not be replayed."""
+        if letter.message.queue_offset >= self._position:
+            self._refused.append(letter)
+
+    async def replayed(self, letter: DeadLetter) -> None:
+        """Move past a replayed dead letter, and past the refused ones before it."""
+        while self._is_recorded and self._refused:
+            try:
+                await self._dead.requeue(self._refused.pop(0))
+            except DLedgerError as error:
+                if not _is_refusal(error):
+                    raise
+                self._is_recorded = False  # the later ones will be replayed again
+        if self._is_recorded:
+            self._position = max(self._position, letter.message.queue_offset + 1)
+            if self._position - self._committed >= _COMMIT_EVERY:
+                await self.commit()
+
+    async def commit(self) -> None:
+        """Store the offset if it has moved."""
+        if self._position > self._committed:
+            await self._dead.note_replayed(self._queue, self._position)
+            self._committed = self._position
+
+
+def _is_refusal(error: DLedgerError) -> bool:
+    """Return whether an error concerns one dead letter, so that others may still succeed."""
+    if isinstance(error, BrokerResponseError):
+        return error.definite and error.code in _REFUSALS
+    return isinstance(error, MessageRejectedError)
 
 
 async def _queues(admin: AsyncAdmin, dead: DeadLetters, group: str) -> list[DeadLetterQueue]:

@@ -1,12 +1,15 @@
-"""`dledger topic create|list|show|delete|extend|order`."""
+"""`dledger topic create|update|list|show|delete|extend|order`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
+from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
+from cli import retention_options as options
 from cli.cluster.extend import extend_topics
 from cli.cluster.retire import move_delayed
 from cli.errors import UsageError
@@ -14,7 +17,7 @@ from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from dledger.client.cluster.routes import parse_order
-from dledger.errors import RemoteProtocolError
+from dledger.errors import InvalidParameterError, RemoteProtocolError
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -28,8 +31,10 @@ app = typer.Typer(help="Create, change, show and delete topics.", no_args_is_hel
 Name = Annotated[str, typer.Argument(metavar="TOPIC")]
 
 
+@app.command("update", help="Change the given settings of an existing topic.")
 @app.command("create")
 def create(
+    context: typer.Context,
     name: Name,
     queues: Annotated[
         int | None,
@@ -64,6 +69,12 @@ def create(
             help="Apply only to this broker group. Repeatable.",
         ),
     ] = None,
+    retention: options.Retention = None,
+    keep_until_consumed: options.KeepUntilConsumed = None,
+    backlog_messages: options.BacklogMessages = None,
+    backlog_bytes: options.BacklogBytes = None,
+    ttl: options.Ttl = None,
+    dead_letter_expired: options.DeadLetterExpired = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -76,14 +87,31 @@ def create(
         raise UsageError(f"--permission must be rw, r or w, not {permission}")
     if priorities is not None and queues is not None:
         raise UsageError("give --queues or --priorities, not both: each priority is a queue")
+    try:
+        changes = options.parse_retention(
+            retention=retention,
+            keep_until_consumed=keep_until_consumed,
+            backlog_messages=backlog_messages,
+            backlog_bytes=backlog_bytes,
+            ttl=ttl,
+            dead_letter_expired=dead_letter_expired,
+        )
+    except InvalidParameterError as error:
+        raise UsageError(str(error)) from error
 
     async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig]:
+        targets = groups
+        if context.info_name == "update":
+            existing = await admin.topic(name)
+            targets = groups or list(existing)
         await admin.create_topic(
             name,
             queue_count=priorities or queues,
             permission=PERMISSIONS.get(permission or ""),
-            broker_names=groups,
+            broker_names=targets,
         )
+        if changes:
+            await admin.retention().set(name, broker_names=targets, **changes)
         if priorities is not None:
             await admin.inspector().change_topic(name, {"message.type": "PRIORITY"})
         configs = await admin.topic(name)
@@ -97,6 +125,9 @@ def create(
     else:
         counts = sorted({config.write_queue_count for config in found.values()})
         print_line(f"{name}: {' or '.join(map(str, counts))} queues in {', '.join(found)}")
+        if changes:
+            for text in sorted({options.describe_policy(policy_of(c)) for c in found.values()}):
+                print_line(text)
 
 
 Everything = Annotated[bool, typer.Option("--all", help="Include system topics.")]
@@ -188,6 +219,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             f"{name} in {group}: {config.read_queue_count} read queues, "
             f"{config.write_queue_count} write queues, {_permission(config.permission)}"
         )
+        print_line(f"  {options.describe_policy(policy_of(config))}")
     print_table(
         ["broker group", "queue", "first offset", "next offset", "messages"],
         [
@@ -304,6 +336,7 @@ def _settings(config: TopicConfig) -> dict[str, object]:
         "read_queues": config.read_queue_count,
         "write_queues": config.write_queue_count,
         "permission": _permission(config.permission),
+        **msgspec.structs.asdict(policy_of(config)),
     }
 
 

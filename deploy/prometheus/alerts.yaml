@@ -90,12 +90,30 @@ groups:
           summary: "{{ $labels.group }} is {{ $value }} messages behind on {{ $labels.topic }}, and falls back"
           description: "`dledger consumer progress --group {{ $labels.group }}` shows each queue."
 
+      - alert: DledgerUnconsumedNearRetention
+        expr: >-
+          (
+            dledger_topic_retention_seconds - on (instance, topic) group_right ()
+            dledger_consumer_oldest_unconsumed_seconds
+          ) < dledger_consumer_oldest_unconsumed_seconds
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.group }} will lose unconsumed messages of {{ $labels.topic }} in {{ $value | humanizeDuration }}"
+          description: "Let it catch up, or run `dledger topic update {{ $labels.topic }} --keep-until-consumed`."
+
+      - alert: DledgerBacklogRefusesSends
+        expr: increase(dledger_backlog_refusals_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.topic }} refuses sends because of its backlog"
+          description: "`dledger doctor` names the limit and the slowest consumer group."
+
       - alert: DledgerUnreadDeleted
         expr: increase(dledger_unread_deleted_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "messages of {{ $labels.topic }} were deleted before {{ $labels.group }} had read them"
-          description: They were older than store.retention_hours, or a disk was nearly full. The log says which.
+          description: They were older than their topic's retention, or a disk was nearly full. The log says which.
 
       - alert: DledgerOldestUnconsumed
         expr: dledger_consumer_oldest_unconsumed_seconds > 3600

@@ -535,6 +535,8 @@ class LocalCluster(Lifetime):
             last = TEMPLATE_TOPIC if config.auto_create_topics else config.cluster_name
             if not self._hosts[leader].has_topic(last):
                 return f"{leader} is still creating the system topics"
+            if not self._hosts[leader].is_upgraded:
+                return f"{leader} is still raising the feature level"
             leaders[name] = self.address(leader)
         try:
             known = nameserver.run(admin.cluster()).brokers

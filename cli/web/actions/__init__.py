@@ -10,7 +10,7 @@ from cli.web.actions.acl import REVOKE, ROLE, RULE
 from cli.web.actions.base import Action
 from cli.web.actions.groups import DELETE_GROUP, REPLAY, RESET
 from cli.web.actions.messages import GIVE_UP, RETRY, SEND, SKIP
-from cli.web.actions.topics import CREATE_TOPIC, DELETE_TOPIC, QUOTA
+from cli.web.actions.topics import CREATE_TOPIC, DELETE_TOPIC, QUOTA, RETENTION
 from cli.web.actions.users import CREATE_USER, DELETE_USER, SWITCH_USER
 
 ACTIONS: Final[Mapping[str, Action]] = MappingProxyType(
@@ -25,6 +25,7 @@ ACTIONS: Final[Mapping[str, Action]] = MappingProxyType(
         "create-topic": CREATE_TOPIC,
         "delete-topic": DELETE_TOPIC,
         "quota": QUOTA,
+        "retention": RETENTION,
         "create-user": CREATE_USER,
         "switch-user": SWITCH_USER,
         "delete-user": DELETE_USER,

@@ -90,7 +90,8 @@ async def _preview_delete(admin: AsyncAdmin, values: Values) -> Preview:
     behind = sum(each.lag for each in progress)
     effects = [
         "Its offsets are deleted: a new group with this name starts from scratch.",
-        f"No message is deleted. Not consumed yet: {behind:,}. Its dead letters stay, too.",
+        f"Its retries are deleted. Other messages stay; not consumed yet: {behind:,}.",
+        "Its dead letters stay, too.",
     ]
     if online and online.connections:
         count = len(online.connections)
@@ -132,7 +133,7 @@ def _job(values: Values, *, is_dry: bool) -> ReplayJob:
 
 async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
     group, to = values["group"], values["to"]
-    letters = await replay_letters(admin, _job(values, is_dry=True))
+    letters = (await replay_letters(admin, _job(values, is_dry=True))).replayed
     topics = sorted({letter.original_topic for letter in letters})
     who = f"{group} gets" if to == "group" else f"All groups that consume {', '.join(topics)} get"
     one = values.get("id", "")
@@ -147,8 +148,11 @@ async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
 
 
 async def _replay(admin: AsyncAdmin, values: Values) -> str:
-    letters = await replay_letters(admin, _job(values, is_dry=False))
-    return f"{len(letters):,} dead letters of {values['group']} were sent again"
+    result = await replay_letters(admin, _job(values, is_dry=False))
+    text = f"{len(result.replayed):,} dead letters of {values['group']} were sent again"
+    if result.refused:
+        text += f"; {len(result.refused):,} were refused and stay: {result.refused[0][1]}"
+    return text
 
 
 REPLAY: Final = Action(

@@ -1,12 +1,13 @@
-"""Actions that create and delete topics, and set quotas for topics and consumer groups."""
+"""Actions that create and delete topics, and set their retention and the quotas."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.runtime.quotas import BYTES, MESSAGES
+from cli.retention_options import option_values, parse_retention
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
 from cli.web.formatting import link
@@ -44,6 +45,61 @@ async def _preview_delete_topic(admin: AsyncAdmin, values: Values) -> Preview:
 async def _delete_topic(admin: AsyncAdmin, values: Values) -> str:
     await admin.delete_topic(values["name"])
     return f"Topic {values['name']} was deleted"
+
+
+async def _current_retention(admin: AsyncAdmin, values: Values) -> Values:
+    """Return the topic's retention policy as form values."""
+    policy = next(iter((await admin.retention().get(values["topic"])).values()))
+    return {
+        **option_values(policy),
+        "keep": "yes" if policy.keep_until_consumed else "no",
+        "expired": "dead-letter" if policy.dead_letter_expired else "skip",
+    }
+
+
+def _retention_texts(values: Values) -> dict[str, str]:
+    """Return the times and limits of the form. An empty field restores its default."""
+    fields = ("retention", "backlog_messages", "backlog_bytes", "ttl")
+    return {field: values.get(field) or "default" for field in fields}
+
+
+def _retention_changes(values: Values) -> dict[str, Any]:
+    return parse_retention(
+        keep_until_consumed=values["keep"] == "yes",
+        dead_letter_expired=values["expired"] == "dead-letter",
+        **_retention_texts(values),
+    )
+
+
+async def _preview_retention(_admin: AsyncAdmin, values: Values) -> Preview:
+    changes, texts = _retention_changes(values), _retention_texts(values)
+    keeps, dead_letters = changes["keep_until_consumed"], changes["dead_letter_expired"]
+    age = texts["retention"] if changes["retention_s"] else "the cluster's retention"
+    effects = [
+        f"Messages older than {age} are deleted, including those stored now, "
+        + ("once all groups have consumed them." if keeps else "whether consumed or not.")
+    ]
+    if changes["backlog_messages_max"] or changes["backlog_bytes_max"]:
+        effects.append("Sends are refused while the backlog is at its limit.")
+    if changes["ttl_s"]:
+        fate = "dead-lettered" if dead_letters else "skipped"
+        effects.append(f"Messages that are not delivered within {texts['ttl']} are {fate}.")
+    command = command_line(
+        "topic update",
+        values["topic"],
+        stdin=None,
+        keep_until_consumed=keeps,
+        no_keep_until_consumed=not keeps,
+        dead_letter_expired=dead_letters,
+        no_dead_letter_expired=not dead_letters,
+        **texts,
+    )
+    return Preview(effects=effects, command=command)
+
+
+async def _set_retention(admin: AsyncAdmin, values: Values) -> str:
+    await admin.retention().set(values["topic"], **_retention_changes(values))
+    return f"The retention of {values['topic']} was changed"
 
 
 def _quotas(values: Values) -> Mapping[str, str | None]:
@@ -105,6 +161,27 @@ DELETE_TOPIC: Final = Action(
     preview=_preview_delete_topic,
     apply=_delete_topic,
     back=lambda _values: "/topics",
+)
+RETENTION: Final = Action(
+    title="Retention of {topic}",
+    verb="Set the retention",
+    given=("topic",),
+    inputs=(
+        Field(name="retention", label="Retention", is_optional=True, hint="30d"),
+        Field(name="keep", label="Keep until consumed", choices=(("no", "No"), ("yes", "Yes"))),
+        Field(name="backlog_messages", label="Backlog limit", kind="number", is_optional=True),
+        Field(name="backlog_bytes", label="Backlog size limit", is_optional=True, hint="10GiB"),
+        Field(name="ttl", label="Time to live", is_optional=True, hint="5min"),
+        Field(
+            name="expired",
+            label="Expired messages",
+            choices=(("skip", "Skip them"), ("dead-letter", "Dead-letter them")),
+        ),
+    ),
+    defaults=_current_retention,
+    preview=_preview_retention,
+    apply=_set_retention,
+    back=lambda values: link("/topic", name=values["topic"]),
 )
 QUOTA: Final = Action(
     title="Quota of {topic}{group}",

@@ -10,6 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from broker.system_topics import is_system_topic
+from cli.retention_options import describe_policy
 from cli.web.context import Console
 from cli.web.formatting import moment_ms
 from cli.web.sessions import Session
@@ -56,10 +57,11 @@ async def topic(console: Console, request: Request, session: Session) -> Respons
     name = request.query_params.get("name", "")
     since = request.query_params.get("since", "")
     admin = session.viewer.admin
-    bounds, consumers, timers, overview = await asyncio.gather(
+    bounds, consumers, timers, policies, overview = await asyncio.gather(
         admin.bounds(name),
         _or_nothing(admin.topic_consumers(name)),
         _timers(admin, name),
+        _or_nothing(_policies(admin, name)),
         session.viewer.overview(),
     )
     messages = await _messages(admin, bounds, moment_ms(since))
@@ -73,6 +75,7 @@ async def topic(console: Console, request: Request, session: Session) -> Respons
         held=sum(each.offset_max - each.offset_min for each in bounds),
         groups=[rows[each] for each in consumers if each in rows],
         timers=timers,
+        policies=policies,
         messages=messages,
         since=since,
     )
@@ -95,6 +98,11 @@ async def _messages(
     parts = await asyncio.gather(*(_or_nothing(read(each)) for each in bounds[:QUEUES_READ_MAX]))
     found = sorted((m for part in parts for m in part), key=lambda m: m.store_timestamp_ms)
     return found[:MESSAGES_SHOWN] if since_ms is not None else found[: -MESSAGES_SHOWN - 1 : -1]
+
+
+async def _policies(admin: AsyncAdmin, name: str) -> list[str]:
+    """Describe a topic's retention policies; there are several if its broker groups differ."""
+    return sorted(set(map(describe_policy, (await admin.retention().get(name)).values())))
 
 
 async def _timers(admin: AsyncAdmin, name: str) -> list[TimerInfo]:

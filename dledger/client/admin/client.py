@@ -15,6 +15,7 @@ from dledger.client.admin.inspector import Inspector
 from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.migration import Migration
 from dledger.client.admin.offset_resets import OffsetResets
+from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.topology import Topology
 from dledger.client.admin.users import Users
 from dledger.client.cluster.fan_out import fan_out
@@ -145,6 +146,10 @@ class AsyncAdmin(AsyncLifetime):
         """Return the interface for reading and replaying dead letters."""
         return DeadLetters(self._session)
 
+    def retention(self) -> TopicRetention:
+        """Return the interface for a topic's retention, backlog limit and time to live."""
+        return TopicRetention(self._session, self)
+
     def topology(self) -> Topology:
         """Return the interface that fixes a topic's queues or extends it to a broker group."""
         return Topology(self._session)
@@ -208,7 +213,9 @@ class AsyncAdmin(AsyncLifetime):
         }
 
         async def create(group: str) -> None:
-            if given or group not in known:
+            if group not in known:  # with the attributes that it has in other broker groups
+                await self.topology().update(group, configs[group])
+            elif given:
                 await self._session.call_leader(
                     group, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(configs[group])
                 )

@@ -7,6 +7,7 @@ from typing import Any
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
+from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.users import Users
 from dledger.client.config import AdminConfig
 from dledger.client.sync.background_loop import BackgroundLoop, BlockingClient
@@ -53,6 +54,10 @@ class Admin(BlockingClient[AsyncAdmin]):
     def dead_letters(self) -> SyncDeadLetters:
         """Return the interface to the dead-letter queues of consumer groups."""
         return SyncDeadLetters(self._loop, self._inner.dead_letters())
+
+    def retention(self) -> SyncTopicRetention:
+        """Return the interface for a topic's retention, backlog limit and time to live."""
+        return SyncTopicRetention(self._loop, self._inner.retention())
 
     def users(self) -> SyncUsers:
         """Return the interface to the cluster's users and their access rules."""
@@ -103,6 +108,17 @@ class SyncDeadLetters:
     note_replayed = blocking(DeadLetters.note_replayed)
     requeue = blocking(DeadLetters.requeue)
     delete = blocking(DeadLetters.delete)
+
+
+class SyncTopicRetention:
+    """The blocking form of `TopicRetention`, returned by `Admin.retention`."""
+
+    def __init__(self, loop: BackgroundLoop, inner: TopicRetention) -> None:
+        self._loop = loop
+        self._inner = inner
+
+    get = blocking(TopicRetention.get)
+    set = blocking(TopicRetention.set)
 
 
 class SyncUsers:
