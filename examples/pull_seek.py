@@ -9,7 +9,8 @@ TOPIC = "example-journal"
 
 def main() -> None:
     with Admin() as admin:
-        admin.create_topic(TOPIC, queue_count=1)
+        first = min(admin.cluster().brokers)  # one queue in all, so in one broker group
+        admin.create_topic(TOPIC, queue_count=1, broker_names=[first])
     with Producer("example") as producer:
         for number in range(3):
             producer.send(Message(TOPIC, b"entry %d" % number))

@@ -10,7 +10,8 @@ TOPIC = "example-journal-async"
 
 async def main() -> None:
     async with AsyncAdmin() as admin:
-        await admin.create_topic(TOPIC, queue_count=1)
+        first = min((await admin.cluster()).brokers)  # one queue in all, so in one broker group
+        await admin.create_topic(TOPIC, queue_count=1, broker_names=[first])
     async with AsyncProducer("example") as producer:
         for number in range(3):
             await producer.send(Message(TOPIC, b"entry %d" % number))

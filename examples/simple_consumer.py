@@ -7,7 +7,8 @@ TOPIC = "example-jobs"
 
 def main() -> None:
     with Admin() as admin:
-        admin.create_topic(TOPIC, queue_count=1)
+        first = min(admin.cluster().brokers)  # one queue in all, so in one broker group
+        admin.create_topic(TOPIC, queue_count=1, broker_names=[first])
     with Producer("example") as producer:
         for name in ("resize", "crash", "mail"):
             producer.send(Message(TOPIC, name.encode()))

@@ -9,7 +9,8 @@ TOPIC = "example-jobs-async"
 
 async def main() -> None:
     async with AsyncAdmin() as admin:
-        await admin.create_topic(TOPIC, queue_count=1)
+        first = min((await admin.cluster()).brokers)  # one queue in all, so in one broker group
+        await admin.create_topic(TOPIC, queue_count=1, broker_names=[first])
     async with AsyncProducer("example-async") as producer:
         for name in ("resize", "crash", "mail"):
             await producer.send(Message(TOPIC, name.encode()))

@@ -393,7 +393,7 @@ class SendProcessor:
                 reason = "the priority selects the queue; set only one of them"
                 self._warn_ignored("shard_key", topic.name, reason)
             return queue_of_priority(topic, header.properties, batch)
-        if has_priority:
+        if has_priority and not topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             reason = "the topic has no priorities; see `dledger topic create --priorities`"
             self._warn_ignored("priority", topic.name, reason)
         if header.queue_id >= 0:

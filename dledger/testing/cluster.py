@@ -166,8 +166,8 @@ class LocalCluster(Lifetime):
         try:
             port = self._ports.take()
             self._nameserver_address = f"{HOST}:{port}"
-            values = {**self._nameserver_settings(), "host": HOST, "port": port}
-            self._nameserver = NameserverHost(build_config(NameserverConfig, values))
+            config = NameserverConfig(host=HOST, port=port, **self._nameserver_settings())
+            self._nameserver = NameserverHost(config)
             self._nameserver.start()
             self._admin = self._make_admin()
             self._nameserver.run(self._admin.start())
@@ -449,16 +449,20 @@ class LocalCluster(Lifetime):
     # --- internals ----------------------------------------------------------------------------
 
     def _nameserver_settings(self) -> dict[str, Any]:
-        return {"tls": self._settings.get("tls", {})}
+        """Return the brokers' TLS settings if they have a CA, and so verify the nameserver."""
+        tls = self._tls_section()
+        return {} if tls.ca is None else {"tls": tls}
+
+    def _tls_section(self) -> TlsSection:
+        return build_config(TlsSection, self._settings.get("tls", {}))
 
     def _make_admin(self) -> AsyncAdmin:
         """Return an admin client that uses the brokers' own TLS settings and user, if any."""
-        tls = build_config(TlsSection, self._settings.get("tls", {})).for_dialing()
         path = self._settings.get("access", {}).get("credentials")
         user = None if path is None else read_credentials(path)
         return AsyncAdmin(
             nameserver=self._nameserver_address,
-            tls=tls,
+            tls=self._tls_section().for_dialing(),
             access_key=None if user is None else user.access_key,
             secret_key=None if user is None else user.secret_key,
         )

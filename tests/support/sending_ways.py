@@ -20,6 +20,8 @@ from dledger import (
     Message,
     Producer,
     ProducerConfig,
+    SessionConfig,
+    SimpleConsumerConfig,
     TransactionProducer,
     TransactionState,
 )
@@ -35,6 +37,8 @@ from tests.support import grpc_clients
 
 BODIES = (b"one", b"two")
 DELAY_S = 0.05
+# For a consumer that must soon notice a broker group that joins its topic or is down.
+ALERT = SimpleConsumerConfig(poll_s=0.5, leader_wait_s=0.2, session=SessionConfig(route_poll_s=0.5))
 _FIELDS = ("tags", "keys", "properties", "flag")
 
 
@@ -71,7 +75,9 @@ async def _request(cluster, topic, **options):
     place = {"nameserver": cluster.nameserver}
     async with (
         AsyncProducer("p", config=config, **place) as producer,
-        AsyncSimpleConsumer(f"{topic}-service", subscriptions={topic: "*"}, **place) as service,
+        AsyncSimpleConsumer(
+            f"{topic}-service", subscriptions={topic: "*"}, config=ALERT, **place
+        ) as service,
     ):
 
         async def serve():

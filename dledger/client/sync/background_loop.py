@@ -5,6 +5,10 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+
+# `ssl` and `socket` import this codec at the first connection. If another thread forks meanwhile,
+# the child inherits the held import lock and hangs in its own first connection.
+import encodings.idna  # noqa: F401
 import os
 import threading
 import weakref

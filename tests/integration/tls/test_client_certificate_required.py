@@ -3,8 +3,6 @@
 With TLS 1.3, the server checks the certificate after the client considers the handshake complete.
 """
 
-import functools
-
 import pytest
 
 from cli.errors import ExitCode
@@ -17,7 +15,7 @@ from dledger.client.config import (
     SessionConfig,
 )
 from dledger.errors import NotAdmittedError, SendFailedError
-from dledger.testing import LocalCluster, cluster
+from dledger.testing import LocalCluster
 from tests.support.certificates import Certificates
 
 WANTS = "requires a client certificate"
@@ -25,10 +23,8 @@ WANTS = "requires a client certificate"
 
 def test_missing_client_certificate_is_reported_immediately(tmp_path, monkeypatch, capsys):
     certificates = Certificates(tmp_path)
-    nameserver = functools.partial(
-        cluster.NameserverConfig, tls=certificates.section(mode="permissive")
-    )
-    monkeypatch.setattr(cluster, "NameserverConfig", nameserver)
+    optional = certificates.section(mode="permissive")
+    monkeypatch.setattr(LocalCluster, "_nameserver_settings", lambda _: {"tls": optional})
     tls = {
         "certificate": str(certificates.file()),
         "ca": str(certificates.ca),
