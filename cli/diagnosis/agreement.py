@@ -55,6 +55,13 @@ def compare_groups(groups: Mapping[str, Metadata]) -> list[Finding]:
     return findings or [Finding(check=CHECK, level=Level.GOOD, text=text)]
 
 
+def compare_nameservers(order_topics: Mapping[str, Properties]) -> list[Finding]:
+    """Compare the pinned queues of order topics, given by nameserver address and topic."""
+    text = _unequal(order_topics, FINDINGS_MAX)
+    text = text and f"nameservers differ in order topics: {text}; repeat `dledger topic order`"
+    return [Finding(check=CHECK, level=Level.PROBLEM, text=text)] if text else []
+
+
 def _differences(kind: _Kind, groups: Mapping[str, Metadata]) -> Iterator[str]:
     objects = {group: kind.properties(metadata) for group, metadata in groups.items()}
     for name in sorted({name for found in objects.values() for name in found}):
@@ -69,7 +76,7 @@ def _differences(kind: _Kind, groups: Mapping[str, Metadata]) -> Iterator[str]:
             yield f"{kind.noun} {name} differs: {text}; {kind.remedy}"
 
 
-def _unequal(by_group: Mapping[str, Properties]) -> str:
+def _unequal(by_group: Mapping[str, Properties], count_max: int | None = None) -> str:
     """Describe the properties whose values differ between broker groups."""
     parts = []
     for key in sorted({key for properties in by_group.values() for key in properties}):
@@ -79,7 +86,7 @@ def _unequal(by_group: Mapping[str, Properties]) -> str:
         if len(holders) > 1:
             values = (f"{value} in {', '.join(names)}" for value, names in holders.items())
             parts.append(f"{key} is {' but '.join(values)}")
-    return "; ".join(parts)
+    return "; ".join(parts[:count_max])
 
 
 def _settings(metadata: Metadata, *, access: bool) -> dict[str, Properties]:

@@ -64,7 +64,7 @@ CHECKS: Final[Mapping[str, Check]] = {
         "the settings of a replica could not be read",
     ),
     "agreement": Check(
-        "broker groups differ in a user or in access control",
+        "broker groups differ in a user or in access control; nameservers in order topics",
         (
             "broker groups differ in a setting, a topic's attributes or a consumer group; a "
             "broker group is being retired or could not be compared"

@@ -8,16 +8,23 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
-from cli.diagnosis.agreement import CHECK, compare_groups
+from cli.diagnosis.agreement import CHECK, compare_groups, compare_nameservers
 from cli.diagnosis.checks import Finding, Level, Members, Observation, Routes, diagnose
 from cli.diagnosis.retention import retention_findings
 from cli.shell_quoting import command_line
-from dledger.codes import BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE, RequestCode, ResponseCode
+from dledger.codes import (
+    BROKER_GROUPS_NAMESPACE,
+    ORDER_TOPIC_NAMESPACE,
+    WRITE_WIPED_NAMESPACE,
+    RequestCode,
+    ResponseCode,
+)
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
 from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.admin import decode_differences
@@ -141,8 +148,10 @@ async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> li
         else:
             why = response or "its leader does not respond or runs an older version"
             warnings.append(f"{name} was not compared: {why}")
+    order_topics = await _tables(remoting, _responding(status.nameservers), ORDER_TOPIC_NAMESPACE)
     return [
         *compare_groups(found),
+        *compare_nameservers(order_topics),
         *(Finding(check=CHECK, level=Level.WARNING, text=text) for text in warnings),
     ]
 
@@ -288,12 +297,24 @@ async def _keys(
     remoting: RemotingClient, nameservers: Sequence[str], namespace: str
 ) -> frozenset[str]:
     """Return the keys that any nameserver has in a namespace of its key-value table."""
-    ext = {"namespace": namespace}
-    code = RequestCode.GET_KVLIST_BY_NAMESPACE
-    names: set[str] = set()
-    for response in await asyncio.gather(
-        *(_request(remoting, each, code, ext) for each in nameservers)
-    ):
-        if isinstance(response, Command):
-            names.update(decode_kv_table(response.body))
-    return frozenset(names)
+    tables = await _tables(remoting, nameservers, namespace)
+    return frozenset(key for table in tables.values() for key in table)
+
+
+async def _tables(
+    remoting: RemotingClient, nameservers: Sequence[str], namespace: str
+) -> dict[str, dict[str, str]]:
+    """Return a namespace of the key-value table, from each nameserver that responds."""
+
+    async def table(address: str) -> dict[str, str] | None:
+        code, ext = RequestCode.GET_KVLIST_BY_NAMESPACE, {"namespace": namespace}
+        with suppress(DLedgerError):
+            response = await remoting.request(address, code, ext, timeout_s=TIMEOUT_S)
+            if response.code == ResponseCode.QUERY_NOT_FOUND:
+                return {}
+            if response.code == ResponseCode.SUCCESS:
+                return decode_kv_table(response.body)
+        return None
+
+    found = zip(nameservers, await asyncio.gather(*map(table, nameservers)), strict=True)
+    return {address: each for address, each in found if each is not None}
