@@ -124,6 +124,8 @@ def check_json_lines(first_line: bytes) -> None:
 def _parsed(line: bytes) -> dict[str, Any]:
     try:
         content = json.loads(line)
+    except json.JSONDecodeError as error:
+        raise MessageRejectedError(f"not JSON at column {error.colno}: {error.msg}") from error
     except (ValueError, RecursionError) as error:
         raise MessageRejectedError(f"not JSON: {error}") from error
     if not isinstance(content, dict):

@@ -43,6 +43,7 @@ from dledger.client.producer.accumulator import (
 )
 from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized
 from dledger.client.producer.placement import placement, stored_shard_key
+from dledger.client.producer.recall import recall_message
 from dledger.client.producer.request_reply import RequestExchange, send_reply
 from dledger.client.producer.sender import (
     Attempt,
@@ -57,9 +58,8 @@ from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet, finish_closing
 from dledger.client.tracing import Tracer
 from dledger.clock import Clock, SystemClock
-from dledger.codes import MessageFlag, RequestCode, ResponseCode
+from dledger.codes import MessageFlag, RequestCode
 from dledger.errors import (
-    BrokerResponseError,
     ClientClosedError,
     ConnectFailedError,
     ConnectionLostError,
@@ -70,7 +70,6 @@ from dledger.errors import (
     RequestTimeoutError,
     RouteNotFoundError,
     SendFailedError,
-    TooLateToRecallError,
 )
 from dledger.message import (
     Message,
@@ -82,7 +81,6 @@ from dledger.message import (
     validate_topic,
 )
 from dledger.model import MessageQueue
-from dledger.remoting.headers import RecallMessageHeader
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
 from dledger.tls.config import TlsConfig, client_tls
@@ -555,19 +553,7 @@ class AsyncProducer(AsyncLifetime):
             On return, the recall is committed and the message will never be delivered.
         """
         self._check_open()
-        named = decode_handle(handle)
-        await self._session.route(named.topic)
-        header = RecallMessageHeader(
-            producer_group=self.group, topic=named.topic, recall_handle=handle
-        )
-        try:
-            await self._session.call_leader(named.broker_name, RequestCode.RECALL_MESSAGE, header)
-        except BrokerResponseError as error:
-            if error.code != ResponseCode.QUERY_NOT_FOUND:
-                raise
-            raise TooLateToRecallError(
-                error.code, error.remark, address=error.address, definite=error.definite
-            ) from None
+        await recall_message(self._session, self.group, decode_handle(handle))
 
     async def wait_room(self) -> None:
         """Wait until the producer is below its in-flight limits. Safe to cancel.

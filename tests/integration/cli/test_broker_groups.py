@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from broker.migration.export import BATCH_COUNT_MAX
+from cli.cluster import LocalCluster as ProcessCluster
+from cli.cluster.layout import ClusterSpec
 from cli.main import run
 from dledger import (
     Admin,
@@ -26,10 +28,11 @@ from dledger import (
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.client.admin.users import UserRule
 from dledger.codes import RequestCode
-from dledger.errors import FlowControlError, RequestError
+from dledger.errors import FlowControlError, RequestError, TooLateToRecallError
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.pop import RequestMode
 from dledger.testing import LocalCluster
+from tests.support.ports import free_port_base
 
 SECRET = "a secret of this test"
 RULES = [UserRule(resource="Topic:t", actions=("Pub",))]
@@ -144,6 +147,15 @@ def test_doctor_reports_a_change_that_missed_a_broker_group(two: Operator) -> No
     assert "topic t differs: " in found and "5 in broker-a but not set in broker-b" in found
 
 
+def test_doctor_reports_a_nameserver_that_lacks_an_order_topic(tmp_path: Path, capfd) -> None:
+    spec = ClusterSpec(replicas=1, nameservers=2, port_base=free_port_base(5))
+    with ProcessCluster(tmp_path / "data", spec) as cluster:
+        first = cluster.layout.nameservers[0].address
+        assert run(["topic", "order", "t", "--queues", "broker-a:2", "--nameserver", first]) == 0
+        assert run(["doctor", "--json", "--nameserver", cluster.nameserver]) == 4
+    assert f"t is broker-a:2 in {first} but not set in" in capfd.readouterr().out
+
+
 def test_only_a_super_user_copies_users(one: Operator, monkeypatch, tmp_path) -> None:
     one.run("user create ops --out", str(tmp_path / "ops.toml"))
     rule = UserRule(resource="Cluster:*", actions=("All",))
@@ -209,6 +221,24 @@ def test_retiring_moves_timers_retries_dead_letters_and_sole_topics(two: Operato
 
     [letter] = two.call(dead_letters)
     assert (letter.message.body, letter.original_topic, letter.reason) == (b"dead", "t", "broken")
+
+
+def test_a_moved_message_can_be_recalled(two: Operator) -> None:
+    with Producer(**two.place) as producer:
+        first, second = (
+            producer.send(Message("t", b"late"), queue=queue_b(), delay=3600).recall_handle
+            for _ in range(2)
+        )
+        two.run("broker-group retire broker-b", *QUICKLY)
+        producer.recall(first)
+        with pytest.raises(TooLateToRecallError):
+            producer.recall(first)
+    assert len(two.timers("broker-a")) == 1
+    two.cluster.stop("broker-b-0")
+    two.run("broker-group forget broker-b")
+    with Producer(**two.place) as producer:
+        producer.recall(second)
+    assert two.timers("broker-a") == []
 
 
 def test_an_interrupted_move_is_repeated_without_duplicates(two: Operator, monkeypatch) -> None:

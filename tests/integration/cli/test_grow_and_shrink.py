@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from cli.cluster import LocalCluster
-from cli.cluster.layout import ClusterSpec
+from cli.cluster.layout import ClusterSpec, plan, with_group
+from cli.cluster.local_files import save_layout
 from dledger import (
     Admin,
     AsyncAdmin,
@@ -45,6 +46,7 @@ RULES = [
     UserRule(resource="Group:*", actions=("Sub",)),
 ]
 PAUSE_S = 0.05
+LISTED_TIMERS_MAX = 1000  # by one request
 
 
 def dledger(*words: str) -> None:
@@ -118,6 +120,8 @@ class Load:
             "checked": transaction(TransactionState.UNKNOWN),
         }
         for number in itertools.count():
+            if number == LISTED_TIMERS_MAX:
+                del kinds["far"]
             for kind, send in kinds.items():
                 body = f"{kind}-{number}"
                 try:
@@ -165,8 +169,12 @@ def grow_and_shrink(
     }
     base = free_port_base(1 + 9 * replicas)
     spec = ClusterSpec(replicas=replicas, port_base=base, settings=settings)
-    with LocalCluster(home / "data", spec) as cluster, ExitStack() as stack:
+    save_layout(home / "data", plan(spec))
+    cluster = LocalCluster(home / "data")
+    with ExitStack() as stack:
+        stack.callback(cluster.stop)
         data, place = ("--data", str(cluster.directory)), ("--nameserver", cluster.nameserver)
+        dledger("up", "--detach", *data)
         for line in ("t", "keyed", "urgent --priorities 3"):
             dledger("topic", "create", *line.split(), *place)
         dledger("user", "create", "ops", "--super", "--out", f"{home}/ops.toml", *place)
@@ -177,7 +185,9 @@ def grow_and_shrink(
         load = Load(cluster.nameserver, SessionConfig(route_poll_s=route_poll_s))
         wait_for_sends = load.start(stack)
 
-        cluster.add_group(replicas)  # as if `add` had been interrupted after this step
+        # Begin as if an earlier `add` had been interrupted before it started the replicas.
+        grown = with_group(cluster.layout, replicas)
+        save_layout(cluster.directory, grown, new_replicas=[r.id for r in grown.groups[1].replicas])
         for name in ("broker-b", "broker-c"):
             dledger("broker-group", "add", "--replicas", str(replicas), *data)
             cluster.refresh()
@@ -187,7 +197,7 @@ def grow_and_shrink(
             meanwhile(cluster, name)
             grace = str(route_poll_s + 2)
             dledger("broker-group", "retire", name, "--grace", grace, *data)
-            assert f"{name}-0" in cluster.failures()  # it has exited
+            assert cluster.pid(f"{name}-0") is None
         load.stop_sending.set()
         wait_for_sends()
         wait_until(lambda: not load.missing())
@@ -209,7 +219,9 @@ def grow_and_shrink(
 def waiting_keys(nameserver: str) -> set[str]:
     async def main() -> set[str]:
         async with AsyncAdmin(nameserver=nameserver) as admin:
-            [found] = (await admin.waiting().timers("t", count_max=1000)).found.values()
+            [found] = (
+                await admin.waiting().timers("t", count_max=LISTED_TIMERS_MAX)
+            ).found.values()
             return {timer.keys for timer in found.timers}
 
     return asyncio.run(main())
