@@ -36,6 +36,7 @@ class Delays:
         self._store = store
         self._clock = clock
         self._broker_name = broker_name
+        self._checked_index = -1  # the applied index at which there last was capacity
         levels = parse_levels(config.delay_levels)
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
@@ -57,6 +58,8 @@ class Delays:
 
     def check_capacity(self) -> None:
         """Raise `FlowControlError` if the waiting delayed messages reach a count or size limit."""
+        if self._checked_index == self._store.applied_index:
+            return
         timers, config = self._store.timers, self._config
         if timers.count() >= config.pending_max:
             raise FlowControlError(
@@ -68,6 +71,7 @@ class Delays:
                 "too many delayed messages are waiting: timers.pending_bytes_max = "
                 f"{config.pending_bytes_max} is reached"
             )
+        self._checked_index = self._store.applied_index
 
     def topic_of(self, parking: Parking) -> TopicConfig:
         """Return the internal topic in which a delayed message waits until it is due.

@@ -29,6 +29,7 @@ LEADER_ONLY = (
 
 KEPT = {
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
+    "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
     "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),
     "disk/snapshot_scheduler.py:Snapshotter": (
