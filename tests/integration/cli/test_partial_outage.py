@@ -49,6 +49,7 @@ COMMANDS = [
     Command("config show", FAILED),
     Command("topic create new", UNKNOWN),
     Command("topic create here --broker broker-a", DONE),
+    Command("topic update t --retention 30d", UNKNOWN),
     Command("topic list", FAILED),
     Command("topic show t", FAILED),
     Command("topic quota t", FAILED),
@@ -78,6 +79,7 @@ COMMANDS = [
     Command("dlq show g", FAILED),
     Command("dlq replay g --dry-run", FAILED),
     Command("dlq replay g", UNKNOWN),
+    Command("dlq delete g --yes", UNKNOWN),
     Command("consumer delete --group g --yes", UNKNOWN),
 ]
 

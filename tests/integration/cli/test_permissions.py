@@ -37,6 +37,7 @@ ROLE_COMMANDS = {
         "topic list",
         "topic show orders-new",
         "topic quota orders-new --messages 1000",
+        "topic update orders-new --retention 30d",
         "topic order orders-new",
         "topic extend --broker broker-a",
         "topic delete orders-new --yes",

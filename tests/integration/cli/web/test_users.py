@@ -27,7 +27,7 @@ REFUSED = {
     *("/", "/groups", "/group", "/message", "/message/body", "/topics", "/topic"),
     *("/waiting", "/search", "/do/switch-user", "/do/delete-user", "/do/revoke"),
     *("/do/delete-group", "/do/retry", "/do/skip", "/do/give-up", "/do/send"),
-    *("/do/delete-topic", "/do/quota"),
+    *("/do/delete-topic", "/do/quota", "/do/retention"),
 }
 
 
@@ -160,6 +160,10 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
         do("Quota …", "Set the quota", "The quota holds")
         page.get_by_role("link", name="Quota …").click()
         assert page.get_by_label("Messages a second").input_value() == "1000"
+        page.goto("/topic?name=orders")
+        fields = {"Time to live": "90s"}
+        do("Retention …", "Set the retention", "The retention of orders was changed")
+        page.get_by_text("time to live 90s").first.wait_for()
         page.goto("/group?name=shop")
         do("Delete …", "Delete for good", "shop was deleted")
         assert "dledger consumer delete --group shop" in effects.pop()
