@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import ClassVar
 
 import msgspec
@@ -16,7 +17,7 @@ from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.migration import Migration
 from dledger.client.admin.offset_resets import OffsetResets
 from dledger.client.admin.topic_retention import TopicRetention
-from dledger.client.admin.topology import Topology
+from dledger.client.admin.topology import Topology, header_with_attributes
 from dledger.client.admin.users import Users
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.routes import TopicRoute
@@ -203,7 +204,7 @@ class AsyncAdmin(AsyncLifetime):
         validate_topic(name)
         groups = await self._broker_groups(broker_names)
         known = await self._topic_configs(name, groups)
-        model = next(iter(known.values()), TopicConfig(name=name))
+        model = next(iter(known.values()), None) or await self._model_topic(name, groups)
         given = {
             **({} if queue_count is None else dict.fromkeys(_QUEUE_COUNT_FIELDS, queue_count)),
             **({} if permission is None else {"permission": permission}),
@@ -216,19 +217,23 @@ class AsyncAdmin(AsyncLifetime):
             if group not in known:  # with the attributes that it has in other broker groups
                 await self.topology().update(group, configs[group])
             elif given:
-                await self._session.call_leader(
-                    group, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(configs[group])
+                header = (topic_header if group in known else header_with_attributes)(
+                    configs[group]
                 )
+                await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
         await fan_out(groups, create)
         if wait_visible:
             await self._wait_visible(name, configs)
 
     async def update_topic(self, config: TopicConfig) -> None:
-        """Replace all settings of a topic in every broker group that has the topic."""
+        """Replace all settings of a topic in every broker group that has the topic.
+
+        Attributes that `config` does not name are kept.
+        """
         groups = await self.topic(config.name)
         await self._change_on_leaders(
-            groups, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(config)
+            groups, RequestCode.UPDATE_AND_CREATE_TOPIC, header_with_attributes(config)
         )
 
     async def delete_topic(self, name: str) -> None:
@@ -329,6 +334,24 @@ class AsyncAdmin(AsyncLifetime):
                 continue
             found[group] = decode_topic_config(response.body)
         return found
+
+    async def _model_topic(self, name: str, groups: Sequence[str]) -> TopicConfig:
+        """Return a topic's settings for `groups`, which lack it: defaults and its attributes.
+
+        The attributes, such as the message type, come from another broker group with the topic.
+        """
+        new = TopicConfig(name=name)
+        others = sorted(set(await self._session.broker_names()) - set(groups))
+        if others:
+            with suppress(RouteNotFoundError):
+                routed = (await self._session.route(name, refresh=True)).groups
+                holders = [group for group in others if 0 in routed.get(group, ())]
+                for config in (await self._topic_configs(name, holders[:1])).values():
+                    is_priority = config.attributes.get("message.type", "").upper() == "PRIORITY"
+                    count = config.write_queue_count  # each priority is a queue
+                    counts = dict.fromkeys(_QUEUE_COUNT_FIELDS, count) if is_priority else {}
+                    return msgspec.structs.replace(new, attributes=config.attributes, **counts)
+        return new
 
     async def _wait_visible(self, topic: str, configs: Mapping[str, TopicConfig]) -> None:
         loop = asyncio.get_running_loop()

@@ -14,6 +14,7 @@ from dledger.message import validate_topic
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.remoting.bodies import decode_group_table, decode_topic_table, encode_group_config
+from dledger.remoting.headers import CreateTopicHeader
 from dledger.remoting.nameserver_headers import (
     DeleteKvConfigHeader,
     GetKvConfigHeader,
@@ -22,6 +23,13 @@ from dledger.remoting.nameserver_headers import (
 )
 
 _QUEUES_MAX = 65_536
+
+
+def header_with_attributes(config: TopicConfig) -> CreateTopicHeader:
+    """Return the UPDATE_AND_CREATE_TOPIC header that also sets a topic's attributes."""
+    # Older versions stored the sign with an attribute's name.
+    added = (f"+{name.lstrip('+')}={value}" for name, value in config.attributes.items())
+    return topic_header(config, ",".join(added))
 
 
 class Topology:
@@ -46,9 +54,7 @@ class Topology:
 
     async def update(self, broker_name: str, config: TopicConfig) -> None:
         """Create or change a topic in one broker group. Its other attributes are kept."""
-        # Older versions stored the sign with an attribute's name.
-        added = (f"+{name.lstrip('+')}={value}" for name, value in config.attributes.items())
-        header = topic_header(config, ",".join(added))
+        header = header_with_attributes(config)
         await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
     async def extend(self, broker_name: str, configs: Iterable[TopicConfig]) -> list[str]:

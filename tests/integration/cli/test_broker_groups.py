@@ -136,6 +136,14 @@ def test_a_new_broker_group_gets_all_of_the_clusters_state(one: Operator, comman
     assert "copied" not in one.run(command, name)
 
 
+@pytest.mark.parametrize("where", ["", "--broker-group broker-b"])
+def test_a_topic_created_in_a_further_broker_group_keeps_its_type(two: Operator, where) -> None:
+    two.run("topic create urgent --priorities 6 --broker-group broker-a")
+    two.run(f"topic create urgent {where}")
+    found = two.metadata("broker-b").topics["urgent"]
+    assert (found.attributes, found.write_queue_count) == ({"message.type": "PRIORITY"}, 6)
+
+
 def test_doctor_reports_a_change_that_missed_a_broker_group(two: Operator) -> None:
     two.cluster.stop("broker-b-0")
     two.run("user rotate shop", code=3)
