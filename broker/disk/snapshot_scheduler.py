@@ -7,6 +7,7 @@ import logging
 from functools import partial
 
 from broker.disk.maintenance_thread import Maintenance
+from broker.disk.old_snapshot import convert_prepared
 from broker.disk.stores import Stores
 from broker.replicated.command_types import CommandType
 from broker.replicated.feature_levels import Level
@@ -67,8 +68,7 @@ class Snapshotter:
         if applied <= covered:
             return False
         if store.level < Level.FOURTH_RELEASE and (newest is None or snapshots.has_old_format):
-            # Older releases cannot read a new snapshot. While the old one remains, a follower can
-            # get it, and this replica can be downgraded.
+            # A snapshot in the old format costs a pass over the log, so only retention takes one.
             return False
         oldest = log.oldest_segment()
         if snapshots.has_old_format or (oldest and covered <= oldest.last_index < applied):
@@ -141,6 +141,8 @@ class Snapshotter:
                 # Never replace it with an older one, from which the log no longer continues.
                 if newest is not None and self._is_superseded(info):
                     return newest
+                if stores.store.level < Level.FOURTH_RELEASE:
+                    info = await self._in_old_format(info)
                 await self._maintenance.run(partial(stores.snapshots.commit, info))
             logger.info(
                 "snapshot taken: applied_index=%d size_bytes=%d",
@@ -162,6 +164,19 @@ class Snapshotter:
                     "again: reason=%s",
                     error,
                 )
+
+    async def _in_old_format(self, info: SnapshotInfo) -> SnapshotInfo:
+        """Convert the prepared snapshot for older replicas, if there is space for that."""
+        try:
+            return await convert_prepared(self._stores, self._maintenance, info)
+        except DiskFullError as error:
+            # Retention needs this snapshot to free the disk, which matters more.
+            logger.warning(
+                "no space for a snapshot in the old format; older replicas that fall behind must "
+                "be upgraded, and this replica cannot be downgraded: error=%s",
+                error,
+            )
+            return await self._maintenance.run(self._stores.snapshots.describe_prepared)
 
     def _is_superseded(self, info: SnapshotInfo) -> bool:
         """Return whether an equal or newer snapshot exists, usually one from the leader."""

@@ -8,7 +8,6 @@ The timers are added one by one, which builds their indexes in the current layou
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 from collections.abc import Iterable
 from contextlib import closing
@@ -84,8 +83,10 @@ def migrate(path: Path) -> None:
 
 
 def _check_space(path: Path, needed_bytes: int) -> None:
-    volume = os.statvfs(path)
-    free_bytes = volume.f_bavail * volume.f_frsize
+    try:
+        free_bytes = shutil.disk_usage(path).free
+    except OSError:
+        return  # unknown; a write that finds no space still leaves the old file intact
     if free_bytes < needed_bytes:
         raise DiskFullError(
             f"converting {path} to the current format needs {needed_bytes} free bytes, but only "
@@ -103,9 +104,9 @@ def _copy(old: ReadOnlyFile, directory: Path) -> None:
     with closing(new):
         for name in DATABASE_NAMES:
             if name not in timer_table.DATABASE_NAMES:
-                _put_all(new, name, old.items(name))
+                put_all(new, name, old.items(name))
         _add_timers(new, old.items(timer_table.TIMERS))
-        _put_all(new, "meta", [(keys.FORMAT_KEY, keys.FORMAT.pack(keys.FORMAT_VERSION))])
+        put_all(new, "meta", [(keys.FORMAT_KEY, keys.FORMAT.pack(keys.FORMAT_VERSION))])
         new.sync()
 
 
@@ -119,7 +120,8 @@ def _add_timers(environment: LmdbEnvironment, rows: Iterable[tuple[bytes, bytes]
     environment.write(changes.execute, bytes_estimate=changes.bytes_estimate)
 
 
-def _put_all(environment: LmdbEnvironment, name: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
+def put_all(environment: LmdbEnvironment, name: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
+    """Write rows to a database, in transactions of limited size."""
     remaining = iter(rows)
     while some := list(islice(remaining, _ROWS_PER_TRANSACTION)):
         size_bytes = sum(len(key) + len(value) for key, value in some)

@@ -124,21 +124,31 @@ class Snapshots:
             with store_errors(new):
                 make_folder(new)
                 copy_to(new)
-                size, crc = _sync(new)
-                try:
-                    # Read the index from the copy itself: entries were applied while it was made.
-                    index, term = _applied(new)
-                except UnusableStateError as error:
-                    raise DiskFailureError(
-                        "cannot create a snapshot: the new copy of the state is not "
-                        f"readable: {error}"
-                    ) from error
-                info = SnapshotInfo(VERSION, index, term, size, crc)
-                write_file(new / MANIFEST, encode_manifest(info))
-                sync_directory(new)
+            return self.describe_prepared()
         except BaseException:
             shutil.rmtree(new, ignore_errors=True)
             raise
+
+    @property
+    def prepared_file(self) -> Path:
+        """The data file that `prepare` writes."""
+        return self.directory / NEW / DATA_FILE
+
+    def describe_prepared(self) -> SnapshotInfo:
+        """Sync the prepared data file and write its manifest. Raises like `prepare`."""
+        new = self.directory / NEW
+        with store_errors(new):
+            size, crc = _sync(new)
+            try:
+                # Read the index from the copy itself: entries were applied while it was made.
+                index, term = _applied(new)
+            except UnusableStateError as error:
+                raise DiskFailureError(
+                    f"cannot create a snapshot: the new copy of the state is not readable: {error}"
+                ) from error
+            info = SnapshotInfo(VERSION, index, term, size, crc)
+            write_file(new / MANIFEST, encode_manifest(info))
+            sync_directory(new)
         return info
 
     def commit(self, info: SnapshotInfo) -> None:

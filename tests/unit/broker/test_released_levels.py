@@ -8,22 +8,29 @@ commands of every feature, both before and after a level change.
 import gzip
 import hashlib
 import json
-import os
+import shutil
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from broker.disk.indexer import recover_index
+from broker.disk.maintenance_thread import InlineMaintenance
+from broker.disk.old_snapshot import convert_prepared
+from broker.disk.stores import Stores
 from dledger.errors import DiskFullError
 from store.state import migration
 from store.state.clean_shutdown import CleanMark, write_mark
-from store.state.lmdb_env import DATA_FILE
+from store.state.lmdb_env import DATA_FILE, ReadOnlyFile
+from store.state.snapshots import Snapshots
 from store.state.state_store import MARK_FILE, StateStore
 from tests.support.state_machine import ListLog, LogEntry, Machine
 
 TESTDATA = Path(__file__).parents[1] / "testdata"
 LOGS = json.loads(gzip.decompress((TESTDATA / "level_1.json.gz").read_bytes()))
+# The released version made state_format_1.mdb from this log, which has keys and timers.
+STATE_LOG = json.loads(gzip.decompress((TESTDATA / "state_format_1.json.gz").read_bytes()))
 STRIDE = 10
 TABLES = [
     *("topics", "subscription_groups", "queues", "consumer_offsets", "producer_lanes"),
@@ -55,17 +62,16 @@ def test_a_log_produces_the_same_state_as_in_the_released_version(tmp_path, numb
 
 
 def test_a_state_file_of_the_released_version_is_converted(tmp_path):
-    """The released version made the file from the first log."""
     old = gzip.decompress((TESTDATA / "state_format_1.mdb.gz").read_bytes())
     (tmp_path / DATA_FILE).write_bytes(old)
     (tmp_path / migration.DIRECTORY).mkdir()  # left by an interrupted conversion
     (tmp_path / migration.DIRECTORY / DATA_FILE).write_bytes(b"torn")
     write_mark(tmp_path / MARK_FILE, CleanMark("", clean=True))
     store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
-    entries = [LogEntry(n, 1, bytes.fromhex(e)) for n, e in enumerate(LOGS[0]["entries"], 1)]
-    assert store.applied_index == min(len(entries), STRIDE * len(LOGS[0]["hashes"]))
+    entries = [LogEntry(n, 1, bytes.fromhex(e)) for n, e in enumerate(STATE_LOG["entries"], 1)]
+    assert store.applied_index == len(entries)
     recover_index(ListLog(entries), store)
-    assert state_hash(store) == LOGS[0]["hashes"][-1]
+    assert state_hash(store) == STATE_LOG["hash"]
     store.close()
     assert not migration.has_old_format(tmp_path / DATA_FILE)
     assert not (tmp_path / migration.DIRECTORY).exists()
@@ -74,7 +80,34 @@ def test_a_state_file_of_the_released_version_is_converted(tmp_path):
 def test_without_free_space_the_conversion_changes_nothing(tmp_path, monkeypatch):
     old = gzip.decompress((TESTDATA / "state_format_1.mdb.gz").read_bytes())
     (tmp_path / DATA_FILE).write_bytes(old)
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=10, f_frsize=4096))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=40960))
     with pytest.raises(DiskFullError, match="only 40960 are free"):
         migration.migrate(tmp_path / DATA_FILE)
     assert (tmp_path / DATA_FILE).read_bytes() == old
+
+
+async def test_a_snapshot_for_older_replicas_has_the_rows_of_the_released_version(tmp_path):
+    (tmp_path / DATA_FILE).write_bytes(
+        gzip.decompress((TESTDATA / "state_format_1.mdb.gz").read_bytes())
+    )
+    machine = Machine(tmp_path / "state", level=0)
+    machine.apply(*map(bytes.fromhex, STATE_LOG["entries"]))
+    stores = Stores(ListLog(machine.log), machine.store, Snapshots(tmp_path / "snapshots"))
+    with machine.store.copying() as copy_to:
+        info = stores.snapshots.prepare(copy_to)
+    await convert_prepared(stores, InlineMaintenance(), info)
+
+    def rows(path, name):
+        with closing(ReadOnlyFile(path)) as file:
+            found = dict(file.items(name))
+        if name not in ("consume_queue", "key_index"):
+            return found
+        # The rows of deleted topics are unreachable.
+        topic_of = machine.store.topic_by_id
+        return {key: row for key, row in found.items() if topic_of(int.from_bytes(key[:4]))}
+
+    for name in (*TABLES, "timers", "timer_keys", "consume_queue", "key_index"):
+        assert rows(stores.snapshots.prepared_file, name) == rows(tmp_path / DATA_FILE, name), name
+    assert rows(tmp_path / DATA_FILE, "key_index")
+    assert migration.has_old_format(stores.snapshots.prepared_file)
+    machine.store.close()
