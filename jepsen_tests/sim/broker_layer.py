@@ -14,8 +14,10 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from broker.runtime.message_reader import MessageReader
+from broker.system_topics import CARRIER_TOPICS
 from dledger.errors import CorruptRecordError, DLedgerError
-from dledger.message import Message
+from dledger.message import Message, decode_stored
 from jepsen_tests.history import Append, Read, Value, make_value, queue_name
 from jepsen_tests.sim.broker_client import (
     BROKER_NAME,
@@ -285,7 +287,23 @@ class BrokerClients(Clients):
                     self._read_queue(host, name, topic, queue)
                 elif ended is not None or (topic is not None and queue < QUEUES):
                     self._record_read(host, name, queue, ended or 0, ended or 0, [])
+        self._check_index(host)
         return str(store.digest())
+
+    def _check_index(self, host: Host) -> None:
+        """Check that a replica finds each of its messages by unique key and by original offset."""
+        store, log = host.app.broker.store, host.app.broker.log
+        reader = MessageReader(store, log)
+        for (topic_id, queue_id), (low, high) in store.queues.items():
+            for unit in store.read_units(topic_id, queue_id, low, high - low):
+                stored = log.read(unit.physical_offset, unit.size_bytes)
+                message = decode_stored(stored, decompress=False)
+                steps = store.find_by_key(topic_id, message.unique_key, unique=True)
+                is_found = any(unit.physical_offset in step for step in steps)
+                is_indexed = is_found or message.topic in CARRIER_TOPICS
+                if not is_indexed or reader.view(message.physical_offset) != stored:
+                    text = f"{host.name} cannot find {message.topic} {message.queue_offset}"
+                    self.world.oracle.violated("index", text)
 
     def _read_queue(self, host: Host, name: str, topic: Any, queue: int) -> None:
         store, log = host.app.broker.store, host.app.broker.log

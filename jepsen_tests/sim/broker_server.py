@@ -199,9 +199,10 @@ class SimulatedBroker(Broker):
             removal = release(physical_offset, index_max)
             newest = stores.snapshots.newest
             covered = 0 if newest is None else newest.applied_index
-            if removal is not None and log.first_index > covered + 1:
+            if removal is not None and log.first_index > min(covered, index_max):
                 text = (
-                    f"{self.host.name}: log starts at {log.first_index}, snapshot ends at {covered}"
+                    f"{self.host.name}: log starts at {log.first_index}, snapshot ends at "
+                    f"{covered}, and entry {index_max} is needed"
                 )
                 violated("log-dropped", text)
             if removal is not None and log.offset_min > store.retained_offset:

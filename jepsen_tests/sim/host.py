@@ -32,6 +32,8 @@ class Disk:
         self.extra_sync_s = 0.0
         self.fail_syncs = 0  # number of upcoming syncs that fail
         self.crash_in = 0  # operations until the process crashes
+        # If set, `crash_in` starts to count at the first operation for which this returns True.
+        self.crash_from: Callable[[str, Path], bool] | None = None
         self.fill_in = 0  # operations until the disk is full
         self.is_full = False
         self.is_state_full = False  # a full disk also fails LMDB writes
@@ -78,14 +80,16 @@ class Disk:
             self.refused += 1
             raise DiskFullError("no space for the state (simulated)")
 
-    def _called(self, operation: str, _path: Path) -> None:
+    def _called(self, operation: str, path: Path) -> None:
         if self.fill_in:
             self.fill_in -= 1
             if not self.fill_in:
                 self.fill()
                 # Another program has taken the space that was freed for a new file.
                 self.refused += operation in ("remove", "sync_directory", "create")
-        if self.crash_in:
+        if self.crash_from is not None and self.crash_from(operation, path):
+            self.crash_from = None
+        if self.crash_in and self.crash_from is None:
             self.crash_in -= 1
             if not self.crash_in and self.on_crash is not None:
                 self.on_crash()

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import shutil
+from collections.abc import Callable
+from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING
 
+from jepsen_tests.sim.file_faults import unwatched
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.trace import DISKS
+from store.state.lmdb_env import DATA_FILE
+from store.state.old_format import OldFormatWriter
+from store.state.state_store import INDEX_DIRECTORY
 
 if TYPE_CHECKING:
     from jepsen_tests.sim.world import World
@@ -50,6 +57,44 @@ class MachineFaults:
             host.disk.fill_in = self._random.choice((1, 1, 4, 15, 60))
             host.disk.is_state_full = self._random.random() < 0.5
             self._fault("disk-full", f"{host.name} at write {host.disk.fill_in}", until=DISKS)
+
+    def _crash_sealing(self, host: Host) -> None:
+        """Crash a process while, or just after, it next writes an index file."""
+        self._crash_during(host, "sealing", lambda _, path: path.parent.name == INDEX_DIRECTORY)
+
+    def _crash_deleting(self, host: Host) -> None:
+        """Crash a process while it next deletes segments or index files."""
+        self._crash_during(
+            host, "deleting", lambda call, path: call.endswith("remove") and path.stem.isdigit()
+        )
+
+    def _crash_during(self, host: Host, work: str, begins: Callable[[str, Path], bool]) -> None:
+        if host.is_running:
+            operations = self._random.randrange(1, 5)
+            power = self._random.random() < 0.5 and self._world.plan.flush == "sync"
+            self._fault(f"crash-{work}", f"{host.name} at operation {operations}, {power=}")
+            self._world.crash_at(host, operations, power=power)
+            host.disk.crash_from = begins
+
+    def _upgrade(self, host: Host) -> None:
+        """Restart a replica on a state in the old format, and often crash during the migration."""
+        world = self._world
+        if not host.is_running or host.app.node is None:
+            return
+        operations = self._random.choice((0, self._random.randrange(1, 20)))
+        self._fault("upgrade", f"{host.name}, crash at operation {operations}", until=host.name)
+        state = host.app.broker.config.data_directory / "state"
+        world.kill(host)
+        with unwatched():
+            # The migration does not read the old message index, so it can stay empty.
+            writer = OldFormatWriter(state / DATA_FILE)
+            writer.copy_tables()
+            writer.finish()
+            writer.discard()
+            shutil.rmtree(state / INDEX_DIRECTORY)
+        if operations:
+            world.crash_at(host, operations, power=False)
+        world.restart_later(host, 0.1)
 
     def _clock_jump(self, host: Host) -> None:
         jump_ms = self._random.choice((-300_000, -5_000, -50, 50, 5_000, 300_000))

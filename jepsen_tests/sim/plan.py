@@ -49,6 +49,9 @@ STALL_SHARE = 0.25
 OFF_BY_DAYS = "wrong-days"
 OFF_BY_DAYS_SHARE = 0.08
 RETENTION_SHARE = 0.4
+OWN_RETENTION_SHARE = 0.5
+STORAGE_FAULTS = ("crash-sealing", "crash-deleting", "upgrade")
+STORAGE_FAULT_SHARE = 0.15
 CHANGES_SHARE = 0.4
 ASYNC_SHARE = 0.12
 DURATION_FACTOR = 0.3
@@ -176,9 +179,8 @@ def plan_for(layer: str, plan: Plan) -> Plan:
         return replace(plan, weights={"nap": 1.0}, changes_gap_s=0.0)
     if layer == "raft":
         return with_deposed_leaders(aim(plan))
-    return with_async_flush(
-        with_install_time(with_stalls(with_resets(with_retention(shortened(plan)))))
-    )
+    plan = with_storage_faults(with_resets(with_retention(shortened(plan))))
+    return with_async_flush(with_install_time(with_stalls(plan)))
 
 
 def with_deposed_leaders(plan: Plan) -> Plan:
@@ -238,6 +240,20 @@ def with_retention(plan: Plan) -> Plan:
         body_bytes=max(plan.body_bytes, 3_000),
         rate=max(plan.rate, 20.0),
     )
+
+
+def with_storage_faults(plan: Plan) -> Plan:
+    """For some seeds, add topics with their own retention, and crashes in storage upkeep."""
+    random = Random(f"storage/{plan.seed}")
+    weights, total = dict(plan.weights), sum(plan.weights.values())
+    for name in STORAGE_FAULTS:
+        # An older release cannot store that timers belong to a deleted topic.
+        is_possible = name != "upgrade" or "topics" not in plan.features
+        if random.random() < STORAGE_FAULT_SHARE and weights and is_possible:
+            weights[name] = total * random.choice((0.3, 1.0))
+    has_topics = plan.retention_s and random.random() < OWN_RETENTION_SHARE
+    features = (*plan.features, "retention") if has_topics else plan.features
+    return replace(plan, weights=weights, features=features)
 
 
 def with_resets(plan: Plan) -> Plan:

@@ -90,9 +90,15 @@ class RaftServer:
         if self.snapshots is None:
             return 0
         try:
-            return self.snapshots.compact(keep)
+            count = self.snapshots.compact(keep)
         except PowerLossError:  # a crash point was reached
             return 0
+        if count and self.log is not None and self.machine is not None:
+            first, needed = self.log.first_index, self.machine.applied_index - keep
+            if first > needed:
+                text = f"{self.host.name}: log starts at {first}, but entry {needed} is needed"
+                self.world.oracle.violated("log-dropped", text)
+        return count
 
     async def run(self) -> None:
         """Open the log, join the group and run until a fatal error."""

@@ -1,7 +1,8 @@
 """Tracking of the messages that retention and topic deletion remove.
 
 The checkers need the complete log, but the final reads see only the remaining messages. Messages
-are therefore added to the history just before deletion, and their age is checked.
+are therefore added to the history just before deletion, which is checked against their topic's
+retention policy.
 """
 
 from __future__ import annotations
@@ -13,18 +14,29 @@ from typing import Any
 
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
-from broker.replicated.metadata_commands import DeleteTopic, TrimQueues
+from broker.replicated.metadata_commands import DeleteTopic, TrimLog, TrimQueues
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.errors import DLedgerError
-from dledger.message import decode_stored
+from dledger.message import decode_stored, stored_physical_offset
 from jepsen_tests.history import BatchAppend, Read, make_value, queue_name
 from jepsen_tests.sim.broker_client import BROKER_NAME
+from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.world import World
-from store.state.keys import QUEUE_START_ALIGNMENT
+from store.state.keys import QUEUE_START_ALIGNMENT, UNIT
 
-_DROPPING = (CommandType.TRIM_QUEUES, CommandType.DELETE_TOPIC)
+_DROPPING = (CommandType.TRIM_QUEUES, CommandType.TRIM_LOG, CommandType.DELETE_TOPIC)
 HOLES = 1 << 26  # first process ID of the synthetic appends that fill offset gaps
 _SAMPLE_S = 0.2  # precision of the log growth samples
+
+# The topics of `jepsen_tests.sim.topic_retention`.
+KEPT, LONG, SHORT = "sim-kept", "sim-long", "sim-short"
+KEPT_GROUP = "sim-kept-consumers"
+_RETENTION_FACTORS = {LONG: 4.0, SHORT: 0.5}
+
+
+def retention_s(plan: Plan, topic: str) -> float:
+    """Return the time for which a topic's messages must be kept."""
+    return (plan.retention_s or 1.0) * _RETENTION_FACTORS.get(topic, 1.0)
 
 
 def value_of(data: memoryview) -> int:
@@ -51,7 +63,7 @@ class DeletionTracker:
         self._holes = 0
         self.values: dict[str, set[int]] = {}  # by topic
         self._checks_age = "disk-full" not in world.plan.weights  # a full disk deletes early
-        if world.plan.retention_s:
+        if world.plan.retention_s or "retention" in world.plan.features:
             world.watchers.append(self._sample)
 
     def _sample(self) -> None:
@@ -77,6 +89,8 @@ class DeletionTracker:
                         self._record_messages(
                             store, log, (topic_id, queue_id), minimum, is_old=True
                         )
+                elif isinstance(command, TrimLog):
+                    self._check_released(store, command.physical_offset)
                 elif isinstance(command, DeleteTopic) and store.topic(command.name) is not None:
                     topic_id = store.topic(command.name).topic_id
                     for queue_key, (_, high) in list(store.queues.items()):
@@ -84,6 +98,14 @@ class DeletionTracker:
                             self._record_messages(store, log, queue_key, high, is_old=False)
                             if command.name in self._topics():
                                 self._fill_gap(command.name, queue_key[1], high)
+
+    def _check_released(self, store: Any, physical_offset: int) -> None:
+        """Check that no queue has a message in the part of the log that is released."""
+        for queue, (low, high) in store.queues.items():
+            units = UNIT.iter_unpack(store.index.read(queue, low, high))
+            if any(unit[0] < physical_offset for unit in units):
+                text = f"queue {queue} has messages before the released offset {physical_offset}"
+                self._world.oracle.violated("log-dropped", text)
 
     def _fill_gap(self, topic: str, queue_id: int, high: int) -> None:
         """Fill the offset gap after a topic deletion with a synthetic append.
@@ -115,18 +137,27 @@ class DeletionTracker:
         low, high = store.queue_bounds(*queue_key)
         is_judged = topic is not None and topic.name in self._topics()
         is_dead = topic is not None and topic.name.startswith(DEAD_LETTER_PREFIX)
-        if topic is None or not (is_judged or is_dead) or min(stop, high) <= low:
+        has_policy = topic is not None and topic.name in (KEPT, LONG, SHORT)
+        if topic is None or not (is_judged or is_dead or has_policy) or min(stop, high) <= low:
             return
-        units = store.read_units(*queue_key, low, min(stop, high) - low)
         try:
-            values = [value_of(log.read(unit.physical_offset, unit.size_bytes)) for unit in units]
+            units = store.read_units(*queue_key, low, min(stop, high) - low)
+            messages = [log.read(unit.physical_offset, unit.size_bytes) for unit in units]
         except DLedgerError:
             return  # a replica restored from a snapshot may lack this part of the log
+        values = [value_of(message) for message in messages]
         self.values.setdefault(topic.name, set()).update(values)
         self.count += len(units)
         if is_dead:
             return
         name, now = queue_name(topic.name, BROKER_NAME, queue_key[1]), self._world.now_ns()
+        if is_old and self._checks_age:
+            origin = stored_physical_offset(messages[-1])
+            self._check_age(name, stop - 1, origin, retention_s(self._world.plan, topic.name))
+        if topic.name == KEPT and stop > (store.consumer_offset(KEPT_GROUP, KEPT, 0) or 0):
+            self._world.oracle.violated("retained", f"{name}: {stop - 1} was deleted unconsumed")
+        if has_policy:
+            return
         self._world.history.append(
             Read(
                 process=0,
@@ -140,22 +171,20 @@ class DeletionTracker:
                 eventual=True,
             )
         )
-        if is_old and self._checks_age:
-            self._check_age(name, low, [unit.physical_offset for unit in units])
 
-    def _check_age(self, name: str, low: int, physical_offsets: list[int]) -> None:
+    def _check_age(self, name: str, offset: int, origin: int, kept_s: float) -> None:
         """Check that the newest deleted message was kept for the retention time."""
-        at = bisect_right(self._log_growth, (physical_offsets[-1], float("inf"))) - 1
+        at = bisect_right(self._log_growth, (origin, float("inf"))) - 1
         if at < 0:
             return
         age_s = self._world.loop.time() - self._log_growth[at][1]
-        if age_s < self._world.plan.retention_s - _SAMPLE_S:
+        if age_s < kept_s - _SAMPLE_S:
             self._world.oracle.violated(
                 "retained",
                 (
-                    f"{name}: offset {low + len(physical_offsets) - 1} was deleted after at most "
+                    f"{name}: offset {offset} was deleted after at most "
                     f"{age_s:.1f} s; the retention time is "
-                    f"{self._world.plan.retention_s:g} s"
+                    f"{kept_s:g} s"
                 ),
             )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from broker.disk import compaction, indexer, queue_trimmer, retention
@@ -30,16 +30,18 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (compaction, "COMMAND_BYTES", 1000),
     (compaction, "QUEUES_PER_ITERATION", 2),
     (retention, "QUEUES_PER_ITERATION", 2),
-    (index_buffer, "ENTRIES_MAX", 25),
     (index_buffer, "SIZE_BYTES_MAX", 1000),
     (index_file, "UNITS_PER_VALUE", 3),
     (message_index, "FILES_OPEN_MAX", 2),
     (indexer, "ENTRIES_PER_READ", 7),
 )
+_NO_PROGRESS = SimpleNamespace(advance=lambda _count: None)
 _ALWAYS = (
     (queue_changes, "CHECK_S", 0.4),
     (queue_changes, "QUIET_S", 0.4),
-    (indexer, "PROGRESS_S", 1 << 30),  # measured in real time
+    (indexer, "StartProgress", lambda *_: _NO_PROGRESS),  # it reads the real clock
+    (indexer, "INTERVAL_S", 0.3),
+    (index_buffer, "ENTRIES_MAX", 60),
     (lmdb_env, "CLEARS_PAGES", True),
     (lmdb_env, "_USES_PER_CHECK", 1 << 30),  # the check reads real memory usage
 )

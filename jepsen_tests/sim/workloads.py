@@ -39,6 +39,7 @@ from jepsen_tests.sim.changing_topic import ChangingTopic
 from jepsen_tests.sim.delays import Delays
 from jepsen_tests.sim.pops import Pops
 from jepsen_tests.sim.resets import Resets
+from jepsen_tests.sim.topic_retention import TopicRetention
 from jepsen_tests.sim.workload import BACKOFF_S, Feature, body_of, history_name, value_of
 from jepsen_tests.sim.world import LivenessError, definite
 from store.state import feature_tables
@@ -414,5 +415,6 @@ KINDS: dict[str, type[Feature]] = {
     "delays": Delays,
     "pops": Pops,
     "topics": ChangingTopic,
+    "retention": TopicRetention,
     "group": Members,
 }

@@ -218,7 +218,7 @@ class World:
             self.restart_later(host, 0.3)
 
         host.disk.on_crash = die
-        host.disk.crash_in = operations
+        host.disk.crash_in, host.disk.crash_from = operations, None
 
     def leader(self) -> Host | None:
         """Return the serving leader with the highest term, or None."""

@@ -1,0 +1,105 @@
+"""Faults planted in the message index, its migration, retention and compaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from broker.disk import indexer
+from broker.disk.compaction import Compactor
+from broker.disk.retention import Retention
+from broker.topics.consumption import Consumption, Unconsumed
+from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched
+from store.log import commit_log
+from store.log.segment import Segment
+from store.state import migration
+from store.state.index_buffer import IndexBuffer
+from store.state.index_file import Summary, write_index_file
+from store.state.message_index import MessageIndex
+
+_detach_before: Any = MessageIndex.detach_before
+_count_deletable: Any = commit_log.count_deletable
+_put_all: Any = migration.put_all
+_messages_before: Any = Compactor._messages_before
+_policies: Any = Retention._policies
+
+
+def _write_one_entry_ahead(directory: Path, buffer: IndexBuffer) -> Summary:
+    """Write a file that also claims the next entry, which only the next buffer has."""
+    covered = buffer.range
+    buffer.range = msgspec.structs.replace(covered, last_index=covered.last_index + 1)
+    try:
+        return msgspec.structs.replace(write_index_file(directory, buffer), range=covered)
+    finally:
+        buffer.range = covered
+
+
+def _detach_started_files(self: MessageIndex, first_index: int) -> list[Path]:
+    """Delete an index file as soon as the log has lost its first entry."""
+    started = [each.last_index + 1 for each in self.files if each.first_index < first_index]
+    return _detach_before(self, max([first_index, *started]))  # type: ignore[no-any-return]
+
+
+def _count_one_entry_early(segments: Sequence[Segment], *, index_max: int, **limits: int) -> int:
+    return _count_deletable(segments, index_max=index_max + 1, **limits)  # type: ignore[no-any-return]
+
+
+def _put_all_but_offsets(environment: Any, name: str, rows: Any) -> None:
+    if name != "consumer_offsets":
+        _put_all(environment, name, rows)
+
+
+def _all_but_the_last(self: Compactor, queue: tuple[int, int], end: int) -> Iterator[Any]:
+    return iter(list(_messages_before(self, queue, end))[:-1])
+
+
+def _all_consumed(self: Consumption, topic: Any, queue_id: int) -> Unconsumed:
+    return Unconsumed(self._store.queue_bounds(topic.topic_id, queue_id)[1], None)
+
+
+def _only_kept_policies(self: Retention) -> dict[int, Any]:
+    return {key: each for key, each in _policies(self).items() if each.keep_until_consumed}
+
+
+_OWN_RETENTION = aimed(features=("retention",), seconds=6.0, **FORGETFUL)
+
+STORAGE_FAULTS: dict[str, Regression] = {
+    "sealed-ahead": Regression(
+        text="an index file claims an entry that a crash loses with the next buffer",
+        patches=patched((indexer, "write_index_file", _write_one_entry_ahead)),
+        aim=aimed(weights={"crash-sealing": 1.0}, gap_s=0.5, retention_s=0.0),
+    ),
+    "index-deleted-early": Regression(
+        text="an index file is deleted with the first of its segments",
+        patches=patched((MessageIndex, "detach_before", _detach_started_files)),
+        aim=aimed(weights={"crash-deleting": 1.0}, gap_s=0.5, **FORGETFUL),
+    ),
+    "segment-deleted-early": Regression(
+        text="a segment is deleted although its last entry is needed",
+        layer="raft",
+        patches=patched((commit_log, "count_deletable", _count_one_entry_early)),
+    ),
+    "offsets-not-migrated": Regression(
+        text="the migration leaves out the consumer offsets",
+        patches=patched((migration, "put_all", _put_all_but_offsets)),
+        aim=aimed(weights={"upgrade": 1.0}, gap_s=1.0, features=("offsets",)),
+    ),
+    "move-incomplete": Regression(
+        text="compaction leaves a queue's last message behind",
+        patches=patched((Compactor, "_messages_before", _all_but_the_last)),
+        aim=_OWN_RETENTION,
+    ),
+    "backlog-expires": Regression(
+        text="unconsumed messages of a topic that is kept until consumed expire",
+        patches=patched((Consumption, "first_unconsumed", _all_consumed)),
+        aim=_OWN_RETENTION,
+    ),
+    "own-retention-ignored": Regression(
+        text="a topic's longer retention is ignored",
+        patches=patched((Retention, "_policies", _only_kept_policies)),
+        aim=_OWN_RETENTION,
+    ),
+}
