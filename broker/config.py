@@ -162,7 +162,8 @@ class StoreSection:
     """Storage and retention.
 
     Attributes:
-        segment_bytes: Size of one log segment.
+        segment_bytes: Largest size of a log segment. Segments are smaller while the log is small,
+            and on a small volume.
         flush: `sync`: a send is acknowledged when a majority has synced it to disk. `async`: when a
             majority has it in its page cache, which is synced every 200 ms.
         tail_cache_bytes: Size of the in-memory cache of the newest log entries.
@@ -176,7 +177,8 @@ class StoreSection:
             regardless of age; 0: never. Full follower disks have the same effect once they block
             writes.
         snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
-            applied. Snapshots are used after a machine crash and for replicas that are far behind.
+            applied, longer if the broker is idle or the state is large. Snapshots are used after a
+            machine crash and for replicas that are far behind.
     """
 
     segment_bytes: int = 256 * 1024 * 1024
