@@ -33,6 +33,7 @@ from broker.delays.recall import RecallProcessor
 from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
+from broker.exchanges.handler import BindingProcessor
 from broker.exchanges.router import ExchangeRouter
 from broker.migration.export import ExportProcessor
 from broker.migration.imports import ImportProcessor
@@ -314,6 +315,7 @@ def make_services(
         pop_acks,
         holds,
         pop_dead_letters,
+        BindingProcessor(context, exchanges),
     )
     return Services(
         context=context,

@@ -401,6 +401,7 @@ class BrokerMetrics(Collector):
             yield _lags(found[len(found) // SAMPLES_AT_ONCE * SAMPLES_AT_ONCE :])
         yield from self._ages(found)
         yield from self._unacked(found)
+        yield from self._topic_sizes()
         yield from self._dead_letters(found)
         yield from self._retention(found)
 
@@ -464,6 +465,22 @@ class BrokerMetrics(Collector):
             )
             for each in part:
                 family.add_metric([each.topic, each.group], each.unacked)
+            yield family
+
+    def _topic_sizes(self) -> Iterator[Family]:
+        """Yield the number of retained messages in each topic, which needs no consumer group."""
+        store = self._context.store
+        topics = list(store.topics.values())[:LAGS_MAX] if self._context.raft.is_serving else []
+        for part in _parts(topics):
+            family = GaugeMetricFamily(
+                "dledger_topic_messages",
+                "On the leader: messages that a topic retains, consumed or not.",
+                labels=["topic"],
+            )
+            for topic in part:
+                queue_ids = range(topic.read_queue_count)
+                bounds = (store.queue_bounds(topic.topic_id, queue_id) for queue_id in queue_ids)
+                family.add_metric([topic.name], sum(high - low for low, high in bounds))
             yield family
 
     def _age_s(self, backlog: Backlog) -> float:

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, assert_never
 import msgspec
 
 from broker.replicated import (
+    bindings,
     group_clock,
     live_settings,
     offset_resets,
@@ -92,6 +93,7 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
     request_modes.SetRequestMode: request_modes.apply,
     pop_leases.RenewLeases: pop_leases.apply_renew,
     pop_leases.EndLeases: pop_leases.apply_end,
+    bindings.ChangeBindings: bindings.apply,
 }
 
 
@@ -124,6 +126,7 @@ def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
     offset_resets.drop_topic(batch.rows, topic_id)
     pop_table.drop_topic(batch.rows, topic_id)
     request_modes.drop_topic(batch.rows, topic_id)
+    bindings.drop_topic(batch.rows, topic_id)
 
 
 def group_deleted(batch: WriteBatch, name: str) -> None:
@@ -131,6 +134,7 @@ def group_deleted(batch: WriteBatch, name: str) -> None:
     offset_resets.drop_group(batch.rows, name)
     pop_table.drop_group(batch.rows, name)
     request_modes.drop_group(batch.rows, name)
+    bindings.drop_group(batch.rows, name)
     topic_generations.drop_group(batch.rows, name)
 
 

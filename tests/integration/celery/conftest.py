@@ -1,7 +1,6 @@
 """The clusters on which the Celery tests run: a plain one, and one as in production."""
 
 import contextlib
-import functools
 from dataclasses import dataclass, field
 from urllib.parse import quote
 
@@ -12,7 +11,6 @@ from celery import Celery
 from dledger import Admin, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
-from dledger.testing import cluster as testing_cluster
 from tests.support.certificates import Certificates
 from tests.support.users import cluster_with_users
 
@@ -59,20 +57,15 @@ def production_site(folder):
         "certificate": str(certificates.file()),
         "ca": str(certificates.ca),
     }
-    with pytest.MonkeyPatch.context() as patch:
-        section = certificates.section(certificates.file("nameserver"), mode="permissive")
-        config = functools.partial(testing_cluster.NameserverConfig, tls=section)
-        patch.setattr(testing_cluster, "NameserverConfig", config)
-        with cluster_with_users(folder, replicas=1, tls=tls) as users:
-            patch.undo()
-            users.cluster.add_group(replicas=1)
-            team = users.user(
-                "team",
-                ("Topic:shop|*", "Pub", "Sub", "Create", "Delete"),
-                ("Group:shop|*", "Sub", "Create", "Delete"),
-            )
-            url = f"dledgers://team:{quote(team['secret_key'], safe='')}@{users.nameserver}/shop"
-            yield Site(users.cluster, url, users.own, "shop|", {"ca_certs": str(certificates.ca)})
+    with cluster_with_users(folder, replicas=1, tls=tls) as users:
+        users.cluster.add_group(replicas=1)
+        team = users.user(
+            "team",
+            ("Topic:shop|*", "Pub", "Sub", "Create", "Delete"),
+            ("Group:shop|*", "Sub", "Create", "Delete"),
+        )
+        url = f"dledgers://team:{quote(team['secret_key'], safe='')}@{users.nameserver}/shop"
+        yield Site(users.cluster, url, users.own, "shop|", {"ca_certs": str(certificates.ca)})
 
 
 @pytest.fixture(scope="module", params=["plain", "production"])

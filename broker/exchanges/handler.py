@@ -1,0 +1,131 @@
+"""Handler for CHANGE_BINDINGS, a dledger extension. Leader only."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from broker.access.permissions import PUB, SUB, checks, of_topic, on_group, on_topic
+from broker.context import BrokerContext
+from broker.exchanges.router import ExchangeRouter
+from broker.handler_registry import HandledBy, handles
+from broker.pull.admission import readable_topic
+from broker.replicated import bindings
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from dledger.codes import RequestCode as Code
+from dledger.errors import FlowControlError, InvalidParameterError
+from dledger.message import validate_group, validate_topic
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.bindings import (
+    BINDINGS_MAX,
+    BindingChange,
+    BindingState,
+    decode_binding_change,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.pop_headers import ChangeBindingsHeader
+from dledger.remoting.server import Connection
+
+CATCH_UP_S: Final = 1.0
+_POLL_S: Final = 0.005
+
+
+class BindingProcessor:
+    """Handler that reads and changes the bindings of a task queue to an exchange."""
+
+    def __init__(self, context: BrokerContext, router: ExchangeRouter) -> None:
+        self._context = context
+        self._router = router
+
+    @handles(
+        Code.CHANGE_BINDINGS,
+        at=HandledBy.LEADER,
+        requires=[on_group(SUB), on_topic(SUB), checks("for a change, Pub on the group's topic")],
+    )
+    async def change(self, connection: Connection, command: Command) -> None:
+        """Apply a change and respond with the resulting rules. Idempotent.
+
+        The request first waits briefly until earlier messages are routed, so that a change affects
+        only later messages, and so that the queue's length is exact afterwards.
+
+        Raises:
+            DLedgerError: The request was rejected.
+
+        Durability: committed on a majority before a successful response.
+        """
+        context = self._context
+        header = command.header(ChangeBindingsHeader)
+        change = decode_binding_change(bytes(command.body))
+        queue = header.consumer_group
+        validate_group(queue)
+        validate_topic(queue)
+        if queue == header.topic:
+            raise InvalidParameterError(f"topic {queue} is the queue itself: bind it to another")
+        source = readable_topic(context, header.topic, -1, any_queue=True)
+        await context.raft.read_barrier()
+        if bindings.is_routed(context.store.rows, source.topic_id, queue):
+            self._router.add(source.topic_id, queue)
+            if not await self._catch_up(source, queue) and change.remove:
+                raise FlowControlError(f"earlier messages are being routed to {queue}; try again")
+            await self._apply(command, source, queue, change)
+        elif self._may_start(command, source, queue, change):
+            await self._apply(command, source, queue, change)
+            self._router.add(source.topic_id, queue)
+        state = BindingState(rules=bindings.rules_of(context.store.rows, source.topic_id, queue))
+        connection.reply(command, body=msgspec.json.encode(state))
+
+    def _may_start(
+        self, command: Command, source: TopicConfig, queue: str, change: BindingChange
+    ) -> bool:
+        """Return whether to start routing. If not, workers read the exchange's topic themselves."""
+        context = self._context
+        is_read = any(name == source.name for name, _ in context.store.consumer_offsets(queue))
+        return (
+            context.store.level >= Level.FOURTH_RELEASE
+            and bool(change.add)
+            and (change.takes_over or not is_read)
+            and context.store.topic(queue) is not None
+            and context.may(command, of_topic(queue, PUB))
+        )
+
+    async def _apply(
+        self, command: Command, source: TopicConfig, queue: str, change: BindingChange
+    ) -> None:
+        context, store = self._context, self._context.store
+        known = bindings.rules_of(store.rows, source.topic_id, queue)
+        rules = bindings.changed(known or (), change.add, change.remove)
+        if rules == known:
+            return
+        context.require(command, of_topic(queue, PUB))
+        if len(rules) > BINDINGS_MAX:
+            raise InvalidParameterError(
+                f"queue {queue} would have {len(rules)} bindings to {source.name}, the limit is "
+                f"{BINDINGS_MAX}: unbind some, or use a pattern"
+            )
+        context.gate.check()
+        first_offsets = [
+            low if change.from_start or known is not None else high
+            for low, high in self._bounds(source)
+        ]
+        entry = bindings.ChangeBindings(
+            source.name, queue, change.add, change.remove, first_offsets
+        )
+        await context.raft.submit(encode_entry(entry))
+
+    def _bounds(self, topic: TopicConfig) -> list[tuple[int, int]]:
+        bounds = self._context.store.queue_bounds
+        return [bounds(topic.topic_id, queue_id) for queue_id in range(topic.read_queue_count)]
+
+    async def _catch_up(self, source: TopicConfig, queue: str) -> bool:
+        """Wait up to `CATCH_UP_S` for the present messages to be routed; return if they are."""
+        store, clock = self._context.store, self._context.clock
+        deadline_s = clock.monotonic() + CATCH_UP_S
+        for queue_id, (low, high) in enumerate(self._bounds(source)):
+            while max(low, store.consumer_offset(queue, source.name, queue_id) or 0) < high:
+                if clock.monotonic() > deadline_s:
+                    return False
+                await asyncio.sleep(_POLL_S)
+        return True

@@ -1,0 +1,239 @@
+"""Tests for what a queue must do that a log does not: bindings, length, purging and fairness."""
+
+import functools
+import os
+import time
+import uuid
+from importlib import import_module
+from types import SimpleNamespace
+
+import kombu
+import pytest
+from kombu import Exchange, Queue, binding
+
+from broker.replicated.feature_levels import Level
+from dledger import Admin, Message, Producer
+from dledger.celery import cluster_client
+from dledger.errors import ConnectFailedError, SendFailedError
+from dledger.model import MessageQueue
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def name():
+    return f"q{uuid.uuid4().hex[:8]}"
+
+
+def bound(name, *keys, kind="topic", **options):
+    exchange = Exchange(f"{name}-in", kind)
+    return Queue(name, bindings=[binding(exchange, key) for key in keys], **options), exchange
+
+
+def declare(connection, queue):
+    queue = queue(connection.default_channel)
+    queue.declare()
+    return queue
+
+
+def length(queue):
+    return queue.queue_declare(passive=True).message_count
+
+
+def drain(queue):
+    return [message.payload for message in iter(lambda: queue.get(no_ack=True), None)]
+
+
+def receive(connection, got, count):
+    while len(got) < count:
+        connection.drain_events(timeout=60)
+
+
+def test_a_consumer_gets_the_messages_of_a_binding_that_another_has_added(site, name):
+    old, exchange = bound(name, "order.*")
+    new, _ = bound(name, "order.*", "refund.*")
+    got = []
+    with (
+        site.connection() as one,
+        site.connection() as two,
+        one.Consumer([old], callbacks=[lambda body, _: got.append(body)], no_ack=True),
+    ):
+        declare(two, new)
+        for key in ("refund.made", "other.made", "order.made"):
+            two.Producer().publish(key, exchange=exchange, routing_key=key)
+        receive(one, got, 2)
+        assert new(two).queue_declare(passive=True)[1:] == (0, 1)
+    assert got == ["refund.made", "order.made"]
+
+
+def test_unbinding_affects_all_consumers_and_only_later_messages(site, name):
+    queue, exchange = bound(name, "a", "b", kind="direct")
+    with site.connection() as one, site.connection() as two:
+        reading = declare(one, queue)
+        one.Producer().publish("before", exchange=exchange, routing_key="a")
+        exchange(two).declare()
+        Queue(name)(two).unbind_from(exchange, "a")
+        for key in "ab":
+            one.Producer().publish(key, exchange=exchange, routing_key=key)
+        assert drain(reading) == ["before", "b"]
+
+
+def test_length_priorities_and_purging_work_behind_an_exchange(site, name):
+    queue, exchange = bound(name, "job.#", max_priority=9)
+    with site.connection() as connection:
+        queue = declare(connection, queue)
+        other = declare(connection, Queue(f"{name}-all", exchange, "#"))
+        for priority in (0, 5, 9, 0):
+            for key in ("job.x", "noise"):
+                body = [priority, "padding" * 1000]  # large enough to be compressed
+                connection.Producer().publish(body, key, exchange=exchange, priority=priority)
+        assert (length(queue), length(other)) == (4, 8)
+        assert other.purge() == 8
+        assert (length(queue), length(other)) == (4, 0)
+        assert [priority for priority, _ in drain(queue)] == [9, 5, 0, 0]
+
+
+def test_a_queue_on_the_default_exchange_does_not_count_the_default_queue(site, name):
+    exchange = Exchange(name)
+    with site.connection() as connection:
+        default, mail = (declare(connection, Queue(n, exchange, name)) for n in (name, f"{name}-m"))
+        connection.Producer().publish("by name", routing_key=name)
+        assert (length(default), length(mail), mail.purge()) == (1, 0, 0)
+
+
+def test_held_messages_are_neither_counted_nor_purged(site, name):
+    with site.connection() as connection:
+        queue = declare(connection, Queue(name))
+        for number in range(12):
+            connection.Producer().publish(number, routing_key=name)
+        held = queue.get()
+        for _ in range(8):
+            queue.get().ack()
+        assert length(queue) == 3
+        assert queue.purge() == 3
+        held.requeue()
+        assert length(queue) == 1
+        assert drain(queue) == [held.payload]
+
+
+def test_a_private_queue_has_a_length_and_can_be_unbound(site, name):
+    queue, exchange = bound(name, "a", "b", exclusive=True)
+    with site.connection() as connection:
+        queue = declare(connection, queue)
+        connection.Producer().publish("before", "a", exchange=exchange)
+        queue.unbind_from(exchange, "a")
+        connection.Producer().publish("after", "a", exchange=exchange)
+        assert (length(queue), queue.purge(), length(queue)) == (1, 1, 0)
+
+
+def test_messages_without_a_priority_have_the_lowest(replicated, name):
+    with replicated.connection() as connection:
+        queue = declare(connection, Queue(name, max_priority=9))
+        for priority in [0, None] * 10 + [1]:
+            connection.Producer().publish(priority, routing_key=name, priority=priority)
+        assert drain(queue) == [1] + [0, None] * 10
+
+
+@pytest.mark.parametrize("prefetch", [1, 4])
+def test_backlogs_starve_neither_other_queues_nor_their_own_oldest_messages(site, name, prefetch):
+    queues = [Queue(f"{name}-{letter}") for letter in "ab"]
+    got = []
+
+    def run(body, message):
+        got.append(tuple(body))
+        message.ack()
+        time.sleep(0.002)
+
+    # A low delivery limit turns reading ahead off, as slow tasks do.
+    with site.connection(delivery_limit=2) as connection:
+        producer = connection.Producer()
+        for queue in queues:
+            declare(connection, queue)
+            for number in range(60):
+                producer.publish([queue.name, number], routing_key=queue.name)
+        with connection.Consumer(queues, callbacks=[run], prefetch_count=prefetch):
+            receive(connection, got, 80)
+    for queue in queues:
+        assert {(queue.name, number) for number in range(4)} <= set(got[:80])
+
+
+def test_many_queues_share_the_connections(replicated, name):
+    with replicated.connection() as connection:
+        queues = [Queue(f"{name}-{number}") for number in range(20)]
+        with connection.Consumer(queues[:1], callbacks=[print]):
+            before = len(os.listdir("/proc/self/fd"))
+            with connection.Consumer(queues[1:], callbacks=[print]):
+                assert len(os.listdir("/proc/self/fd")) - before < len(queues)
+
+
+def test_each_message_is_routed_once_across_leader_changes(replicated, name):
+    queue, exchange = bound(name, "#")
+    with replicated.connection(send_timeout=60) as connection:
+        queue = declare(connection, queue)
+        producer = connection.Producer()
+        for start in (0, 20):
+            with producer.batch():
+                for number in range(start, start + 20):
+                    producer.publish(number, "key", exchange=exchange)
+            replicated.cluster.kill_leader()
+            replicated.cluster.restart()
+        wait_until(lambda: length(queue) >= 40)
+        assert sorted(drain(queue)) == list(range(40))
+
+
+def test_bindings_follow_an_exchange_into_a_new_broker_group(name):
+    queue, exchange = bound(name, "#")
+    got = []
+    with LocalCluster(replicas=1) as cluster:
+        url = f"dledger://{cluster.nameserver}"
+        with kombu.Connection(url) as connection:
+            declare(connection, queue)
+        group = cluster.add_group(replicas=1)
+        topic = f"{exchange.name}%exchange"
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic(name)
+            admin.create_topic(topic)
+        with Producer(nameserver=cluster.nameserver) as producer:
+            message = Message(topic, b'{"properties": {}}\nearly')
+            producer.send(message, queue=MessageQueue(topic, group, 0))
+        with (
+            kombu.Connection(url) as connection,
+            connection.Consumer([queue], on_message=got.append, no_ack=True),
+        ):
+            receive(connection, got, 1)
+    assert got[0].body == b"early"
+
+
+def test_workers_route_for_brokers_that_do_not_and_hand_over_the_backlog(
+    replicated, name, monkeypatch
+):
+    queue, exchange = bound(name, "a.*", "b.*")
+    exchange_handler = import_module("dledger.testing.server_loader.broker.exchanges.handler")
+    with monkeypatch.context() as old, replicated.connection() as connection:
+        old.setattr(exchange_handler, "Level", SimpleNamespace(FOURTH_RELEASE=max(Level) + 1))
+        reading = declare(connection, queue)
+        for key in ("c.0", "a.1", "b.2", "c.3", "a.4"):
+            connection.Producer().publish(key, key, exchange=exchange)
+        assert reading.get(no_ack=True).payload == "a.1"
+    with replicated.connection() as connection:
+        reading, got = declare(connection, queue), []
+        wait_until(lambda: got.extend(drain(reading)) or len(got) >= 2)
+        assert got == ["b.2", "a.4"]
+        with replicated.admin() as admin:
+            assert sum(bounds.offset_max for bounds in admin.bounds(name)) == 2
+
+
+def test_after_a_timeout_sends_fail_at_once_until_a_broker_is_back(name, monkeypatch):
+    monkeypatch.setattr(cluster_client, "OUTAGE_S", 600)
+    with LocalCluster(replicas=1) as cluster:
+        url, options = f"dledger://{cluster.nameserver}", {"send_timeout": 2}
+        with kombu.Connection(url, transport_options=options) as connection:
+            publish = functools.partial(connection.Producer().publish, "x", routing_key=name)
+            publish(declare=[Queue(name)])
+            cluster.kill_leader()
+            with pytest.raises(SendFailedError):
+                publish()
+            with pytest.raises(ConnectFailedError, match="since a timeout"):
+                publish()
+            cluster.restart()
+            publish(retry=True)
