@@ -100,8 +100,8 @@ def test_the_generated_tables_are_current() -> None:
 
 
 def test_the_list_of_doctor_checks_is_complete() -> None:
-    source = Path(diagnosis.__file__).read_text()
-    assert set(re.findall(r'check="(\w+)"', source)) == set(diagnosis.CHECKS)
+    source = "".join(path.read_text() for path in Path(diagnosis.__file__).parent.glob("*.py"))
+    assert set(re.findall(r'(?:check=|CHECK: Final = )"(\w+)"', source)) == set(diagnosis.CHECKS)
 
 
 def test_the_permission_table_matches_the_handlers() -> None:
