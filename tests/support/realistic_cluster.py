@@ -32,10 +32,11 @@ from tests.support.waiting import wait_until
 
 DOWN = "broker-b"
 PRIORITIES = {"message.type": "PRIORITY"}
-# These tests make administrative changes, which fail while a broker group is down.
+# These tests make administrative changes, or expect messages in every broker group.
 NEED_ALL_GROUPS = (
     "test_examples.py",
     "test_interop_checks.py",
+    "test_every_message_goes_to_one_member",
 )
 APPLICATION = (
     UserRule(resource="Topic:*", actions=("Pub", "Sub")),
