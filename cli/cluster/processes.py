@@ -11,6 +11,7 @@ other systems rely on pid files.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import subprocess
@@ -231,7 +232,7 @@ class Supervisor:
                     start_new_session=True,
                 )
             self._wait_command_line(plan, child)
-            write_file(plan.pid_path, b"%d\n" % child.pid)
+            write_pid(plan, child.pid)
         except BaseException as error:
             if child is not None:  # without a pid file it could not be found later
                 child.kill()
@@ -246,7 +247,7 @@ class Supervisor:
         """Track a running process that has no pid file."""
         self._adopted[plan.directory] = pid
         with contextlib.suppress(OSError):
-            write_file(plan.pid_path, b"%d\n" % pid)
+            write_pid(plan, pid)
 
     def has_started(self, plan: ProcessPlan) -> bool:
         """Return whether this supervisor started the running process."""
@@ -378,10 +379,27 @@ class StopResult:
     killed: bool
 
 
+def write_pid(plan: ProcessPlan, pid: int) -> None:
+    """Write the pid file. On a full disk it is a symbolic link to the pid, which needs no block.
+
+    A replica must be able to start on a full disk, because only its retention frees the space.
+    """
+    if plan.pid_path.is_symlink():
+        plan.pid_path.unlink()
+    try:
+        write_file(plan.pid_path, b"%d\n" % pid)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        plan.pid_path.unlink(missing_ok=True)
+        plan.pid_path.symlink_to(str(pid))
+
+
 def read_pid(plan: ProcessPlan) -> int | None:
     """Return the pid in the pid file, or None if the file is missing or invalid."""
+    path = plan.pid_path
     try:
-        text = plan.pid_path.read_text(encoding="ascii").strip()
+        text = os.readlink(path) if path.is_symlink() else path.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):
         return None
     return int(text) if text.isdigit() and 1 < int(text) < 2**31 else None
