@@ -44,7 +44,7 @@ help:
 	@echo "make screenshots   the pictures of the web console"
 	@echo "make definitions   the classes of the gRPC protocol, from dledger/grpc/definitions.proto"
 	@echo "make bench  the table of figures, measured in one run"
-	@echo "make bench-all   that, the growth and the other brokers, written into their pages; 90 minutes"
+	@echo "make bench-all   that, the growth and the other brokers, written into their pages; two hours"
 	@echo "make bench-growth   how they change as the work grows, with pictures"
 	@echo "make bench-peers  the same loads against other replicated brokers; about an hour"
 	@echo "make wheel  build the wheel into dist/"
@@ -193,9 +193,10 @@ bench-all:
 bench: $(STAMP)
 	$(BIN)/python benchmarks/table.py $(WRITE)
 
-# About a quarter of an hour, and 45 GB of disk meanwhile. The page and its pictures go to build/growth/.
+# About 45 minutes, and 45 GB of disk meanwhile. The page and its pictures go to build/growth/.
+# ARGS="--retained 1,10,100" also measures 100 million retained messages.
 bench-growth: $(STAMP)
-	$(BIN)/python benchmarks/growth.py
+	$(BIN)/python benchmarks/growth.py $(ARGS)
 
 # The same loads against RabbitMQ, Kafka, NATS, Redis and Apache RocketMQ, as far as they can be had;
 # QUICK=1 only says which. About an hour; WRITE=--write puts the tables into the docs.

@@ -1,8 +1,9 @@
 """Scaling experiments, with power-law fits and plots.
 
-    make bench-growth                              all, about 15 minutes
+    make bench-growth                              all, about 45 minutes
     python benchmarks/growth.py --only queues,size
     python benchmarks/growth.py --log-gb 20 --only log
+    python benchmarks/growth.py --only retained --retained 1,10,100 --filled DIRECTORY
     python benchmarks/growth.py --from build/growth.json
 
 Results go to build/growth.json, where each experiment replaces its previous result. A report with
@@ -27,14 +28,28 @@ from benchmarks import machine
 from benchmarks.growth_experiments import dimensions
 from benchmarks.growth_experiments import report as page
 from benchmarks.growth_experiments.churn import churn
+from benchmarks.growth_experiments.full_disk import full_disk
 from benchmarks.growth_experiments.log_length import log_length
 from benchmarks.growth_experiments.results import Experiment, Outcome, Setup, as_json, from_json
+from benchmarks.growth_experiments.retained import retained
 from benchmarks.growth_experiments.retention import retention
 from benchmarks.growth_experiments.timers import timers
 
 EXPERIMENTS = {
     experiment.name: experiment
     for experiment in (
+        Experiment(
+            name="retained",
+            about="writes, processor time, latency, memory and restart by retained messages",
+            minutes=8,
+            run=retained,
+        ),
+        Experiment(
+            name="full-disk",
+            about="recovery of three replicas on a full volume of 500 MB",
+            minutes=6,
+            run=full_disk,
+        ),
         Experiment(
             name="log",
             about="publishing, cold reads, restart and failover by log length",
@@ -94,6 +109,14 @@ def chosen(text: str) -> list[str]:
     return [name for name in EXPERIMENTS if name in names]
 
 
+def millions(text: str) -> list[int]:
+    """Parse `--retained` and return the numbers of messages in ascending order."""
+    counts = sorted({int(float(part) * 1_000_000) for part in text.split(",")})
+    if counts[0] < 1:
+        raise argparse.ArgumentTypeError(f"expected positive numbers of millions, not {text!r}")
+    return counts
+
+
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(
@@ -103,6 +126,18 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="list experiments and durations")
     parser.add_argument("--quick", action="store_true", help="smoke test with tiny sizes")
     parser.add_argument("--log-gb", type=float, default=10.0, help="final log size per replica")
+    parser.add_argument(
+        "--retained",
+        type=millions,
+        default="1,10",
+        metavar="MILLIONS,...",
+        help="numbers of retained messages, at 0.4 GB a million; default: 1,10",
+    )
+    parser.add_argument(
+        "--filled",
+        metavar="DIRECTORY",
+        help="keep the filled replicas here and reuse them; on the file system of --directory",
+    )
     parser.add_argument("--rounds", type=int, default=3, help="measurements of each rate")
     parser.add_argument("--trials", type=int, default=3, help="restarts and failovers per point")
     parser.add_argument("--messages", type=int, default=100_000, help="messages per measurement")
@@ -126,6 +161,8 @@ def setup_of(options: argparse.Namespace) -> Setup:
         trials=1 if quick else options.trials,
         phase_s=0.5 if quick else 3.0,
         log_gb=0.02 if quick else options.log_gb,
+        retained=[2000, 20_000] if quick else options.retained,
+        filled=options.filled,
         limit_megabytes=10 if quick else 300,
         directory=options.directory,
         print_progress=lambda text: print(f"  {text}", flush=True),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import os
 import platform
@@ -75,6 +76,15 @@ def require_disk_space(directory: Path, wanted_bytes: float, what: str) -> None:
         raise InsufficientDiskError(
             f"error: {what} needs {wanted / 1e9:.1f} GB in {directory}, {free / 1e9:.1f} are free"
         )
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the space allocated to the files under a directory that may be in use."""
+    total = 0
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_blocks * 512
+    return total
 
 
 def raise_open_file_limit() -> None:

@@ -17,22 +17,20 @@ import argparse
 import json
 import random
 import signal
-import subprocess
 import sys
 import tempfile
-import threading
 import time
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.soak_support import leak_detection
+from benchmarks.soak_support.clients import Clients, InconclusiveError
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger.errors import DLedgerError
 
-SOAKING = Path(__file__).resolve().parent / "soak_support"
 # Keep the tail cache small, so that it fills within a few minutes.
 SETTINGS = {"store": {"tail_cache_bytes": 4 << 20}}
 SAMPLE_INTERVAL_S = 2.0
@@ -40,48 +38,6 @@ SHOW_S = 15.0
 BETWEEN_KILLS_S = (25.0, 60.0)
 DOWN_S = (1.0, 15.0)
 END_S = 200.0  # time for the load to drain and its clients to close
-
-
-class InconclusiveError(Exception):
-    """The run was inconclusive."""
-
-
-class Clients:
-    """A client process from `benchmarks/soak_support` and its latest status line."""
-
-    def __init__(self, program: str, *arguments: str) -> None:
-        self.name = program
-        self.newest: dict[str, Any] = {}
-        self._process = subprocess.Popen(
-            [sys.executable, str(SOAKING / f"{program}.py"), *arguments],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            start_new_session=True,  # the harness handles Ctrl-C and stops the clients
-        )
-        self._reader = threading.Thread(target=self._read, args=(self._process.stdout,))
-        self._reader.start()
-
-    @property
-    def pid(self) -> int | None:
-        """The process id, or None after exit."""
-        return None if self._process.poll() is not None else self._process.pid
-
-    def _read(self, lines: IO[bytes]) -> None:
-        for line in lines:
-            self.newest = json.loads(line)
-
-    def finish(self, timeout_s: float) -> int | None:
-        """Stop the process. Return its exit code, or None if it had to be killed."""
-        if self._process.stdin is not None:
-            self._process.stdin.close()
-        try:
-            code = self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-            code = None
-        self._reader.join()
-        return code
 
 
 class Soak:
@@ -125,7 +81,7 @@ class Soak:
         histories = self._watch.histories()
         figures |= {
             "kills": self.kills,
-            "processes": [_described(history) for history in histories],
+            "processes": [leak_detection.describe(history) for history in histories],
         }
         return problems + self._ended() + leak_detection.verdict(histories), figures
 
@@ -181,18 +137,6 @@ class Soak:
     def _log(self, text: str) -> None:
         minutes, seconds = divmod(int(time.monotonic() - self._begin), 60)
         print(f"[{minutes:2}:{seconds:02}] {text}", file=sys.stderr, flush=True)
-
-
-def _described(history: leak_detection.ProcessHistory) -> dict[str, Any]:
-    found: dict[str, Any] = {"name": history.name, "pid": history.pid}
-    found["minutes"] = round((history.samples[-1].at_s - history.samples[0].at_s) / 60, 1)
-    for bound, level, growth, allowed in leak_detection.resource_growth(history):
-        found[bound.name] = {
-            "level": round(level / bound.unit, 1),
-            "grown": round(growth / bound.unit, 1),
-            "allowed": round(allowed / bound.unit, 1),
-        }
-    return found
 
 
 def main() -> int:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from dledger.bench import Load
 _POLL_S = 0.005
 START_TIMEOUT_S = 300.0
 GROUP_BYTES = 64 * 1024
-# Bytes per message besides the body: log, unique key in the state, and state copies.
+# Bytes per message besides the body: headers, properties and index.
 STORED_OVERHEAD_BYTES = 500
 
 
@@ -128,10 +129,23 @@ def failover_times_ms(cluster: LocalCluster, trials: int) -> list[float]:
     return asyncio.run(failover.trials(cluster, trials))
 
 
+def io_counters(pid: int) -> dict[str, int]:
+    """Return the counters of a process's reads and writes, by their names in proc_pid_io(5)."""
+    rows = (line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return {name: int(value) for name, value in rows}
+
+
 def read_bytes(pid: int) -> int:
     """Return the bytes that a process has read from disk, or 0 if unavailable."""
     try:
-        text = Path(f"/proc/{pid}/io").read_text()
+        return io_counters(pid)["read_bytes"]
     except OSError:
         return 0
-    return next(int(line.split()[1]) for line in text.splitlines() if line.startswith("read_bytes"))
+
+
+def evict_page_cache(cluster: LocalCluster) -> None:
+    """Evict the cluster's files from the page cache, except for the pages that are mapped."""
+    for path in cluster.directory.rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
+            os.fdatasync(file)  # dirty pages are not evicted
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import statistics
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from benchmarks.growth_experiments.background_reader import BackgroundReader
 from benchmarks.growth_experiments.clusters import (
     STORED_OVERHEAD_BYTES,
     cluster_of,
+    evict_page_cache,
     failover_times_ms,
     log_bytes,
     measure_with_limit,
@@ -127,17 +126,6 @@ class LogLengthStep:
 
     def _replicas(self) -> Iterator[tuple[Any, Any]]:
         return self._cluster.layout.replicas()
-
-
-def evict_page_cache(cluster: LocalCluster) -> None:
-    """Ask the kernel to evict the logs' unmapped pages from the page cache."""
-    for _, replica in cluster.layout.replicas():
-        for path in sorted(Path(cluster.directory, replica.id, "log").glob("[0-9]*")):
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-            finally:
-                os.close(descriptor)
 
 
 def plots(lengths: list[LogLengthStep]) -> Iterator[Plot]:

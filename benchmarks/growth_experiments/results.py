@@ -95,6 +95,8 @@ class Setup:
         trials: Restarts and failovers per point.
         phase_s: Duration of a time-bounded measurement.
         log_gb: Final log length.
+        retained: Numbers of retained messages to measure at.
+        filled: Directory that keeps the filled replicas for later runs, or None.
         limit_megabytes: Amount that the limit program writes per measurement.
         directory: Parent of the clusters' temporary directories.
         print_progress: Progress callback.
@@ -106,6 +108,8 @@ class Setup:
     trials: int
     phase_s: float
     log_gb: float
+    retained: Sequence[int]
+    filled: str | None
     limit_megabytes: int
     directory: str
     print_progress: Callable[[str], None]

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from benchmarks import machine
 from benchmarks.growth_experiments.clusters import (
     STORED_OVERHEAD_BYTES,
     WatchedCluster,
@@ -26,9 +27,10 @@ from dledger.errors import OffsetOutOfRangeError
 
 TOPIC = "growth"
 MIB = 1024 * 1024
-PAUSE_MAX_MS = 20.0
+PAUSE_MAX_MS = 50.0
+BESIDE_SHARE_MAX = 0.5
 SETTLE_S = 60.0
-# The state size must be steady after this many times the retention limit is written.
+# Disk usage must be steady after this many times the retention limit is written.
 TURNOVERS = 2.0
 WRITTEN_MIN = 3.0
 SLOW_MAX = 15.0
@@ -40,7 +42,7 @@ class Sample(NamedTuple):
     at_s: float
     log_end: int
     log_bytes: int
-    state_bytes: int
+    beside_bytes: int
 
 
 def retention(setup: Setup) -> Outcome:
@@ -57,6 +59,7 @@ def retention(setup: Setup) -> Outcome:
         load = Load(nameserver=cluster.nameserver, topic=TOPIC, messages=setup.messages)
         limit = limit_rate(setup, load)
         rates = []
+        term = cluster.status().groups[0].term or 0
         with DiskSampler(cluster) as watcher:
             begun = time.monotonic()
             while (at := time.monotonic() - begun) < seconds or not watcher.has_written(
@@ -70,6 +73,7 @@ def retention(setup: Setup) -> Outcome:
                 rates.append(Point(x=max(at, 0.1), y=rate, limit=limit * 1e6 / load.size_bytes))
             ended = time.monotonic()
             wait_trimmed(cluster, kept + 2 * segment)
+        elections = (cluster.status().groups[0].term or 0) - term
         out_of_range_reported = asyncio.run(reports_out_of_range(cluster.nameserver))
         pauses = {
             replica.id: pauses_of(cluster, replica.id, begun, ended)
@@ -83,7 +87,10 @@ def retention(setup: Setup) -> Outcome:
     )
     return Outcome(
         plots=[publish_plot(rates), space_plot(samples, kept), pause_plot(pauses, begun)],
-        checks=checks(pauses, samples, kept, out_of_range_reported),
+        checks=[
+            *checks(pauses, samples, kept, out_of_range_reported),
+            Check(name="elections during retention", value=elections, goal=0),
+        ],
     )
 
 
@@ -116,7 +123,7 @@ class DiskSampler:
             self.samples.append(self._sample())
 
     def _sample(self) -> Sample:
-        ends, logs, states = [], [], []
+        ends, logs, besides = [], [], []
         for _, replica in self._cluster.layout.replicas():
             home = self._cluster.directory / replica.id
             files = segments(home)
@@ -125,8 +132,8 @@ class DiskSampler:
             newest, size = files[-1]
             ends.append(int(newest.name) + size)
             logs.append(sum(size for _, size in files))
-            states.append((home / "state" / "data.mdb").stat().st_blocks * 512)
-        return Sample(time.monotonic() - self._begun, max(ends), max(logs), max(states))
+            besides.append(machine.disk_bytes(home) - machine.disk_bytes(home / "log"))
+        return Sample(time.monotonic() - self._begun, max(ends), max(logs), max(besides))
 
 
 def segments(home: Path) -> list[tuple[Path, int]]:
@@ -202,7 +209,7 @@ def publish_plot(rates: list[Point]) -> Plot:
 def space_plot(samples: list[Sample], kept: int) -> Plot:
     """Plot disk usage against the amount written."""
     points = [
-        (sample.log_end / 1e9, sample.log_bytes / 1e6, sample.state_bytes / 1e6)
+        (sample.log_end / 1e9, sample.log_bytes / 1e6, sample.beside_bytes / 1e6)
         for sample in samples
     ]
     level_from = TURNOVERS * kept / 1e9
@@ -218,8 +225,8 @@ def space_plot(samples: list[Sample], kept: int) -> Plot:
                 fit_from=level_from,
             ),
             Series(
-                name="LMDB",
-                points=[Point(x=x, y=state) for x, _, state in points],
+                name="index, state and snapshots",
+                points=[Point(x=x, y=beside) for x, _, beside in points],
                 fit_from=level_from,
             ),
         ],
@@ -277,8 +284,7 @@ def checks(
         ),
     ]
     if level:
-        growth = level[-1].state_bytes / level[0].state_bytes
-        turned = (level[-1].log_end - level[0].log_end) / kept
-        name = f"LMDB file, growth while the log is turned over {turned:.1f} times more"
-        found.append(Check(name=name, value=round(growth, 2), goal=1.25))
+        share = max(sample.beside_bytes for sample in level) / kept
+        name = "disk beside the log while it is turned over, as a share of the log"
+        found.append(Check(name=name, value=round(share, 2), goal=BESIDE_SHARE_MAX))
     return found

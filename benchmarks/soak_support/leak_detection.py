@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from pathlib import Path
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 WARM_UP_SHARE: Final = 0.25  # fraction of a process's lifetime in which caches fill
 WARM_UP_S_MAX: Final = 300.0
@@ -110,6 +110,19 @@ def resource_growth(history: ProcessHistory) -> list[tuple[Bound, float, float, 
         level = median(value for _, value in points[: max(1, len(points) // 5)])
         growth = slope(points) * (end - warm)
         found.append((bound, level, growth, max(bound.least, bound.share * level)))
+    return found
+
+
+def describe(history: ProcessHistory) -> dict[str, Any]:
+    """Return the level and growth of each resource, as JSON data."""
+    found: dict[str, Any] = {"name": history.name, "pid": history.pid}
+    found["minutes"] = round((history.samples[-1].at_s - history.samples[0].at_s) / 60, 1)
+    for bound, level, growth, allowed in resource_growth(history):
+        found[bound.name] = {
+            "level": round(level / bound.unit, 1),
+            "grown": round(growth / bound.unit, 1),
+            "allowed": round(allowed / bound.unit, 1),
+        }
     return found
 
 
