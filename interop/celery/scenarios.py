@@ -85,7 +85,7 @@ def _with_worker(rng: random.Random, prefix: str) -> list[Step]:
         difference = ""
         if restarts and fate == "revoked":
             difference = "revoked before a restart"
-        elif restarts and fate == "expires later":
+        elif fate == "expires later":  # unless the worker has fetched it by then
             difference = "expired in the queue"
         steps.append(_task(rng, f"{prefix}{number}", fate, difference))
     return [*steps, *([Step("restart")] if restarts else []), Step("stop")]
