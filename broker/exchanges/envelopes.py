@@ -1,4 +1,4 @@
-"""The routing fields of a message in an exchange's topic. No I/O.
+"""Reading and rewriting the routing fields of a message in an exchange's topic. No I/O.
 
 The body of such a message begins with one line of JSON: the envelope of kombu, Celery's messaging
 library.
@@ -7,11 +7,14 @@ library.
 from __future__ import annotations
 
 import json
+import zlib
 from typing import Final, NamedTuple
 
 import msgspec
 
-from dledger.message import decode_stored, inflate
+from dledger.codes import MessageFlag
+from dledger.message import ReceivedMessage, decode_stored, inflate
+from dledger.message.binding_rules import address_to_queue
 
 _KEY_MAX: Final = 255  # the limit of AMQP, which also bounds the cost of matching
 
@@ -54,3 +57,21 @@ def routing_of(stored: bytes) -> Routing | None:
         (info.routing_key or "")[: _KEY_MAX + 1],
         max(0, priority) if isinstance(priority, int) else 0,
     )
+
+
+def addressed_copy(stored: bytes, queue: str) -> ReceivedMessage:
+    """Decode a stored message and address it to a queue, unless its envelope is malformed."""
+    message = decode_stored(stored, decompress=False)
+    was_compressed = message.sys_flag & MessageFlag.COMPRESSED
+    head, newline, rest = message.body.partition(b"\n") if inflate(message) else (b"", b"", b"")
+    try:
+        envelope = json.loads(head)
+        address_to_queue(envelope["properties"].setdefault("delivery_info", {}), queue)
+        message.body = json.dumps(envelope).encode() + newline + rest
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return decode_stored(stored, decompress=False)
+    if was_compressed:
+        message.body = zlib.compress(message.body, 1)
+        message.sys_flag &= ~int(MessageFlag.COMPRESSION_MASK)
+        message.sys_flag |= int(MessageFlag.COMPRESSED | MessageFlag.COMPRESSION_ZLIB)
+    return message

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from broker.context import FATAL_ERRORS, BrokerContext
-from broker.exchanges.envelopes import Routing, routing_of
+from broker.exchanges.envelopes import Routing, addressed_copy, routing_of
 from broker.messages.copies import copy_of
 from broker.pop.selection import PopCriteria, QueueView, SelectedMessage
 from broker.replicated import bindings
@@ -26,7 +26,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
 from dledger.errors import DLedgerError
-from dledger.message import decode_stored, stored_properties
+from dledger.message import stored_properties
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 
@@ -159,7 +159,7 @@ class ExchangeRouter:
         for part, is_accepted in zip(parts, popped.accepted, strict=True):
             if is_accepted:
                 run = Ack(queue, source.name, part.queue_id, RunKey(part.start, popped.pop_ms), b"")
-                await self._copy(run, choices[part.queue_id].messages, target)
+                await self._copy(run, choices[part.queue_id].messages, target, rules)
         if not any(choice.messages or choice.rest for choice in choices):
             await asyncio.sleep(_SKIP_INTERVAL_S)
         return 0.0
@@ -174,7 +174,11 @@ class ExchangeRouter:
         return any(rule.matches(routing.exchange, routing.routing_key) for rule in rules)
 
     async def _copy(
-        self, run: Ack, messages: Sequence[SelectedMessage], target: TopicConfig
+        self,
+        run: Ack,
+        messages: Sequence[SelectedMessage],
+        target: TopicConfig,
+        rules: list[BindingRule],
     ) -> None:
         """Store the messages of one pop in a task queue, and acknowledge them."""
         # Without priorities all copies go to one queue, which keeps the exchange's order.
@@ -184,15 +188,20 @@ class ExchangeRouter:
             routing = self._routing(message.physical_offset, message.size_bytes) or Routing()
             by_queue[min(routing.priority, highest)].append(message)
         for queue_id in sorted(by_queue, reverse=True):
-            await self._append(run, by_queue[queue_id], target, queue_id)
+            await self._append(run, by_queue[queue_id], target, queue_id, rules[0].queue)
 
     async def _append(
-        self, run: Ack, messages: Sequence[SelectedMessage], target: TopicConfig, queue_id: int
+        self,
+        run: Ack,
+        messages: Sequence[SelectedMessage],
+        target: TopicConfig,
+        queue_id: int,
+        name: str,
     ) -> None:
         copies = []
         for selected in messages:
             stored = bytes(self._context.log.read(selected.physical_offset, selected.size_bytes))
-            message = decode_stored(stored, decompress=False)
+            message = addressed_copy(stored, name)
             copy = copy_of(
                 message,
                 topic=target.name,

@@ -382,7 +382,7 @@ class Channel(virtual.Channel):
         if found is None:
             group = self._names.queue(queue)
             bindings = self.connection.bindings.setdefault(queue, {})
-            found = SharedQueue(self.cluster_client, group, bindings, self._prefetch)
+            found = SharedQueue(self.cluster_client, queue, group, bindings, self._prefetch)
             self._queues[queue] = found
         return found
 

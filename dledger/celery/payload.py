@@ -19,6 +19,7 @@ from dledger.celery.routing import Destination, encode
 from dledger.client.workqueue.client import PRIORITY_MAX
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
+from dledger.message.binding_rules import restore_address
 
 # A task that is due later than this is sent again when the delay ends. The value is below the
 # brokers' default limit of 45 days, to allow for clock skew.
@@ -92,6 +93,7 @@ def to_payload(message: ReceivedMessage) -> dict[str, Any]:
             raise ValueError("body_encoding must be base64 or absent")
         base64.b64decode(body)  # raises a ValueError here, not in kombu's event loop
     payload["body"] = body
+    restore_address(info)
     info["redelivered"] = message.reconsume_times > 0
     return payload
 

@@ -136,11 +136,11 @@ class Names:
             has_wildcards = not {"*", "#"}.isdisjoint(routing_key.split("."))
             tag = "" if has_wildcards else _tag(routing_key)
             destination = Destination(self.exchange(exchange), tag, is_shared=True)
-            return Binding(destination, BindingRule(kind, routing_key, exchange))
+            return Binding(destination, BindingRule(kind, routing_key, exchange, queue))
         destination = self.sent_to(exchange, kind, routing_key)
         if not is_process_private(queue) and destination == self.own(queue).destination:
             return None
-        return Binding(destination, BindingRule(kind, routing_key, exchange))
+        return Binding(destination, BindingRule(kind, routing_key, exchange, queue))
 
     def own(self, queue: str) -> Binding:
         """Return a queue's default binding, for messages addressed to it by name."""

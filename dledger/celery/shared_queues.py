@@ -18,7 +18,7 @@ from dledger.client.workqueue.fetcher import Fetcher
 from dledger.client.workqueue.leases import Disposition, Lease
 from dledger.client.workqueue.receiver import QueueReceiver
 from dledger.errors import DLedgerError
-from dledger.message.binding_rules import BindingRule
+from dledger.message.binding_rules import BindingRule, address_to_queue
 from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
@@ -34,6 +34,7 @@ class SharedQueue:
     """A channel's view of a shared queue. Call methods on kombu's thread unless noted.
 
     Args:
+        queue: The name by which the application knows the queue.
         name: The name of the queue's topic and consumer group.
         bindings: The bindings that the connection has declared, by the exchange's topic. The
             connection keeps the mapping up to date.
@@ -42,12 +43,14 @@ class SharedQueue:
     def __init__(
         self,
         cluster_client: ClusterClient,
+        queue: str,
         name: str,
         bindings: Mapping[str, list[Binding]],
         prefetch: PrefetchBuffer,
     ) -> None:
         self._cluster_client = cluster_client
         self._client = cluster_client.queues
+        self._queue = queue
         self._name = name
         self._bindings = bindings
         self._prefetch = prefetch
@@ -165,6 +168,7 @@ class SharedQueue:
 
     async def _reschedule(self, lease: Lease, payload: dict[str, Any]) -> None:
         """Resend a task that arrived early because its ETA exceeded the broker's maximum delay."""
+        address_to_queue(payload["properties"]["delivery_info"], self._queue)
         message, deliver_at = to_message(payload, Destination(self._name))
         try:
             await self._cluster_client.send(message, deliver_at)

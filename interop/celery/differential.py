@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from benchmarks.machine import interrupt_on_sigterm
 from interop.celery.scenarios import KNOWN, Step, scenario
 from interop.celery.servers import Dledger, RabbitMQ, Redis
 
@@ -57,6 +58,7 @@ def main() -> int:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--rounds", type=int, default=2, help="worker starts per scenario")
     given = parser.parse_args()
+    interrupt_on_sigterm()
     total: Counter[str] = Counter()
     with (
         tempfile.TemporaryDirectory(prefix="dledger-celery-") as folder,

@@ -1,6 +1,7 @@
 """Tests for what a queue must do that a log does not: bindings, length, purging and fairness."""
 
 import functools
+import json
 import os
 import time
 import uuid
@@ -64,6 +65,25 @@ def test_a_consumer_gets_the_messages_of_a_binding_that_another_has_added(site, 
         receive(one, got, 2)
         assert new(two).queue_declare(passive=True)[1:] == (0, 1)
     assert got == ["refund.made", "order.made"]
+
+
+@pytest.mark.parametrize("size", [1, 10_000], ids=["small", "compressed"])
+def test_a_routed_task_is_stored_as_earlier_releases_expect_it(site, name, size):
+    """Their workers discard a message in the queue's topic unless its routing key is the queue."""
+    queue, exchange = bound(f"{name}.x", "order.*")
+    with site.connection() as connection, site.admin() as admin:
+        queue = declare(connection, queue)
+        connection.Producer().publish(
+            "x" * size, "order.1", exchange=exchange, headers={"id": name}
+        )
+        assert length(queue) == 1
+        [stored] = admin.messages_by_key(f"{site.prefix}{name}%2Ex", name)
+        info = json.loads(stored.body.partition(b"\n")[0])["properties"]["delivery_info"]
+        assert (info["exchange"], info["routing_key"]) == ("", queue.name)
+        message = queue.get(no_ack=True)
+        assert message.payload == "x" * size
+        assert message.delivery_info["exchange"] == exchange.name
+        assert message.delivery_info["routing_key"] == "order.1"
 
 
 def test_unbinding_affects_all_consumers_and_only_later_messages(site, name):
