@@ -217,7 +217,9 @@ def test_metrics_have_buckets_for_seconds_and_the_error_type():
         assert points[name][0].explicit_bounds[:3] == (0.005, 0.01, 0.025)
 
 
-@pytest.mark.parametrize("key", [context._SUPPRESS_INSTRUMENTATION_KEY, "suppress_instrumentation"])
+@pytest.mark.parametrize(
+    "key", [context._SUPPRESS_INSTRUMENTATION_KEY, "suppress_instrumentation"], ids=["new", "old"]
+)
 def test_nothing_is_recorded_or_injected_while_instrumentation_is_suppressed(spans, key):
     message = Message("t", b"x")
     outgoing = Outgoing(messages=[message], group="g", client_id="c")
