@@ -285,6 +285,7 @@ class LmdbEnvironment:
         )
         try:
             self._env = _open_environment(path, self._map_bytes, len(database_names))
+            _check_length(self._env, data_file)
             self.databases: Mapping[str, Database] = {
                 name: self._env.open_db(name.encode()) for name in database_names
             }
@@ -482,6 +483,7 @@ class ReadOnlyFile:
         self._path = path
         with store_errors(path):
             self._env = RESERVED_DESCRIPTORS.use(self._open)
+            _check_length(self._env, path)
 
     def _open(self) -> lmdb.Environment:
         try:
@@ -574,6 +576,8 @@ def write_sorted(path: Path, rows: Iterable[tuple[bytes, bytes]], size_bytes_max
                 with environment.begin(write=True) as transaction:
                     _, added = transaction.cursor().putmulti(some, append=True)
                 invariant(added == len(some), "rows are not in ascending key order", path=path)
+            with store_errors(path):  # LMDB does not write free pages at the end
+                os.truncate(path, _length_bytes(environment))
             environment.sync(True)
     except lmdb.Error as exc:
         raise _translated(exc, path) from exc
@@ -595,6 +599,18 @@ def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.E
         max_spare_txns=1,
         mode=0o700,  # owner only, for the directory and its files
     )
+
+
+def _length_bytes(environment: lmdb.Environment) -> int:
+    return (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
+
+
+def _check_length(environment: lmdb.Environment, path: Path) -> None:
+    """Close the environment and raise if its file is truncated. Reading it would raise SIGBUS."""
+    needed_bytes, size_bytes = _length_bytes(environment), path.stat().st_size
+    if size_bytes < needed_bytes:
+        environment.close()
+        raise UnusableStateError(f"{path} is truncated: {size_bytes} of {needed_bytes} bytes")
 
 
 def _size_bytes(transaction: ReadTransaction, database: Database) -> int:

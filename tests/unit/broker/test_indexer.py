@@ -71,15 +71,17 @@ def test_a_rebuild_reports_its_progress_up_to_the_total(machine, monkeypatch, ca
     assert 0 < reports[0].done < reports[-1].done == reports[-1].total < COUNT
 
 
-@pytest.mark.parametrize("damage", ["deleted", "empty", "garbage"])
+@pytest.mark.parametrize("damage", ["deleted", "empty", "garbage", "truncated"])
 @pytest.mark.parametrize("numbers", [[0], [1], [3], [0, 2], [0, 1, 2, 3]])
 def test_lost_index_files_are_rebuilt_from_the_log(machine, numbers, damage):
     before, paths = indexed(machine.store), files(machine)
     machine.store.index.close()
     for number in numbers:
-        paths[number].unlink()
+        path = paths[number]
+        left = {"empty": b"", "garbage": b"\x55" * 20_000, "truncated": path.read_bytes()[:8192]}
+        path.unlink()
         if damage != "deleted":
-            paths[number].write_bytes(b"" if damage == "empty" else b"\x55" * 20_000)
+            path.write_bytes(left[damage])
     machine.reopen()
     assert indexed(machine.store) == before
 

@@ -483,7 +483,9 @@ def test_a_clean_mark_does_not_outlive_the_next_opening(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("damage", ["mark lost", "mark torn", "data garbage", "other format"])
+@pytest.mark.parametrize(
+    "damage", ["mark lost", "mark torn", "data garbage", "data truncated", "other format"]
+)
 def test_damaged_files_are_discarded(tmp_path: Path, damage: str) -> None:
     store = opened(tmp_path)
     with store.write() as batch:
@@ -502,6 +504,8 @@ def test_damaged_files_are_discarded(tmp_path: Path, damage: str) -> None:
         (tmp_path / MARK_FILE).write_bytes((tmp_path / MARK_FILE).read_bytes()[:-3])
     elif damage == "data garbage":
         (tmp_path / DATA_FILE).write_bytes(b"\x55" * 65536)
+    elif damage == "data truncated":
+        (tmp_path / DATA_FILE).write_bytes((tmp_path / DATA_FILE).read_bytes()[:8192])
     store = opened(tmp_path)
     assert store.applied_index == 0
     with store.write() as batch:
