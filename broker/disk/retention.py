@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
@@ -173,12 +173,24 @@ class Retention:
 
         is_short = bytes_short > 0 and forced > old
         reason = "the disk is nearly full" if is_short else "retention"
-        await trim_queues(context, await self._minimums(policies, unconsumed, old, forced), reason)
-        if ends := [end for end in ends if end > context.store.retained_offset]:
-            queues = self._queues(expendable=False)
-            async for end in self._compactor.empty(ends, queues, is_short=is_short):
-                await self._trim_log(end, reason, logging.WARNING if is_short else logging.INFO)
-                await self.delete_segments()
+        store, now_ms = context.store, context.group_clock.now_ms()
+        expired = {each: complete_by(store.rows, now_ms - each) for each in retentions}
+        # The cluster's retention goes by segments. Only moved messages outlive their segment.
+        old = max(old, min(expired[retentions[0]], store.retained_offset))
+        minimums = await self._minimums(policies, unconsumed, expired, old, forced)
+        await trim_queues(context, minimums, reason)
+        # Compacting up to an expiry boundary moves only the messages of longer-lived topics.
+        limits = (max(old, forced), *expired.values(), target)
+        for count in sorted({bisect_right(ends, limit) for limit in limits}):
+            if some := [end for end in ends[:count] if end > store.retained_offset]:
+                await self._release(some, reason, is_short=is_short)
+
+    async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
+        """Empty and delete as many as is worthwhile of the segments that end at `ends`."""
+        queues = self._queues(expendable=False)
+        async for end in self._compactor.empty(ends, queues, is_short=is_short):
+            await self._trim_log(end, reason, logging.WARNING if is_short else logging.INFO)
+            await self.delete_segments()
 
     def _policies(self) -> dict[int, RetentionPolicy]:
         """Return the policies that differ from the cluster's retention, by topic ID."""
@@ -247,6 +259,7 @@ class Retention:
         self,
         policies: Mapping[int, RetentionPolicy],
         unconsumed: Mapping[Queue, int],
+        expired: Mapping[int, int],
         old: int,
         forced: int,
     ) -> list[tuple[Queue, int]]:
@@ -254,14 +267,11 @@ class Retention:
 
         Args:
             policies, unconsumed: From the methods of the same name.
-            old: The end of the segments that are older than the cluster's retention.
+            expired: For each retention in ms, the end of the messages that are older.
+            old: The end of the messages that the cluster's retention deletes.
             forced: The end of the segments that must go for lack of space.
         """
         store, positions = self._stores.store, self._positions
-        now_ms, (cluster_ms, *own) = self._context.group_clock.now_ms(), self._retentions(policies)
-        expired = {each: complete_by(store.rows, now_ms - each) for each in (cluster_ms, *own)}
-        # The cluster's retention goes by segments. Only moved messages outlive their segment.
-        old = max(old, min(expired[cluster_ms], store.retained_offset))
         minimums = []
         for number, queue in enumerate(list(store.queues), 1):
             low, _ = store.queue_bounds(*queue)
@@ -294,6 +304,4 @@ class Retention:
         minimums = [(q, first) for q, first in firsts if first > store.queue_bounds(*q)[0]]
         await trim_queues(context, minimums, reason)
         await context.raft.submit(commands.encode_trim_log(end))
-        logger.log(
-            level, "retention released the start of the log: offset_min=%d reason=%s", end, reason
-        )
+        logger.log(level, "old segments can be deleted: before_offset=%d reason=%s", end, reason)

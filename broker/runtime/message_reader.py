@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from bisect import insort
 from collections.abc import Callable
 
 from broker.interfaces import LogView
@@ -129,9 +130,14 @@ class MessageReader:
                     and stored_topic(data) == topic.name
                     and _has_key(data, key, unique=unique)
                 ):
-                    found.append(data)
+                    insort(found, data, key=lambda each: -stored_physical_offset(each))
+                    del found[limit:]
                 checked += 1
-                if len(found) >= limit or checked >= CANDIDATES_MAX:
+                # Compaction moves old messages ahead of newer ones. The result is complete once
+                # the search has passed the place where its oldest message was first appended.
+                if checked >= CANDIDATES_MAX or (
+                    len(found) == limit and stored_physical_offset(found[-1]) >= physical_offset
+                ):
                     return found
                 if not checked % _CANDIDATES_PER_ITERATION:
                     await asyncio.sleep(0)

@@ -161,6 +161,37 @@ async def test_each_topic_keeps_its_messages_and_none_pins_the_log(tmp_path):
         assert bodies(group.leader, "ordinary") == []
 
 
+async def test_a_key_lookup_returns_the_newest_messages_after_older_ones_were_moved(tmp_path):
+    async with running(tmp_path) as group:
+        for body in (b"old", b"new"):
+            await group.send("ordinary", 15, 10_000)
+            assert (await group.client.send("work", body, properties={"KEYS": "k"})).code == 0
+            await group.send("ordinary", 15, 10_000)
+            await group.skip(2 * DAY)
+        old, new = stored(group.leader, "work")
+        await until(lambda: old.physical_offset < group.leader.log.offset_min)
+        assert group.leader.log.offset_min <= new.physical_offset
+        fields = {"topic": "work", "key": "k", "beginTimestamp": 0, "endTimestamp": 1 << 60}
+        for count in (1, 2):
+            answer = await group.client.call(RequestCode.QUERY_MESSAGE, {**fields, "maxNum": count})
+            assert decode_stored_batch(answer.body, broker_name="") == [new, old][:count]
+
+
+async def test_a_quiet_topic_is_moved_without_the_unexpired_messages_of_a_busy_one(tmp_path):
+    async with running(tmp_path) as group:
+        await group.send("quiet", 1)
+        await group.send("busy", 15, 10_000)
+        await group.skip(HOUR * 2 // 3)
+        await group.send("busy", 30, 10_000)
+        log = group.leader.log
+        before = log.offset_end
+        await group.skip(HOUR * 2 // 3)
+        await until(lambda: log.offset_min >= 15 * 10_000)
+        assert bodies(group.leader, "quiet") == group.sent["quiet"]
+        assert bodies(group.leader, "busy") == group.sent["busy"][15:]
+        assert log.offset_end - before < 10_000
+
+
 async def test_a_log_that_is_mostly_backlog_is_not_rewritten(tmp_path):
     async with running(tmp_path) as group:
         await group.send("work", 40, 10_000)
