@@ -95,6 +95,7 @@ class Feature:
         config = None if leader is None else leader.app.broker.store.topic(topic)
         if leader is None or config is None:
             return []
+        leader.app.node.apply_deferred()  # the read barrier that every request passes
         broker, found = leader.app.broker, []
         for topic_id, queue_id in list(broker.store.queues):
             if topic_id == config.topic_id:
