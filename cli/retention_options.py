@@ -140,7 +140,7 @@ def option_values(policy: RetentionPolicy) -> dict[str, str]:
 def describe_policy(policy: RetentionPolicy) -> str:
     """Describe a policy in one line."""
     values = option_values(policy)
-    parts = [f"retention {values['retention'] or 'as the cluster'}"]
+    parts = [f"retention {values['retention'] or 'as set by store.retention_hours'}"]
     if policy.keep_until_consumed:
         parts.append("kept until consumed")
     if policy.has_backlog_limit:

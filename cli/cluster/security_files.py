@@ -10,13 +10,11 @@ They are written to a directory next to the cluster plan:
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
-from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli.commands.cert import CA_FILE, create
+from cli.commands.cert import CA_FILE, issue_certificates
 from cli.options import PLAN_NAME, PLAN_PATHS
 from dledger.access.credentials import make_credentials, make_secret, write_credentials
 from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
@@ -51,16 +49,12 @@ def secret_files(plan: ClusterPlan) -> list[Path]:
     return [Path(each) for each in (*found, plan.broker.get("metrics_token_file")) if each]
 
 
-def write_host_folders(
-    folder: Path, hosts: Sequence[str], plan: str, *, is_quiet: bool = False
-) -> None:
+def write_host_folders(folder: Path, hosts: Sequence[str], plan: str) -> None:
     """Write each host's directory: cluster plan, certificates, credentials and metrics token.
 
-    An existing CA, credentials file and token are reused, so hosts can be added later. With
-    `is_quiet`, progress goes to standard error instead of standard output.
+    An existing CA, credentials file and token are reused, so hosts can be added later.
     """
-    with redirect_stdout(sys.stderr) if is_quiet else nullcontext():
-        create(hosts=list(hosts), directory=folder)
+    issue_certificates(folder, hosts)
     if not (folder / CREDENTIALS).exists():
         write_credentials(folder / CREDENTIALS, make_credentials())
     if not (folder / METRICS_TOKEN).exists():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Create and show certificates for TLS.", no_args_is_help=True)
 
 CA_FILE, CA_KEY_FILE = "ca.pem", "ca.key"
+DAYS = 825
 _SOON = datetime.timedelta(days=30)
 
 
@@ -57,7 +59,7 @@ def create(
     hosts: Hosts = None,
     clients: Clients = None,
     directory: Directory = Path("certificates"),
-    days: Days = 825,
+    days: Days = DAYS,
     json_output: JsonOption = False,
 ) -> None:
     """Create server and client certificates, and the CA that signs them.
@@ -65,10 +67,26 @@ def create(
     An existing CA in DIR is reused, so the same command also renews certificates. Running servers
     reload the new files automatically. Keep ca.key off the servers.
     """
-    servers = [_names(text) for text in hosts or ()]
+    written = issue_certificates(directory, hosts or (), clients or (), days)
+    if json_output:
+        print_json({"ca": str(directory / CA_FILE), "certificates": [str(p) for p in written]})
+        return
+    for path in written:
+        print_line(str(path))
+    print_notice(
+        "in broker.toml, set [tls] certificate to a server's file above, and ca = "
+        f"{str(directory / CA_FILE)!r}"
+    )
+
+
+def issue_certificates(
+    directory: Path, hosts: Sequence[str], clients: Sequence[str] = (), days: int = DAYS
+) -> list[Path]:
+    """Write a certificate for each host and client, and the CA if it is new. Return the files."""
+    servers = [_names(text) for text in hosts]
     if not servers and not clients:
         raise UsageError("name at least one HOST, or a client with --client")
-    files = [names[0] for names in servers] + list(clients or ())
+    files = [names[0] for names in servers] + list(clients)
     for name in files:
         if name in (".", "..") or "/" in name or f"{name}.pem" == CA_FILE:
             raise UsageError(f"{name!r} cannot be used as the certificate's file name")
@@ -80,19 +98,10 @@ def create(
     issued = {
         names[0]: make_certificate(authority, names[0], names, days=days) for names in servers
     }
-    issued |= {name: make_certificate(authority, name, days=days) for name in clients or ()}
+    issued |= {name: make_certificate(authority, name, days=days) for name in clients}
     if is_new:  # save the CA last, so that a failure leaves no files behind
         _save_ca(directory, authority)
-    written = [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
-    if json_output:
-        print_json({"ca": str(directory / CA_FILE), "certificates": [str(p) for p in written]})
-        return
-    for path in written:
-        print_line(str(path))
-    print_notice(
-        "in broker.toml, set [tls] certificate to a server's file above, and ca = "
-        f"{str(directory / CA_FILE)!r}"
-    )
+    return [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
 
 
 @app.command("show")

@@ -182,7 +182,7 @@ def init(
     write_file(output, text.encode(), PUBLIC)
     folder = output.parent / HOST_FOLDERS
     if secure:
-        write_host_folders(folder, plan.hosts(), text, is_quiet=json_output)
+        write_host_folders(folder, plan.hosts(), text)
     if json_output:
         print_json({"plan": str(output), "host_folders": str(folder) if secure else None})
         return
