@@ -11,6 +11,8 @@ import msgspec
 from broker.disk import indexer
 from broker.disk.compaction import Compactor
 from broker.disk.retention import Retention
+from broker.messages.expiry import ExpiryFilter
+from broker.send.backlog_limits import Backlog
 from broker.topics.consumption import Consumption, Unconsumed
 from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched
 from store.log import commit_log
@@ -25,6 +27,7 @@ _count_deletable: Any = commit_log.count_deletable
 _put_all: Any = migration.put_all
 _messages_before: Any = Compactor._messages_before
 _policies: Any = Retention._policies
+_create_filter: Any = ExpiryFilter.__init__
 
 
 def _write_one_entry_ahead(directory: Path, buffer: IndexBuffer) -> Summary:
@@ -64,6 +67,14 @@ def _only_kept_policies(self: Retention) -> dict[int, Any]:
     return {key: each for key, each in _policies(self).items() if each.keep_until_consumed}
 
 
+def _forget_stored_sends(self: Backlog, count: int, size_bytes: int, *, is_stored: bool) -> None:
+    self.begin_send(-count, -size_bytes)
+
+
+def _filter_half_a_second_ahead(self: ExpiryFilter, read: Any, *, now_ms: int, **rest: Any) -> None:
+    _create_filter(self, read, now_ms=now_ms + 500, **rest)
+
+
 _OWN_RETENTION = aimed(features=("retention",), seconds=6.0, **FORGETFUL)
 
 STORAGE_FAULTS: dict[str, Regression] = {
@@ -95,6 +106,16 @@ STORAGE_FAULTS: dict[str, Regression] = {
     "backlog-expires": Regression(
         text="unconsumed messages of a topic that is kept until consumed expire",
         patches=patched((Consumption, "first_unconsumed", _all_consumed)),
+        aim=_OWN_RETENTION,
+    ),
+    "backlog-miscounted": Regression(
+        text="stored messages count toward the backlog limit only at the next measurement",
+        patches=patched((Backlog, "end_send", _forget_stored_sends)),
+        aim=_OWN_RETENTION,
+    ),
+    "expired-early": Regression(
+        text="messages are skipped before their time to live ends",
+        patches=patched((ExpiryFilter, "__init__", _filter_half_a_second_ahead)),
         aim=_OWN_RETENTION,
     ),
     "own-retention-ignored": Regression(

@@ -1,15 +1,17 @@
 """Workload with topics that have their own retention, beside the main topic that fills the log.
 
 `DeletionTracker` checks every deletion against the topic's policy. At the end, every acknowledged
-message must be on the leader, in order, or have been deleted in such a way.
+message must be on the leader, in order, or have been deleted in such a way. The clients check the
+backlog limit and the time to live.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, NamedTuple
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import AdminConfig, PullConsumerConfig
@@ -23,11 +25,22 @@ from jepsen_tests.sim.retention import KEPT, KEPT_GROUP, LONG, SHORT, retention_
 from jepsen_tests.sim.workload import BACKOFF_S, Feature, body_of
 from jepsen_tests.sim.world import LivenessError
 
+EXPIRING = "sim-expiring"
+TTL_S = 1.0
+BACKLOG_MAX = 6
 _START_S = 20.0
+_ROUNDING_S = 0.002  # store timestamps are whole milliseconds
+
+
+class _Pull(NamedTuple):
+    began_s: float
+    ended_s: float
+    passed: range  # the offsets that the consumer moved past
+    delivered: set[int]
 
 
 class TopicRetention(Feature):
-    """Producers for a long-lived, a short-lived and a kept topic, and a slow consumer."""
+    """Producers for a long-lived, a short-lived, a kept and an expiring topic; slow consumers."""
 
     def __init__(self, clients: Clients) -> None:
         super().__init__(clients)
@@ -35,6 +48,10 @@ class TopicRetention(Feature):
         has_short = self.random("short").random() < 0.5
         names = (KEPT, LONG, SHORT) if has_short else (KEPT, LONG)
         self._acknowledged: dict[str, list[int]] = {name: [] for name in names}
+        self._backlog_max = BACKLOG_MAX if self.random("limit").random() < 0.5 else None
+        self._committed_max = 0  # the highest offset that the kept topic's group may have committed
+        self._expiring: dict[int, tuple[float, float]] = {}  # offset: start and end of its send
+        self._pulls: list[_Pull] = []  # of the expiring topic
 
     async def start(self) -> None:
         """Create the topics."""
@@ -45,12 +62,16 @@ class TopicRetention(Feature):
         config = AdminConfig(session=client.session_named("retention-admin"))
         admin = AsyncAdmin(nameserver=client.nameserver, config=config, clock=client.clock)
         await admin.start()
-        left = list(self._acknowledged)
+        left = [*self._acknowledged, EXPIRING]
         while left:
             try:
                 await admin.create_topic(left[0], queue_count=1)
                 if left[0] == KEPT:
-                    await admin.retention().set(KEPT, keep_until_consumed=True)
+                    await admin.retention().set(
+                        KEPT, keep_until_consumed=True, backlog_messages_max=self._backlog_max
+                    )
+                elif left[0] == EXPIRING:
+                    await admin.retention().set(EXPIRING, retention_s=math.inf, ttl_s=TTL_S)
                 else:
                     seconds = retention_s(self.world.plan, left[0])
                     await admin.retention().set(left[0], retention_s=seconds)
@@ -62,40 +83,83 @@ class TopicRetention(Feature):
         await admin.close()
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """Return a producer for each topic, and the consumer."""
-        works = [self._consume(until), *(self._produce(name, until) for name in self._acknowledged)]
+        """Return a producer for each topic, and the consumers."""
+        works = [self._consume_kept(until), self._consume_expiring(until)]
+        works += [self._produce(name, until) for name in (*self._acknowledged, EXPIRING)]
         return [(self._client, work) for work in works]
 
     async def _produce(self, topic: str, until: float) -> None:
-        random, process = self.random(topic), self.clients.process()
+        random, process, time = self.random(topic), self.clients.process(), self.world.loop.time
         sequence = 0
-        while self.world.loop.time() < until:
+        while time() < until:
             await asyncio.sleep(random.expovariate(4.0))
             sequence += 1
-            value = make_value(process, sequence)
-            with contextlib.suppress(DLedgerError):
-                await self._client.producer.send(Message(topic, body_of(value), keys=[str(value)]))
+            value, began_s = make_value(process, sequence), time()
+            message = Message(topic, body_of(value), keys=[str(value)])
+            try:
+                offset = (await self._client.producer.send(message)).queue_offset
+            except DLedgerError:
+                continue
+            if topic == EXPIRING:
+                self._expiring[offset] = began_s, time()
+            else:
                 self._acknowledged[topic].append(value)
+            if topic == KEPT and offset - self._committed_max >= (self._backlog_max or math.inf):
+                text = f"{KEPT} took offset {offset} with at most {self._committed_max} consumed"
+                self.world.oracle.violated("retained", text)
 
-    async def _consume(self, until: float) -> None:
-        """Read and commit a few messages now and then, so that a backlog remains."""
-        client, random = self._client, self.random("consumer")
+    async def _start_consumer(self, group: str, queue: MessageQueue) -> AsyncPullConsumer:
+        client = self._client
         config = PullConsumerConfig(session=client.session)
         consumer = AsyncPullConsumer(
-            KEPT_GROUP, nameserver=client.nameserver, config=config, clock=client.clock
+            group, nameserver=client.nameserver, config=config, clock=client.clock
         )
         await consumer.start()
-        queue = MessageQueue(KEPT, BROKER_NAME, 0)
         consumer.seek(queue, 0)
+        return consumer
+
+    async def _consume_kept(self, until: float) -> None:
+        """Read and commit a few messages now and then, so that a backlog remains."""
+        random, queue = self.random("consumer"), MessageQueue(KEPT, BROKER_NAME, 0)
+        consumer = await self._start_consumer(KEPT_GROUP, queue)
         while self.world.loop.time() < until:
             await asyncio.sleep(random.uniform(0.5, 2.0))
             with contextlib.suppress(DLedgerError):
-                if await consumer.pull(queue, count_max=2, timeout_s=0.1):
+                if messages := await consumer.pull(queue, count_max=2, timeout_s=0.1):
+                    self._committed_max = messages[-1].queue_offset + 1
                     await consumer.commit(queue)
         await consumer.close()
 
+    async def _consume_expiring(self, until: float) -> None:
+        """Read at intervals around the time to live, so that some messages expire."""
+        random, queue = self.random("reader"), MessageQueue(EXPIRING, BROKER_NAME, 0)
+        consumer = await self._start_consumer(f"{EXPIRING}-consumers", queue)
+        time = self.world.loop.time
+        while time() < until:
+            await asyncio.sleep(random.uniform(0.2, 2.0) * TTL_S)
+            with contextlib.suppress(DLedgerError):
+                began_s, start = time(), await consumer.position(queue)
+                offsets = {each.queue_offset for each in await consumer.pull(queue, timeout_s=0)}
+                passed = range(start, await consumer.position(queue))
+                self._pulls.append(_Pull(began_s, time(), passed, offsets))
+        await consumer.close()
+
+    def _check_expiry(self) -> None:
+        """Check that pulls skipped the expired messages and no others."""
+        tolerance_s = self.world.clocks_moved_s + _ROUNDING_S
+        for pull in self._pulls:
+            for offset in self._expiring.keys() & pull.passed:
+                began_s, ended_s = self._expiring[offset]
+                if offset in pull.delivered:
+                    is_wrong, fate = pull.began_s - ended_s > TTL_S + tolerance_s, "delivered late"
+                else:
+                    is_wrong, fate = pull.ended_s - began_s < TTL_S - tolerance_s, "skipped early"
+                if is_wrong:
+                    self.world.oracle.violated("retained", f"{EXPIRING}: {offset} was {fate}")
+
     async def settle(self) -> None:
-        """Check that no acknowledged message is missing or out of order."""
+        """Check that no acknowledged message is missing, out of order or wrongly expired."""
+        self._check_expiry()
         await self.world.wait("a leader that serves", self.world.leader, _START_S)
         for topic, values in self._acknowledged.items():
             stored, dropped = self.stored_in(topic), self.dropped(topic)

@@ -11,7 +11,7 @@ from dledger.model import TopicConfig
 from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from store.state import index_buffer
 from tests.integration.broker.test_backup import back_up, restored_group
-from tests.support.brokers import InspectableBroker, TestClient, broker_group, serving_leader
+from tests.support.brokers import InspectableBroker, TestClient, broker_group, ready_leader
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -42,7 +42,7 @@ class Group:
     async def connect(self):
         if self.client is not None:
             await self.client.close()
-        self.leader = await serving_leader(self.brokers)
+        self.leader = await ready_leader(self.brokers)
         self.client = TestClient(self.leader.address)
 
     async def send(self, topic, count, size=100):
