@@ -47,7 +47,7 @@ def type_of(system: pb.SystemProperties) -> MessageType:
         return MessageType(named) if named in _BARE else MessageType.NORMAL
     type_ = MessageType.DELAY if is_timed else MessageType.FIFO
     if named == MessageType.TRANSACTION or (is_timed and system.message_group):
-        text = "a message can have only one of: message group, delivery time, transaction"
+        text = "a message can have only one of: message group (FIFO), delivery time, transaction"
         raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     return type_
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker import system_topics
-from broker.access.permissions import GET, on_cluster
+from broker.access.permissions import SEE_ALL, USE, checks, of_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
@@ -33,14 +33,18 @@ class RetentionRiskProcessor:
     """Handler that reports which consumer groups will lose messages, and when."""
 
     def __init__(
-        self, context: BrokerContext, reader: MessageReader, refusals: Callable[[], list[str]]
+        self, context: BrokerContext, reader: MessageReader, refusals: Callable[[], dict[str, str]]
     ) -> None:
         """`refusals` returns the errors of the topics that currently refuse sends."""
         self._context = context
         self._reader = reader
         self._refusals = refusals
 
-    @handles(Code.GET_RETENTION_RISKS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
+    @handles(
+        Code.GET_RETENTION_RISKS,
+        at=HandledBy.LEADER,
+        requires=[checks("lists the topics that the user may see")],
+    )
     async def risks(self, connection: Connection, command: Command) -> None:
         """Report pending losses and the topics that refuse sends."""
         clock = self._context.clock
@@ -48,7 +52,8 @@ class RetentionRiskProcessor:
         losses: list[PendingLoss] = []
         began_s = clock.monotonic()
         for topic in list(self._context.store.topics.values()):
-            for group in consumption.groups_of(topic.name):
+            is_visible = self._may_see(command, topic.name)
+            for group in consumption.groups_of(topic.name) if is_visible else ():
                 loss = self._loss(consumption, topic, group)
                 if loss is not None and loss.left_ms < loss.age_ms:
                     losses.append(loss)
@@ -56,10 +61,15 @@ class RetentionRiskProcessor:
                     await asyncio.sleep(0)
                     began_s = clock.monotonic()
         losses.sort(key=lambda loss: (loss.left_ms, loss.topic, loss.group))
+        refusals = [text for name, text in self._refusals().items() if self._may_see(command, name)]
         risks = RetentionRisks(
-            losses=losses[:SHOWN_MAX], loss_count=len(losses), refusals=self._refusals()[:SHOWN_MAX]
+            losses=losses[:SHOWN_MAX], loss_count=len(losses), refusals=refusals[:SHOWN_MAX]
         )
         connection.reply(command, body=encode_retention_risks(risks))
+
+    def _may_see(self, command: Command, topic: str) -> bool:
+        may = self._context.may
+        return may(command, SEE_ALL) or may(command, of_topic(topic, USE))
 
     def _loss(self, consumption: Consumption, topic: TopicConfig, group: str) -> PendingLoss | None:
         """Return a group's unconsumed messages that are not kept for it, or None."""

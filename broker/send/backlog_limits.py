@@ -165,9 +165,9 @@ class BacklogLimits:
         self._refusals.pop(topic.name, None)
         return backlog
 
-    def refusals(self) -> list[str]:
+    def refusals(self) -> dict[str, str]:
         """Return the latest error of each topic whose last send was refused recently."""
-        return [text for _, (_, text) in sorted(self._refusals.items())]
+        return {topic: text for topic, (_, text) in sorted(self._refusals.items())}
 
     def _start_refreshing(self) -> None:
         if not self._is_refreshing:

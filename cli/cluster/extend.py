@@ -65,7 +65,8 @@ async def extend_topics(
 
     Steps that the caller lacks the permission for are skipped with a warning.
     """
-    await _other_groups(admin, target)
+    if not await _other_groups(admin, target) and not names:
+        return []
     if not await _user_topics(admin, target):
         with _optional("users and settings were not copied", report, ResponseCode.NO_PERMISSION):
             await copy_users(admin, target, report)

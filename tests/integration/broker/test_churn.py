@@ -15,6 +15,7 @@ BOUNDED = {
     "ChangedTopics._names",
     "MessageEncoder._templates",
     "StoredTemplate",
+    "PopProcessor._rotations",
     "ReceiptHandle",
     "IndexBuffer.buckets",
     "IndexBuffer.runs",

@@ -137,7 +137,7 @@ async def test_a_delayed_message_is_deduplicated_across_topic_recreation(tmp_pat
         assert (await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})).code == 0
         await client.create_topic("t")
         assert await send_delayed(client) == "1"
-        assert broker.store.timers.count() == 1
+        assert broker.store.timers.count() == 0  # the original went with its topic
         # Sequence numbers are per topic and queue.
         assert await send_delayed(client, queue_id=1) == "0"
         assert await send_delayed(client, "u") == "0"

@@ -82,7 +82,7 @@ def test_a_second_grant_reports_the_rule_it_replaces(cluster, capsys):
     assert "bob may now: Pub on Topic:t\n" in grant("topic:t", "Pub")
     said = grant("Topic:t", "Sub")
     assert "bob may now: Sub on Topic:t\n" in said
-    assert "replaced: Pub on Topic:t" in said
+    assert "replaced the earlier rules: Pub on Topic:t" in said
     assert "replaced" not in grant("Topic:t", "Pub", "--add")
     assert held() == {"Topic:t": {"Pub", "Sub"}}
     # Roles are additive, in any order.

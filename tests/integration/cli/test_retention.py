@@ -196,7 +196,7 @@ def test_task_queues_are_recognized_while_their_workers_are_away(cluster, dledge
         for topic in admin.describe_topics()
         if admin.retention().get(topic.name)["broker-a"].keep_until_consumed
     }
-    assert {"taskiq-queue", "celery-queue", "routed%exchange"} <= kept
+    assert {"taskiq-queue", "celery-queue", "bound"} <= kept
     assert kept.isdisjoint({"unkept", "ordinary", "everyone%exchange"})
 
 

@@ -63,7 +63,8 @@ async def test_every_way_avoids_a_broker_group_that_goes_down():
             for name in ("rpc", "jobs"):  # the producer knows both leaders
                 assert len(await producer.queues(name)) == 8
             if not cluster.is_group_down:
-                cluster.lose_majority()
+                # The producer must see the connection close. A send in doubt stays with its group.
+                await asyncio.to_thread(cluster.lose_majority)
 
             for _ in range(10):
                 result = await producer.send(Message("jobs", b"x"), priority=2)

@@ -261,15 +261,30 @@ def test_a_flipped_bit_stops_one_replica_and_reports_the_offset(
         assert consumer.offset_max(QUEUE) == 300
 
 
-def test_a_flipped_bit_in_an_old_segment_is_found_when_it_is_read(cluster: LocalCluster) -> None:
-    """Startup scans only the newest segment. The consumer still gets correct data."""
+def test_a_flipped_bit_in_a_segment_without_an_index_file_stops_the_start(
+    cluster: LocalCluster,
+) -> None:
     fill(cluster, 8000, 1000)
     victim = followers(cluster, wait_leader(cluster))[0]
     cluster.kill(victim)
     segment = segments(cluster, victim)[0]
     flip_bit(segment, segment.stat().st_size // 2)
     cluster.start_one(victim)
+    wait_until(lambda: cluster.pid(victim) is None)
+    log = cluster.log_path(victim).read_text()
+    assert str(segment) in log.splitlines()[-1]
+    assert "Traceback" not in log
+
+
+def test_a_flipped_bit_in_an_old_segment_is_found_when_it_is_read(cluster: LocalCluster) -> None:
+    """The consumer still gets correct data."""
+    fill(cluster, 8000, 1000)
+    victim = followers(cluster, wait_leader(cluster))[0]
+    cluster.kill(victim)  # empties its cache
+    cluster.start_one(victim)
     cluster.wait(whole)
+    segment = segments(cluster, victim)[0]
+    flip_bit(segment, segment.stat().st_size // 2)
     make_leader(cluster, victim)
     pid = cluster.pid(victim)
     assert pid is not None

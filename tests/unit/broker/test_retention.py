@@ -479,6 +479,7 @@ def test_without_space_for_a_snapshot_the_log_is_trimmed_to_the_last_one(
     def refuse(*_: object) -> NoReturn:
         raise DiskFullError("no space (test)")
 
+    leader.raise_level()
     for _ in range(3):
         leader.append(messages(0))
     asyncio.run(leader.snapshotter.take())

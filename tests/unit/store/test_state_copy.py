@@ -13,6 +13,7 @@ import pytest
 
 from broker.disk.maintenance_thread import MaintenanceThread
 from broker.disk.snapshot_scheduler import Snapshotter
+from broker.replicated.feature_levels import NEWEST
 from store.state import lmdb_env
 from store.state.lmdb_env import DATA_FILE, CopyAbortedError, LmdbEnvironment, StateCopy
 from store.state.snapshots import Snapshots
@@ -100,6 +101,8 @@ def test_a_finished_copy_does_not_block_writes(tmp_path: Path) -> None:
 def test_an_aborted_snapshot_is_retried_with_a_larger_map(tmp_path: Path) -> None:
     async def run() -> None:
         store = StateStore.open(tmp_path / "state", map_bytes=MIB, boot_id=lambda: "b")
+        with store.write() as batch:
+            batch.raise_level(NEWEST)
         snapshots = Snapshots(tmp_path / "snapshots")
         attempts = []
 
