@@ -96,7 +96,8 @@ test-properties: $(STAMP)
 
 # On two broker groups with users and TLS; then with one of the groups down.
 test-realistic: $(STAMP)
-	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster tests/integration/client
+	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster tests/integration/client \
+		tests/integration/celery/test_processes.py
 	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster --group-down tests/integration/client
 
 # Finds races, in the product and in its tests.
