@@ -55,6 +55,13 @@ def is_checked(topic: TopicConfig) -> bool:
     )
 
 
+def expiry_ms_of(stored: bytes | memoryview, default_ttl_ms: int | None) -> int | None:
+    """Return the time at which a message in its topic expires, or None if it has no TTL."""
+    own = get_property(stored_properties(stored), TTL_NAME)
+    ttl_ms = (own and _milliseconds(own)) or default_ttl_ms
+    return None if ttl_ms is None else stored_store_timestamp(stored) + ttl_ms
+
+
 class ExpiryFilter:
     """The filter of one scan, which rejects expired messages and records them.
 
@@ -87,9 +94,8 @@ class ExpiryFilter:
     def passes(self, physical_offset: int, size_bytes: int) -> bool:
         """Return whether a message is still to be delivered. If not, record it as expired."""
         stored = self._read(physical_offset, size_bytes)
-        own = get_property(stored_properties(stored), TTL_NAME)
-        ttl_ms = (own and _milliseconds(own)) or self._default_ttl_ms
-        if ttl_ms is None or self._now_ms < stored_store_timestamp(stored) + ttl_ms:
+        expiry_ms = expiry_ms_of(stored, self._default_ttl_ms)
+        if expiry_ms is None or self._now_ms < expiry_ms:
             return True
         self.expired.append((physical_offset, size_bytes))
         self._expired_bytes += size_bytes

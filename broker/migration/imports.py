@@ -4,22 +4,34 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from contextlib import suppress
 
 from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
 from broker.delays.admission import Delays
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
+from broker.messages.expiry import expiry_ms_of, has_ttl, may_expire
+from broker.messages.retention_policy import policy_of
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
+from broker.runtime.message_reader import real_topic
+from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.topics.catalog import Catalog, definite_failure
+from dledger.codes import TTL_PROPERTY
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError, InvalidParameterError, TopicNotFoundError
+from dledger.errors import (
+    DLedgerError,
+    InvalidParameterError,
+    MessageRejectedError,
+    TopicNotFoundError,
+)
 from dledger.message import (
     ReceivedMessage,
     decode_properties,
     decode_stored,
+    encode_properties,
     stored_properties,
     validate_topic,
 )
@@ -30,7 +42,7 @@ from dledger.remoting.server import Connection
 
 
 class ImportProcessor:
-    """Handler that appends moved messages, keeping their ids, properties and due times."""
+    """Handler that appends moved messages, keeping their ids, properties, due times and expiry."""
 
     def __init__(
         self, context: BrokerContext, catalog: Catalog, delays: Delays, *, store_host: bytes
@@ -40,6 +52,7 @@ class ImportProcessor:
         self._catalog = catalog
         self._delays = delays
         self._store_host = store_host
+        self._ttl_topics = TtlTopics(context)
         self._lock = asyncio.Lock()  # a retried request must see the timers of the first attempt
 
     @handles(Code.IMPORT_MESSAGES, at=HandledBy.LEADER, requires=[SERVERS])
@@ -92,17 +105,33 @@ class ImportProcessor:
     def _copy(
         self, message: ReceivedMessage, stored: bytes, queue_id: int, due_ms: int
     ) -> EncodedMessage:
+        raw = self._properties(stored, due_ms)
         copy = copy_of(
             message,
             topic=message.topic,
             queue_id=queue_id,
             reconsume_times=message.reconsume_times,
-            properties=decode_properties(stored_properties(stored)),
-            raw=bytes(stored_properties(stored)),
+            properties=decode_properties(raw),
+            raw=raw,
             store_host=self._store_host,
         )
         # A waiting message has its due time in place of the tag hash, and no indexed keys.
         return EncodedMessage(copy.stored, tag_hash=due_ms) if due_ms else copy
+
+    def _properties(self, stored: bytes, due_ms: int) -> bytes:
+        """Return a copy's properties, with the TTL that is left. Mark its topic if it has one."""
+        raw = bytes(stored_properties(stored))
+        topic = self._context.store.topic(real_topic(stored))
+        if topic is None or not may_expire(topic):
+            return raw
+        if not due_ms and (expiry_ms := expiry_ms_of(stored, policy_of(topic).ttl_ms)):
+            left_ms = max(1, expiry_ms - self._context.clock.wall_ms())
+            changed = {**decode_properties(raw), TTL_PROPERTY: str(left_ms)}
+            with suppress(MessageRejectedError):  # without room for it, the TTL starts again
+                raw = encode_properties(changed)
+        if has_ttl(raw):
+            self._ttl_topics.mark(topic)
+        return raw
 
     async def _append(self, topic: str, queue_id: int, messages: list[EncodedMessage]) -> None:
         outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()

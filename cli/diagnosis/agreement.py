@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from broker.messages.expiry import HAS_MESSAGE_TTL
 from cli.diagnosis.checks import Finding, Level
 from cli.shell_quoting import command_line
 from dledger.model import GroupConfig
@@ -99,7 +100,8 @@ def _settings(metadata: Metadata, *, access: bool) -> dict[str, Properties]:
 
 def _topics(metadata: Metadata) -> dict[str, Properties]:
     return {
-        name: {**topic.attributes, "order": str(topic.order).lower()}
+        # Each broker group sets HAS_MESSAGE_TTL by itself, when it first needs it.
+        name: {**topic.attributes, "order": str(topic.order).lower(), HAS_MESSAGE_TTL: ""}
         for name, topic in metadata.topics.items()
     }
 

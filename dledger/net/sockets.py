@@ -22,11 +22,12 @@ def half_close(transport: asyncio.WriteTransport) -> None:
     """Send EOF, or abort the connection if the peer has reset it.
 
     asyncio raises an error for a reset that its loop has not seen yet. The last write can itself
-    trigger that reset if the peer has just closed.
+    trigger that reset if the peer has just closed. uvloop raises `RuntimeError` if a cancelled
+    connection attempt has closed the socket.
     """
     try:
         transport.write_eof()
-    except OSError:
+    except (OSError, RuntimeError):
         transport.abort()
 
 

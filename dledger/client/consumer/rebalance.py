@@ -162,7 +162,14 @@ class Rebalancer:
                 [tuple(queue[1:]) for queue in change.revoked],
             )
         is_complete = await self._apply(topic, change, has_others=len(members) > 1)
+        if topic == self._retry_topic and self._lacks_broker_group(names):
+            self._session.refresh_soon(topic)
+            return False
         return is_complete and self._session.client_id in members
+
+    def _lacks_broker_group(self, names: Sequence[str]) -> bool:
+        """Return whether this member consumes from a broker group that is not among `names`."""
+        return any(queue.broker_name not in names for queue in self._assigned.windows)
 
     async def _apply(self, topic: str, change: Change, *, has_others: bool) -> bool:
         """Apply an assignment change; return whether it is complete.

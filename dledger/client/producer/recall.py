@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, TooLateToRecallError
@@ -27,16 +28,19 @@ async def recall_message(session: ClientSession, group: str, handle: RecallHandl
             )
         return None
 
-    home = handle.broker_name
-    route = await session.route(handle.topic)
+    async def newest_route() -> TopicRoute:
+        with suppress(DLedgerError):
+            return await session.route(handle.topic, refresh=True)
+        return await session.route(handle.topic)  # the cached route has to do
+
+    home, route = handle.broker_name, await newest_route()
     misses: list[TooLateToRecallError] = []
     names = []
     if home in route.groups:
         if (miss := await recall_in(home)) is None:
             return
         misses.append(miss)
-        with suppress(DLedgerError):  # the cached route has to do
-            route = await session.route(handle.topic, refresh=True)
+        route = await newest_route()
     else:
         names.append(home)  # it is retired or down, so it comes last
     if all(queue.broker_name != home for queue in route.publish_queues):

@@ -1,0 +1,45 @@
+"""Tests of what running clients see when a broker group is retired."""
+
+import pytest
+
+from dledger import ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
+from dledger.testing import LocalCluster
+from tests.integration.cli.test_broker_groups import QUICKLY, Operator
+
+LEAVING = MessageQueue("t", "broker-b", 0)
+
+
+@pytest.fixture
+def two(capfd):
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        yield Operator(cluster, capfd)
+
+
+def test_moved_messages_expire_when_they_would_have(two):
+    with Producer(**two.place) as producer:
+        for body, ttl_s in ((b"expired", 60), (b"expires later", 5000), (b"stays", 9000)):
+            producer.send(Message("t", body).with_ttl(ttl_s), queue=LEAVING)
+        producer.send(Message("t", b"delayed").with_ttl(60), queue=LEAVING, delay=4000)
+    assert "ttl" not in two.disagreements()
+    two.cluster.advance(seconds=3000)
+    two.run("broker-group retire broker-b", *QUICKLY)
+    two.cluster.advance(seconds=1500)
+    two.cluster.advance(seconds=1500)
+    two.cluster.stop("broker-b-0")
+    two.run("broker-group forget broker-b")
+    with Producer(**two.place) as producer:
+        producer.send(Message("t", b"last"))
+    earliest = {"subscriptions": {"t": "*"}, "consume_from": ConsumeFrom.EARLIEST}
+    with PushConsumer("g", **earliest, **two.place) as consumer:
+        assert [consumer.poll(30).body for _ in range(2)] == [b"stays", b"last"]
+
+
+def test_a_running_producer_recalls_a_message_of_a_forgotten_broker_group(two):
+    with Producer(**two.place) as producer:
+        handle = producer.send(Message("t", b"late"), queue=LEAVING, delay=3600).recall_handle
+        two.run("broker-group retire broker-b", *QUICKLY)
+        two.cluster.stop("broker-b-0")
+        two.run("broker-group forget broker-b")
+        producer.recall(handle)
+    assert two.timers("broker-a") == []
