@@ -49,6 +49,7 @@ class PublishBatch:
     def publish(self, message: dict[str, Any], **kwargs: Any) -> None:
         """Add a message to the batch."""
         self._waiting.append((message, self.channel.route(message, **kwargs)))
+        self.channel.revoke_delayed(message, kwargs["exchange"])
         if len(self._waiting) >= self._max_size:
             self.flush()
 
@@ -140,18 +141,19 @@ class Channel(virtual.Channel):
         The call does not wait if the message is an event or `confirm_publish` is off.
         """
         self._send(message, self.route(message, exchange, routing_key))
+        self.revoke_delayed(message, exchange)
+
+    def revoke_delayed(self, message: dict[str, Any], exchange: str) -> None:
+        """If a message is a Celery revoke command, cancel the delayed tasks that it names."""
+        if exchange.endswith(".pidbox") and self.typeof(exchange).type == "fanout":
+            revoke(self.cluster_client, self._names, message)
 
     def route(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> Destination:
-        """Add kombu's `delivery_info` to a message and return the topic and tag to send it to.
-
-        If the message is a Celery revoke command, also cancel the delayed tasks that it names.
-        """
+        """Add kombu's `delivery_info` to a message and return the topic and tag to send it to."""
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self.typeof(exchange).type if exchange else "direct"
-        if exchange.endswith(".pidbox") and kind == "fanout":
-            revoke(self.cluster_client, self._names, message)
         return self._names.sent_to(exchange, kind, routing_key or "")
 
     def sending(

@@ -41,7 +41,7 @@ def waiting(ctx: click.Context, count: int, as_json: bool, **_more: Any) -> None
             raise click.UsageError("this command requires a dledger:// broker URL")
         connection.connect()
         work = waiting_tasks(transport.cluster_client, transport.names, count)
-        tasks, is_whole = transport.cluster_client.run(work)
+        tasks, is_whole, missing = transport.cluster_client.run(work)
     if as_json:
         rows = [{**task._asdict(), "due": task.due.isoformat()} for task in tasks]
         click.echo(json.dumps({"tasks": rows, "is_whole": is_whole}))
@@ -49,4 +49,6 @@ def waiting(ctx: click.Context, count: int, as_json: bool, **_more: Any) -> None
     for task in tasks:
         due = task.due.astimezone().isoformat(sep=" ", timespec="seconds")
         click.echo(f"{due}  {task.task_id}  {task.name}  ({task.queue})")
+    if missing:
+        raise click.ClickException(f"the list is incomplete: {missing}")
     click.echo(f"{len(tasks)} waiting" if is_whole else f"the first {len(tasks)}; there are more")

@@ -5,20 +5,33 @@ from __future__ import annotations
 import datetime
 import json
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
+
+from kombu.exceptions import OperationalError
 
 from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.payload import as_revoked, encode_key, to_message, to_payload
 from dledger.celery.routing import Destination, Names
-from dledger.errors import DLedgerError, TooLateToRecallError
+from dledger.client.admin.backlogs import Parts
+from dledger.client.admin.unregistered_groups import unregistered_groups
+from dledger.client.tasks import run_concurrently
+from dledger.codes import ResponseCode
+from dledger.errors import (
+    BrokerResponseError,
+    ClientError,
+    DLedgerError,
+    TooLateToRecallError,
+)
 from dledger.message import RecallHandle
-from dledger.remoting.bodies.backlogs import TimerInfo
+from dledger.remoting.bodies.backlogs import TimerInfo, TimerList
 
 logger = logging.getLogger(__name__)
 
 COUNT_MAX: Final = 1000
+_PERMANENT: Final = (ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
 
 
 class WaitingTask(NamedTuple):
@@ -32,9 +45,12 @@ class WaitingTask(NamedTuple):
 
 async def waiting_tasks(
     cluster_client: ClusterClient, names: Names, count_max: int
-) -> tuple[list[WaitingTask], bool]:
-    """Return an application's delayed tasks, earliest first, and whether the list is complete."""
-    parts = await cluster_client.queues.admin.waiting().timers(count_max=COUNT_MAX)
+) -> tuple[list[WaitingTask], bool, str]:
+    """Return an application's delayed tasks, earliest first.
+
+    Also return whether the list is complete, and a text about broker groups that did not respond.
+    """
+    parts = await _timers(cluster_client, count_max=COUNT_MAX)
     found = []
     is_whole = not parts.missing
     for timers in parts.found.values():
@@ -46,21 +62,36 @@ async def waiting_tasks(
                 due = datetime.datetime.fromtimestamp(timer.deliver_ms / 1000, datetime.UTC)
                 found.append(WaitingTask(timer.keys, unquote(timer.tags), queue, due))
     found.sort(key=lambda task: task.due)
-    return found[:count_max], is_whole and len(found) <= count_max
+    return found[:count_max], is_whole and len(found) <= count_max, _describe(parts.missing)
 
 
-async def recall(cluster_client: ClusterClient, names: Names, task_ids: Iterable[str]) -> list[str]:
-    """Cancel tasks that wait in the broker. Return the ids of those now certain not to run."""
-    recalled = []
-    for task_id in task_ids:
-        parts = await cluster_client.queues.admin.waiting().timers(unique_key=encode_key(task_id))
-        for broker_name, timers in parts.found.items():
-            # One recall removes all of the task's timers in a topic.
-            for timer in {timer.topic: timer for timer in timers.timers}.values():
-                is_ours = names.queue_of(timer.topic) is not None
-                if is_ours and await _recall(cluster_client, broker_name, timer):
-                    recalled.append(task_id)
-    return list(dict.fromkeys(recalled))
+async def _cancel(cluster_client: ClusterClient, names: Names, task_id: str) -> bool:
+    """Cancel a task that waits in the broker. Return False if no broker group has it.
+
+    Raises:
+        DLedgerError: The task may still be waiting.
+    """
+    parts = await _timers(cluster_client, unique_key=encode_key(task_id))
+    is_recalled = False
+    for broker_name, timers in parts.found.items():
+        # One recall removes all of the task's timers in a topic.
+        for timer in {timer.topic: timer for timer in timers.timers}.values():
+            if names.queue_of(timer.topic) is not None:
+                is_recalled |= await _recall(cluster_client, broker_name, timer)
+    if parts.missing and not is_recalled:
+        raise ClientError(_describe(parts.missing))
+    return is_recalled
+
+
+async def _timers(cluster_client: ClusterClient, **query: Any) -> Parts[TimerList]:
+    client = cluster_client.queues
+    parts = await client.admin.waiting().timers(**query)
+    down = await unregistered_groups(client.session, {*parts.found, *parts.missing})
+    return Parts(parts.found, parts.missing | down)
+
+
+def _describe(missing: Mapping[str, str]) -> str:
+    return "; ".join(f"broker group {name} is unavailable: {why}" for name, why in missing.items())
 
 
 async def _recall(cluster_client: ClusterClient, broker_name: str, timer: TimerInfo) -> bool:
@@ -104,20 +135,29 @@ def revoke(cluster_client: ClusterClient, names: Names, payload: Mapping[str, An
     """Remove the delayed tasks that a revoke command names from the broker.
 
     Workers forget revocations when they restart, and a task can be delayed for weeks.
+
+    Raises:
+        OperationalError: Some of the tasks may still be waiting. The others are cancelled.
     """
     task_ids = revoked_by(payload)
     if not task_ids:
         return
-    try:
-        recalled = cluster_client.run(recall(cluster_client, names, task_ids))
-    except DLedgerError as error:
-        logger.warning(
-            ("cannot cancel revoked tasks in the broker; they may still be delivered: error=%s"),
-            error,
-        )
-        return
-    for task_id in recalled:
-        _mark_as_revoked(task_id)
+    calls = [partial(_cancel, cluster_client, names, task_id) for task_id in task_ids]
+    unknown: dict[str, DLedgerError] = {}
+    for task_id, result in zip(task_ids, cluster_client.run(run_concurrently(calls)), strict=True):
+        if isinstance(result, BrokerResponseError) and result.code in _PERMANENT:
+            text = "cannot cancel a revoked task in the broker; it may run: task=%s error=%s"
+            logger.warning(text, task_id, result)
+        elif isinstance(result, DLedgerError):
+            unknown[task_id] = result
+        elif result:
+            _mark_as_revoked(task_id)
+    if unknown:
+        task_id, error = next(iter(unknown.items()))
+        raise OperationalError(
+            f"running workers were told, but {len(unknown)} of the revoked tasks, such as "
+            f"{task_id}, may still wait in the broker: {error}; revoke them again later"
+        ) from error
 
 
 def _mark_as_revoked(task_id: str) -> None:

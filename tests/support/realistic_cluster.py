@@ -32,6 +32,17 @@ from tests.support.waiting import wait_until
 
 DOWN = "broker-b"
 PRIORITIES = {"message.type": "PRIORITY"}
+# These tests need a single broker group, no users, an open nameserver, or a cluster without TLS.
+NEED_PLAIN_CLUSTER = (
+    "test_an_unknown_user_fails_fast",
+    "test_interop_check_passes[order_topic]",
+    "test_interop_check_passes[push_group]",
+    "test_interop_check_passes[rebalance_at_once]",
+    "test_interop_check_passes[seek]",
+    "test_labels_choose_the_queue_and_the_priority",
+    "test_local_cluster_works_with_green_threads",
+    "test_users_are_listed",
+)
 # These tests make administrative changes, or expect messages in every broker group.
 NEED_ALL_GROUPS = (
     "test_examples.py",
@@ -152,7 +163,7 @@ def pytest_configure(config):
 
 def pytest_collection_modifyitems(config, items):
     """Keep the tests that run on a real cluster and do not need more of it than there is."""
-    excluded = NEED_ALL_GROUPS if RealisticCluster.is_group_down else ()
+    excluded = NEED_PLAIN_CLUSTER + (NEED_ALL_GROUPS if RealisticCluster.is_group_down else ())
     kept = [
         item
         for item in items

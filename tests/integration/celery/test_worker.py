@@ -101,7 +101,8 @@ def revoked():
 def test_the_worker_announces_a_revoked_delayed_task(app, revoked):
     result = app.tasks["count"].apply_async(countdown=3600)
     result.revoke()
-    assert wait_until(lambda: revoked) == {result.id: False}
+    wait_until(lambda: result.id in revoked)
+    assert revoked[result.id] is False
     wait_until(lambda: result.state == "REVOKED")
     assert result.id not in app.seen
 
