@@ -228,6 +228,8 @@ class LimitsSection:
         topics_max: Topics, including retry topics.
         groups_max: Consumer groups and producer groups.
         members_max: Members of all consumer and producer groups connected to this replica.
+        dedup_ids_max: Deduplication ids within their windows. Each takes 8 bytes of memory and 55
+            to 200 bytes of the state.
         forwards_max: Requests on a follower that wait for a leader or for the leader's response.
         forward_bytes_max: Total size of the requests counted by `forwards_max`.
     """
@@ -245,6 +247,7 @@ class LimitsSection:
     topics_max: int = 20_000
     groups_max: int = 20_000
     members_max: int = 100_000
+    dedup_ids_max: int = 20_000_000
     forwards_max: int = 10_000
     forward_bytes_max: int = 64 * 1024 * 1024
 

@@ -554,6 +554,7 @@ class Broker:
             services.pulls.queues_grew(effects.queues)
             services.pops.queues_grew(effects.queues)
             services.exchanges.queues_grew(effects.queues)
+        services.ids.applied(effects)
         if effects.checkpoint is not None:
             # Deferred, because proposing is not allowed during an apply.
             asyncio.get_running_loop().call_soon(self._log_digest, *effects.checkpoint)
@@ -613,6 +614,7 @@ class Broker:
         self._tasks.spawn(expire_clients(services.clients), "expire-clients")
         self._tasks.spawn(sample_statistics(services.context), "statistics")
         self._tasks.spawn(services.topics.run(), "topics")
+        self._tasks.spawn(services.ids.run(), "dedup-ids")
         self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
         snapshotter = Snapshotter(services.stores, self._maintenance)
         interval_s = self.config.store.snapshot_interval_s

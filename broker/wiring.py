@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from broker.access.authorizer import make_authorizer
+from broker.ack_and_send import AckAndSendProcessor
 from broker.admin.dead_letters import DeadLetterProcessor
 from broker.admin.replicas import ReplicaProcessor
 from broker.admin.settings import SettingsProcessor
@@ -27,6 +28,10 @@ from broker.cluster.leader_address import SharedAddress
 from broker.cluster.registration import Registrar
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
+from broker.dedup.admission import Admission
+from broker.dedup.handlers import DedupProcessor
+from broker.dedup.peers import TopicPeers
+from broker.dedup.table import IdTable
 from broker.delays.admission import Delays
 from broker.delays.delivery import TimerDelivery
 from broker.delays.recall import RecallProcessor
@@ -38,7 +43,6 @@ from broker.exchanges.router import ExchangeRouter
 from broker.migration.export import ExportProcessor
 from broker.migration.imports import ImportProcessor
 from broker.migration.metadata import MetadataProcessor
-from broker.migration.other_groups import OtherGroups
 from broker.migration.remaining import RemainingMessagesProcessor
 from broker.migration.users import UserCopyProcessor
 from broker.monitoring.consume_stats import StatisticsProcessor
@@ -50,6 +54,7 @@ from broker.monitoring.runtime_info import InfoProcessor
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetProcessor
 from broker.offsets.resets import ResetProcessor
+from broker.other_groups import OtherGroups
 from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.acks import PopAckProcessor, PopDeadLetterProcessor
 from broker.pop.blocked_consumers import BlockedConsumers
@@ -119,6 +124,7 @@ class Services:
     pops: PopProcessor
     holds: PopLeases
     exchanges: ExchangeRouter
+    ids: IdTable
     handlers: tuple[object, ...]
 
     @property
@@ -265,6 +271,8 @@ def make_services(
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
+    ids, peers = IdTable(context), TopicPeers(context, other_groups)
+    admission = Admission(context, ids, peers)
     sends = SendProcessor(
         context,
         catalog,
@@ -272,6 +280,8 @@ def make_services(
         delays,
         transactions,
         lock_clock,
+        ids,
+        admission,
         store_host=store_host,
         redirect=redirect,
     )
@@ -316,6 +326,10 @@ def make_services(
         holds,
         pop_dead_letters,
         BindingProcessor(context, exchanges),
+        DedupProcessor(context, ids, peers, admission, other_groups),
+        AckAndSendProcessor(
+            context, sends, lock_clock, on_acknowledged=pops.acknowledged, redirect=redirect
+        ),
     )
     return Services(
         context=context,
@@ -339,6 +353,7 @@ def make_services(
         pops=pops,
         holds=holds,
         exchanges=exchanges,
+        ids=ids,
         handlers=handlers,
     )
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from dledger.errors import InvalidParameterError
-from dledger.retention import FOREVER_MS, RetentionPolicy
+from dledger.retention import DEFAULT_DEDUP_WINDOW_MS, FOREVER_MS, RetentionPolicy
 from dledger.units import parse_quantity
 
 _PANEL: Final = "Retention"
@@ -71,6 +71,14 @@ DeadLetterExpired = Annotated[
         "Dead-letter expired messages instead of skipping them.",
     ),
 ]
+DedupWindow = Annotated[
+    str | None,
+    _option(
+        "--dedup-window",
+        "How long the deduplication ids of new messages are remembered, or default for 24h.",
+        "TIME",
+    ),
+]
 
 
 def parse_retention(
@@ -81,6 +89,7 @@ def parse_retention(
     backlog_bytes: str | None,
     ttl: str | None,
     dead_letter_expired: bool | None,
+    dedup_window: str | None = None,
 ) -> dict[str, Any]:
     """Convert the given options to arguments of `TopicRetention.set`.
 
@@ -95,6 +104,7 @@ def parse_retention(
         "backlog_bytes_max": _amount("backlog-bytes", backlog_bytes, has_unit=True),
         "ttl_s": _seconds("ttl", ttl),
         "dead_letter_expired": dead_letter_expired,
+        "dedup_window_s": _seconds("dedup-window", dedup_window),
     }
     return {name: value for name, value in values.items() if value is not None}
 
@@ -152,6 +162,8 @@ def describe_policy(policy: RetentionPolicy) -> str:
         parts.append(f"time to live {values['ttl']}")
     if policy.dead_letter_expired:
         parts.append("expired messages are dead-lettered")
+    if policy.dedup_window_ms != DEFAULT_DEDUP_WINDOW_MS:
+        parts.append(f"deduplication window {_exact(policy.dedup_window_ms, _TIME_UNITS)}")
     return ", ".join(parts)
 
 

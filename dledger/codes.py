@@ -146,6 +146,13 @@ class RequestCode(IntEnum):
     GET_REMAINING_MESSAGES = 30_153
     MOVE_MESSAGES = 30_154
     IMPORT_MESSAGES = 30_155
+    SEND_DEDUPLICATED = 30_166
+    ACK_AND_SEND = 30_167
+    JOIN_DEDUP_PEERS = 30_168
+    FIND_DEDUP_IDS = 30_169
+    REMOVE_DEDUP_PEER = 30_170
+    COPY_DEDUP_IDS = 30_171
+    IMPORT_DEDUP_IDS = 30_172
 
 
 class ResponseCode(IntEnum):
@@ -279,6 +286,8 @@ REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
 # A message's own time to live. RocketMQ's property TTL is the timeout of a request.
 TTL_PROPERTY = "DL_TTL_MS"
+# A message's deduplication id. The broker removes the property before it stores the message.
+DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
 # registered, and the broker groups whose queues are left out of producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"

@@ -408,6 +408,15 @@ class ReceiptHandleError(ClientError):
     definite = True
 
 
+class QueueLostError(ClientError):
+    """A push consumer no longer owns the queue of a message, so it cannot acknowledge the message.
+
+    `definite` is set per instance. It is False if an earlier attempt may have taken effect.
+    """
+
+    definite = True
+
+
 class SendFailedError(ClientError):
     """A send failed after one or more attempts. `__cause__` is the last attempt's error.
 

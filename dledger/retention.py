@@ -17,8 +17,10 @@ BACKLOG_MESSAGES_MAX: Final = "backlog.messages.max"
 BACKLOG_BYTES_MAX: Final = "backlog.bytes.max"
 TTL_MS: Final = "message.ttl.ms"
 DEAD_LETTER_EXPIRED: Final = "message.ttl.dead.letter"
+DEDUP_WINDOW_MS: Final = "dedup.window.ms"
 
 HOUR_MS: Final = 3_600_000
+DEFAULT_DEDUP_WINDOW_MS: Final = 24 * HOUR_MS
 FOREVER_MS: Final = 100 * 365 * 24 * HOUR_MS
 DEAD_LETTERS_MAX: Final = 100_000
 DEAD_LETTER_BYTES_MAX: Final = 1 << 30
@@ -32,6 +34,7 @@ _SPECIAL: Final[dict[str, tuple[int, ...]]] = {
     BACKLOG_MESSAGES_MAX: (),
     BACKLOG_BYTES_MAX: (),
     TTL_MS: (),
+    DEDUP_WINDOW_MS: (),
 }
 ATTRIBUTES: Final = (*_SPECIAL, *_SWITCHES)
 
@@ -48,6 +51,7 @@ class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
             longer kept until consumed.
         ttl_ms: The time to live of messages that have none of their own, or None.
         dead_letter_expired: Whether expired messages are dead-lettered instead of skipped.
+        dedup_window_ms: How long the deduplication id of a new message is remembered.
     """
 
     retention_ms: int | None = None
@@ -56,6 +60,7 @@ class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     backlog_bytes_max: int | None = None
     ttl_ms: int | None = None
     dead_letter_expired: bool = False
+    dedup_window_ms: int = DEFAULT_DEDUP_WINDOW_MS
 
     @property
     def has_backlog_limit(self) -> bool:
@@ -129,4 +134,5 @@ def parse_policy(attributes: Mapping[str, str], default: RetentionPolicy) -> Ret
         backlog_bytes_max=values.get(BACKLOG_BYTES_MAX, default.backlog_bytes_max),
         ttl_ms=values.get(TTL_MS, default.ttl_ms),
         dead_letter_expired=bool(values.get(DEAD_LETTER_EXPIRED, default.dead_letter_expired)),
+        dedup_window_ms=min(values.get(DEDUP_WINDOW_MS, default.dedup_window_ms), FOREVER_MS),
     )

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Install the programs that some tests need: Chromium, systemd-analyze and promtool (as root on Debian
-# or a derivative) and axe-core (with npm). A program that cannot be installed is reported; its tests
-# are then skipped, or fail with NO_SKIPS=1.
+# Install the programs that some tests need: Chromium, PostgreSQL, systemd-analyze and promtool (as
+# root on Debian or a derivative) and axe-core (with npm). A program that cannot be installed is
+# reported; its tests are then skipped, or fail with NO_SKIPS=1.
 set -eu
 cd "$(dirname "$0")/.."
 AXE_VERSION=4.14.1
@@ -14,6 +14,7 @@ fi
 has() { command -v "$1" >/dev/null 2>&1; }
 missing=""
 has chromium || [ -n "${CHROMIUM:-}" ] || missing="$missing chromium fonts-dejavu-core"
+ls /usr/lib/postgresql/*/bin/initdb >/dev/null 2>&1 || has initdb || missing="$missing postgresql"
 has systemd-analyze || missing="$missing systemd"
 [ -n "$missing" ] || ! [ -x build/tools/promtool ] || exit 0
 if [ "$(id -u)" != 0 ] || ! has apt-get; then
@@ -24,6 +25,12 @@ fi
 export DEBIAN_FRONTEND=noninteractive
 apt-get -qq update >&2 || true
 if [ -n "$missing" ]; then
+    # Tests start their own servers. Packages start theirs unless this file forbids it.
+    if ! [ -e /usr/sbin/policy-rc.d ]; then
+        trap 'rm -f /usr/sbin/policy-rc.d' EXIT
+        printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
+        chmod +x /usr/sbin/policy-rc.d
+    fi
     # shellcheck disable=SC2086 # a list of words
     apt-get -qq install -y --no-install-recommends $missing >&2 \
         || echo "tests: could not install$missing" >&2

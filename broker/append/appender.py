@@ -63,7 +63,7 @@ from dledger.errors import (
 from dledger.model import TopicConfig
 from store.state.producer_state import DeduplicationLimits
 
-__all__ = ["Appender", "AppenderConfig", "AppenderStatistics", "EncodedMessage"]
+__all__ = ["Appender", "AppenderConfig", "AppenderStatistics", "Attached", "EncodedMessage"]
 
 _logger = logging.getLogger(__name__)
 
@@ -127,6 +127,16 @@ class AppliedState(SendTable, Protocol):
         ...
 
 
+class Attached(NamedTuple):
+    """Messages for one queue and at least one command to apply with them. See `Appender.append`."""
+
+    topic: TopicConfig
+    queue_id: int
+    messages: Messages
+    callback: AppendCallback
+    commands: Sequence[AttachedCommand]
+
+
 class _SinglesRequest(NamedTuple):
     """Single messages of many send requests that are appended together, and their callbacks."""
 
@@ -176,13 +186,14 @@ class _PendingBatch:
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
         self.singles.append(request)
 
-    def add(self, request: AppendRequest, attached: AttachedCommand | None) -> None:
-        """Add the messages of one request."""
+    def add(self, request: AppendRequest, commands: Sequence[AttachedCommand] = ()) -> None:
+        """Add the messages of one request, and the commands to apply with them."""
         self.builder.add(request.topic.topic_id, request.queue_id, request.part)
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
-        if attached is not None:
-            self.attachments.append((attached, request.part, request.topic.topic_id))
-            self._attached_bytes += attached.size_bytes
+        if commands:
+            for attached in commands:
+                self.attachments.append((attached, request.part, request.topic.topic_id))
+                self._attached_bytes += attached.size_bytes
             self.size_bytes += self._attached_bytes
         self.requests.append(request)
 
@@ -331,10 +342,28 @@ class Appender:
         request = AppendRequest(part, topic, queue_id, callback, flush_response)
         if request.producer_key is not None:
             self._in_flight.add(request.producer_key, request)
-        batch.add(request, attached)
+        batch.add(request, () if attached is None else (attached,))
         self._pending_bytes += batch.size_bytes - before
         self._schedule_flush()
         return False
+
+    def append_together(self, items: Sequence[Attached]) -> None:
+        """Append messages for several queues, with their commands, in the same log entry.
+
+        Errors and durability are as in `append`. The callbacks run after the entry is applied.
+        """
+        if self._serving_term is None:
+            raise NotLeaderError(self._raft.leader_id, self._raft.term)
+        parts = [Part(item.topic.topic_id, item.messages) for item in items]
+        size = attached_commands.prefix_bytes([]) + sum(part.command_bytes for part in parts)
+        size += sum(command.size_bytes for item in items for command in item.commands)
+        self._check_capacity(sum(len(item.messages) for item in items), size)
+        batch = self._pending_batch(size, items[0].commands[0])
+        before = batch.size_bytes
+        for item, part in zip(items, parts, strict=True):
+            batch.add(AppendRequest(part, item.topic, item.queue_id, item.callback), item.commands)
+        self._pending_bytes += batch.size_bytes - before
+        self._schedule_flush()
 
     def has_seen(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
         """Return whether the producer has sent this message, or a later one, to the queue."""
@@ -451,7 +480,7 @@ class Appender:
         batch = _PendingBatch(self, self._config.deduplication, prefix, callback)
         for topic, queue_id, messages in items:
             part = Part(topic.topic_id, messages)
-            batch.add(AppendRequest(part, topic, queue_id, _nothing), None)
+            batch.add(AppendRequest(part, topic, queue_id, _nothing))
         size = batch.size_bytes
         self._check_capacity(sum(len(messages) for _, _, messages in items), size)
         self._waiting.append(batch)

@@ -17,7 +17,12 @@ from broker.messages.delays import is_delayed
 from broker.messages.expiry import TTL_NAME, has_ttl
 from broker.replicated.messages_command import EncodedMessage, Messages
 from broker.replicated.uniform_messages import UNIQUE_KEY_BYTES_MAX, UniformMessages
-from dledger.codes import MESSAGE_BODY_BYTES_MAX, PROPERTIES_BYTES_MAX, MessageFlag
+from dledger.codes import (
+    DEDUP_ID_PROPERTY,
+    MESSAGE_BODY_BYTES_MAX,
+    PROPERTIES_BYTES_MAX,
+    MessageFlag,
+)
 from dledger.errors import InvalidParameterError, MessageRejectedError, PermissionDeniedError
 from dledger.message import (
     RESERVED_PROPERTIES,
@@ -41,8 +46,16 @@ STORED_BYTES_MAX = 5 * 1024 * 1024
 
 _TRANSACTION_BITS = int(MessageFlag.TRANSACTION_ROLLBACK)
 _PREPARED = int(MessageFlag.TRANSACTION_PREPARED)
-# Properties that can make a message delayed or transactional, or let it expire.
-_NOT_PLAIN = (b"DELAY", b"TIMER_DELIVER", b"TRAN_MSG", b"_SYS_MSG_PRIORITY_", TTL_NAME)
+DEDUP_ID_NAME = DEDUP_ID_PROPERTY.encode()
+# Properties that can make a message delayed, transactional or a duplicate, or let it expire.
+_NOT_PLAIN = (
+    b"DELAY",
+    b"TIMER_DELIVER",
+    b"TRAN_MSG",
+    b"_SYS_MSG_PRIORITY_",
+    TTL_NAME,
+    DEDUP_ID_NAME,
+)
 _TAGS, _KEYS, _UNIQUE_KEY = b"TAGS", b"KEYS", b"UNIQ_KEY"
 _TAG_HASHES_MAX = 4096
 _PLAIN_MAX = 4096
@@ -92,11 +105,13 @@ class EncodedRequest(NamedTuple):
         messages: The messages, in request order.
         unique_key: The unique key of a single message; empty for a batch.
         has_ttl: Whether any of the messages has its own time to live.
+        has_dedup_id: Whether any of the messages has the property with a deduplication id.
     """
 
     messages: Messages
     unique_key: str
     has_ttl: bool = False
+    has_dedup_id: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -110,6 +125,11 @@ class EncodedRequest(NamedTuple):
         """The only message of a non-batch request."""
         (message,) = () if isinstance(self.messages, UniformMessages) else self.messages
         return message
+
+
+def has_dedup_id(properties: bytes) -> bool:
+    """Return whether a message's properties contain a deduplication id."""
+    return DEDUP_ID_NAME in properties and get_property(properties, DEDUP_ID_NAME) is not None
 
 
 def _shared(properties: str) -> dict[str, str]:
@@ -198,7 +218,8 @@ class MessageEncoder:
             ) from error
         message = self._encode_one(template, born, queue_id, header.flag, body, raw)
         _check_stored((message,))
-        return EncodedRequest([message], str(message.unique_key, "utf-8", "replace"), has_ttl(raw))
+        unique_key = str(message.unique_key, "utf-8", "replace")
+        return EncodedRequest([message], unique_key, has_ttl(raw), has_dedup_id(raw))
 
     def plain(
         self, template: StoredTemplate, born_host: bytes, header: QueueSendFields, body: bytes
@@ -306,7 +327,7 @@ class MessageEncoder:
                 f"batch of {len(body)} bytes exceeds the limit of {STORED_BYTES_MAX}"
             )
         stored: list[EncodedMessage] = []
-        any_has_ttl = False
+        any_has_ttl = any_has_id = False
         add, encode, plain, suffix = stored.append, template.encode, self._plain, self._suffix
         for flag, piece, raw in iter_batch(body):
             if len(stored) == BATCH_COUNT_MAX:
@@ -328,7 +349,9 @@ class MessageEncoder:
                 raise MessageRejectedError("delayed messages in a batch are not supported")
             message = self._encode_one(template, born, queue_id, flag, piece, raw)
             add(message)
-            if has_ttl(raw):
+            if has_dedup_id(raw):
+                any_has_id = True
+            elif has_ttl(raw):
                 any_has_ttl = True
             # Cacheable: the properties were kept as sent, and there are no KEYS to index.
             elif key.isalnum() and message.stored.endswith(raw + suffix) and not message.keys:
@@ -338,7 +361,7 @@ class MessageEncoder:
         if not stored:
             raise MessageRejectedError("a batch without messages is invalid")
         _check_stored(stored)
-        return EncodedRequest(stored, "", any_has_ttl)
+        return EncodedRequest(stored, "", any_has_ttl, any_has_id)
 
     def _encode_one(
         self,

@@ -24,7 +24,14 @@ from broker.send.admission import allows_fast_path
 from broker.send.grpc_fast_path import GrpcFastPath
 from broker.send.remoting_fast_path import peer_host
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
-from dledger.codes import TTL_PROPERTY, MessageFlag, RequestCode, ResponseCode
+from dledger.codes import (
+    DEDUP_ID_PROPERTY,
+    EXT_DEDUPLICATED,
+    TTL_PROPERTY,
+    MessageFlag,
+    RequestCode,
+    ResponseCode,
+)
 from dledger.errors import (
     BrokerResponseError,
     DLedgerError,
@@ -198,6 +205,7 @@ class SendHandlers:
                 and topic is not None
                 and allows_fast_path(topic, context.config.broker_name)
                 and TTL_PROPERTY not in checked.message.properties
+                and DEDUP_ID_PROPERTY not in checked.message.properties
                 and context.raft.is_serving
             ):
                 call.check(*needs_to_send(name))
@@ -248,9 +256,10 @@ class SendHandlers:
                 return
             ext = response.ext
             offset = int(ext["queueOffset"])
-            entry = pb.SendResultEntry(
-                status=OK, message_id=checked.message.unique_key, offset=offset
-            )
+            message_id = checked.message.unique_key
+            if ext.get(EXT_DEDUPLICATED) == "1":  # under a deduplication id, it is the original's
+                message_id = ext.get("transactionId", message_id)
+            entry = pb.SendResultEntry(status=OK, message_id=message_id, offset=offset)
             if checked.type_ == MessageType.TRANSACTION:
                 _, _, physical_offset = parse_offset_message_id(ext["msgId"])
                 entry.transaction_id = TransactionId(offset, physical_offset).encode()

@@ -17,8 +17,8 @@ from broker.access.permissions import UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
-from broker.migration.other_groups import OtherGroups
 from broker.migration.remaining import holds_user_messages, pending
+from broker.other_groups import OtherGroups
 from broker.replicated.commands import encode_commit_offsets
 from broker.replicated.feature_levels import Level
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC

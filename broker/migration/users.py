@@ -12,7 +12,7 @@ from broker.access.permissions import UPDATE, checks, on_cluster
 from broker.access.users import read_rules, read_users
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.migration.other_groups import OtherGroups
+from broker.other_groups import OtherGroups
 from dledger.codes import RequestCode as Code
 from dledger.remoting.bodies.migration import CopyUsers, decode_body, encode_body
 from dledger.remoting.commands import Command

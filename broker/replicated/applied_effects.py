@@ -35,6 +35,8 @@ class AppliedEffects:
             started.
         group_ms: The value to which this call set the group clock, if it did.
         settings: Whether replicated settings or users changed.
+        ids_added: Whether rows of deduplication ids were added.
+        ids_deleted: The packed number and the digests of each deleted row of deduplication ids.
     """
 
     queues: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -49,6 +51,8 @@ class AppliedEffects:
     settings: bool = False
     clock_ms: int | None = None
     group_ms: int | None = None
+    ids_added: bool = False
+    ids_deleted: list[tuple[bytes, bytes]] = field(default_factory=list)
 
     def clock_moved(self, now_ms: int) -> None:
         """Record the new value of the broker group's replicated clock."""

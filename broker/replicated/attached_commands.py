@@ -30,7 +30,7 @@ from dledger.errors import InvariantError, invariant
 VERSION: Final = 1
 HEAD: Final = Struct(">BBHI")
 ATTACHED_HEAD: Final = Struct(">BHQQIIQ")
-PAYLOAD_BYTES_MAX: Final = 1024
+PAYLOAD_BYTES_MAX: Final = 0xFFFF
 ATTACHED_MAX: Final = 4096
 
 Buffer = bytes | bytearray | memoryview

@@ -17,6 +17,7 @@ import msgspec
 
 from broker.replicated import (
     bindings,
+    dedup_table,
     group_clock,
     live_settings,
     metadata_commands,
@@ -64,6 +65,10 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     pop_leases.RenewLeases: CommandType.LEASE_RUNS,
     pop_leases.EndLeases: CommandType.END_LEASES,
     bindings.ChangeBindings: CommandType.CHANGE_BINDINGS,
+    dedup_table.PutIds: CommandType.PUT_DEDUP_IDS,
+    dedup_table.ExpireIds: CommandType.EXPIRE_DEDUP_IDS,
+    dedup_table.AddPeers: CommandType.ADD_DEDUP_PEERS,
+    dedup_table.RemovePeer: CommandType.REMOVE_DEDUP_PEER,
 }
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     type_: msgspec.msgpack.Decoder(record) for record, type_ in _RECORDS.items()

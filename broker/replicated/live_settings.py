@@ -50,6 +50,7 @@ CHANGEABLE: Final[Mapping[str, Scope]] = MappingProxyType(
         "limits.topics_max": Scope.GROUP,
         "limits.groups_max": Scope.GROUP,
         "limits.queue_count_max": Scope.GROUP,
+        "limits.dedup_ids_max": Scope.GROUP,
         "store.retention_hours": Scope.GROUP,
         "store.retention_bytes": Scope.GROUP,
         "timers.recall_enable": Scope.GROUP,

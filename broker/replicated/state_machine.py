@@ -16,7 +16,9 @@ from typing import Any, Final, Protocol, assert_never
 import msgspec
 
 from broker.replicated import (
+    attached_offsets,
     bindings,
+    dedup_table,
     group_clock,
     live_settings,
     offset_resets,
@@ -71,6 +73,8 @@ _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     pop_leases.RenewLeases: "group_ms",
     pop_commands.PopMessages: "group_ms",
     pop_commands.ChangeVisibility: "group_ms",
+    dedup_table.PutIds: "now_ms",
+    dedup_table.ExpireIds: "now_ms",
 }
 ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] = {
     queue_locks.LockQueues: queue_locks.apply_lock,
@@ -94,6 +98,14 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
     pop_leases.RenewLeases: pop_leases.apply_renew,
     pop_leases.EndLeases: pop_leases.apply_end,
     bindings.ChangeBindings: bindings.apply,
+    dedup_table.AddPeers: dedup_table.apply_add_peers,
+    dedup_table.RemovePeer: dedup_table.apply_remove_peer,
+}
+_WITH_EFFECTS: Final[
+    dict[type[msgspec.Struct], Callable[[WriteBatch, Any, AppliedEffects], object]]
+] = {
+    dedup_table.PutIds: dedup_table.apply_put,
+    dedup_table.ExpireIds: dedup_table.apply_expire,
 }
 
 
@@ -110,23 +122,32 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
         return ON_ROWS[type_](batch.rows, command)
     if type_ in _MOVES:
         return _MOVES[type_](batch, command, effects.resets)
+    if type_ in _WITH_EFFECTS:
+        return _WITH_EFFECTS[type_](batch, command, effects)
     return _ON_BATCH[type_](batch, command)
 
 
-def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
+def apply_attached(
+    batch: WriteBatch, attached: DecodedAttachedCommand, effects: AppliedEffects
+) -> None:
     """Apply a state change that shares a log entry with messages, after they were stored."""
     if attached.kind == pop_commands.ATTACHED_ACK:
         pop_commands.apply_attached(batch, attached)
+    elif attached.kind == dedup_table.ATTACHED_IDS:
+        dedup_table.apply_attached(batch, attached, effects)
+    elif attached.kind == attached_offsets.ATTACHED_OFFSET:
+        attached_offsets.apply_attached(batch, attached, effects)
     else:
         transaction_table.apply_attached(batch.rows, attached)
 
 
 def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
-    """Delete the pop state, offset resets and request modes of a deleted topic."""
+    """Delete all feature state of a deleted topic."""
     offset_resets.drop_topic(batch.rows, topic_id)
     pop_table.drop_topic(batch.rows, topic_id)
     request_modes.drop_topic(batch.rows, topic_id)
     bindings.drop_topic(batch.rows, topic_id)
+    dedup_table.drop_topic(batch.rows, topic_id)
 
 
 def group_deleted(batch: WriteBatch, name: str) -> None:
@@ -243,6 +264,8 @@ class BrokerStateMachine:
             or effects.checkpoint
             or effects.resets
             or effects.settings
+            or effects.ids_added
+            or effects.ids_deleted
             or effects.group_ms is not None
         ):
             self._on_applied(effects)
@@ -346,7 +369,7 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
             # An attached command takes effect if and only if its messages were stored. Otherwise a
             # transaction could end, or a popped message be acked, without its copy.
             if attached.topic_id not in applied.missing_topic_ids:
-                apply_attached(batch, attached)
+                apply_attached(batch, attached, effects)
         return applied
     effects.settings |= type_ in (CommandType.PUT_SETTINGS, CommandType.CHANGE_ACCESS)
     command = decode_entry(body)

@@ -43,6 +43,11 @@ class UniformMessages:
         """Size of the first message."""
         return self._stored.sizes[0]
 
+    @property
+    def sizes(self) -> Sequence[int]:
+        """Size of each message."""
+        return self._stored.sizes
+
     def positions(self, first: int) -> list[int]:
         """Return the physical offset of each message, given that of the first."""
         return self._stored.positions(first)

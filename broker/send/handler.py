@@ -1,4 +1,4 @@
-"""Handler for SEND_MESSAGE, SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE.
+"""Handler for SEND_MESSAGE, SEND_MESSAGE_V2, SEND_BATCH_MESSAGE and SEND_DEDUPLICATED.
 
 A send is validated, encoded and passed to the appender, which combines the sends of one loop
 iteration into one Raft proposal. The response is sent when the entry is durable on a majority,
@@ -17,8 +17,10 @@ from broker import system_topics
 from broker.access.authorizer import principal_of
 from broker.access.permissions import published
 from broker.append.deduplication import MessageId
-from broker.append.validation import MessageEncoder
+from broker.append.validation import MessageEncoder, has_dedup_id
 from broker.context import BrokerContext
+from broker.dedup.admission import Admission, Found
+from broker.dedup.table import IdTable
 from broker.delays.admission import Delays, parked
 from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
 from broker.handler_registry import HandledBy, handles, respond
@@ -31,12 +33,14 @@ from broker.replicated.queue_locks import LockClock
 from broker.runtime.topic_orders import TopicOrders
 from broker.send.admission import topic_rejection
 from broker.send.backlog_limits import BacklogLimits
+from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.message_ttl import TtlTopics
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
 from broker.transactions.service import TransactionService
 from dledger.codes import (
     DEAD_LETTER_PREFIX,
+    DEDUP_ID_PROPERTY,
     EXT_DEDUPLICATED,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
@@ -63,6 +67,8 @@ from dledger.message import (
     validate_topic,
 )
 from dledger.model import TopicConfig
+from dledger.remoting.bodies.dedup import StoredSend, split_ids
+from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 from dledger.remoting.server import Connection
@@ -140,6 +146,8 @@ class SendProcessor:
         delays: Delays,
         transactions: TransactionService,
         lock_clock: LockClock,
+        ids: IdTable,
+        admission: Admission,
         *,
         store_host: bytes,
         redirect: Callable[[Connection, Command], None],
@@ -159,6 +167,16 @@ class SendProcessor:
         self._redirect = redirect
         self._ttl_topics = TtlTopics(context)
         self.backlogs = BacklogLimits(context)
+        self.deduplicated = DeduplicatedSends(
+            context,
+            ids,
+            admission,
+            encoder,
+            delays,
+            self.backlogs,
+            self._ttl_topics,
+            store_host=store_host,
+        )
         self._queues = QueueChoice(context.topic_orders)
         self._warned: set[tuple[str, str]] = set()
         self.fast_path = RemotingFastPath(context, encoder, store_host=store_host, fail=self._fail)
@@ -167,6 +185,7 @@ class SendProcessor:
         Code.SEND_MESSAGE,
         Code.SEND_MESSAGE_V2,
         Code.SEND_BATCH_MESSAGE,
+        Code.SEND_DEDUPLICATED,
         at=HandledBy.LEADER,
         requires=[published()],
     )
@@ -185,11 +204,26 @@ class SendProcessor:
         self._context.gate.check()
         if header.topic.startswith(RETRY_PREFIX):
             self._divert_dead(header)
-        name = header.topic
-        topic = self._context.store.topic(name)
+        topic = self._context.store.topic(header.topic)
         if topic is not None:
             self._append(connection, command, header, topic)
-            return
+        else:
+            then = partial(self._append, connection, command, header)
+            self.create_topic(connection, command, header, then)
+
+    def create_topic(
+        self,
+        connection: Connection,
+        command: Command,
+        header: _Header,
+        then: Callable[[TopicConfig], None],
+    ) -> None:
+        """Create the topic of a send and pass it to `then`, or respond with an error.
+
+        Raises:
+            DLedgerError: The topic may not be created.
+        """
+        name = header.topic
         if rejection := topic_rejection(name, None, self._context.config.broker_name):
             raise rejection
 
@@ -199,7 +233,7 @@ class SendProcessor:
                 self._fail(connection, command, definite_failure(error, f"topic {name}"))
                 return
             try:
-                self._append(connection, command, header, made)
+                then(made)
             except InvariantError:
                 raise
             except DLedgerError as rejected:
@@ -212,13 +246,22 @@ class SendProcessor:
     ) -> None:
         if rejection := topic_rejection(topic.name, topic, self._context.config.broker_name):
             raise rejection
+        if command.code == RequestCode.SEND_DEDUPLICATED:
+            self._append_with_ids(connection, command, header, topic, *split_ids(command.body))
+            return
         identity = _identity(header)
         is_batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
+        properties = header.properties
+        if DEDUP_ID_PROPERTY in properties and has_dedup_id(properties.encode(errors="replace")):
+            header.batch = is_batch
+            ids, body = take_ids(header, command.body)
+            self._append_with_ids(connection, command, header, topic, ids, body)
+            return
         batch = _batch_of(command, header)
         if identity is None:
             queue_id = self._choose_queue(topic, header, batch)
         else:  # a producer that uses sequence numbers has already applied priority and shard key
-            queue_id = _checked_queue(topic, header.queue_id)
+            queue_id = checked_queue(topic, header.queue_id)
         if not is_batch and is_half(header.sys_flag, header.properties):
             self.backlogs.check(topic, 1, len(command.body))
             if has_ttl(header.properties.encode(errors="replace")):
@@ -242,9 +285,13 @@ class SendProcessor:
             command.body,
             topic=target.name,
             queue_id=target_queue,
-            born_host=self._born_host(connection, command),
+            born_host=self.born_host(connection, command),
             is_batch=is_batch,
         )
+        if encoder.has_dedup_id:  # in a batch, where searching beforehand would slow all others
+            header.batch = True
+            self._append_with_ids(connection, command, header, topic, *take_ids(header, batch))
+            return
         message_id = None
         if header.once and encoder.unique_key:
             is_timed = parking is not None or Property.TIMER_DELIVER_MS in header.properties
@@ -306,6 +353,43 @@ class SendProcessor:
         if backlog is not None:
             backlog.begin_send(count, encoder.size_bytes)
 
+    def _append_with_ids(
+        self,
+        connection: Connection,
+        command: Command,
+        header: _Header,
+        topic: TopicConfig,
+        ids: list[bytes],
+        body: bytes,
+    ) -> None:
+        """Store the messages whose deduplication ids are new, and respond for all of them."""
+        is_own_client = command.code == RequestCode.SEND_DEDUPLICATED
+        if is_own_client:  # it has already applied priority and shard key
+            queue_id = checked_queue(topic, header.queue_id)
+        else:
+            queue_id = self._choose_queue(topic, header, body if header.batch else b"")
+        send, writer = Send(topic, queue_id, header, body, ids), self.deduplicated
+
+        def stored(found: Found, error: DLedgerError | None) -> None:
+            if error is not None:
+                self._fail(connection, command, error)
+            elif header.batch and len(send.physical_offsets) == len(ids):
+                message_ids = offset_message_ids(self._store_host, send.physical_offsets)
+                ext = _receipt(message_ids, queue_id, send.queue_offset)
+                connection.reply(command, 0, {**ext, EXT_DEDUPLICATED: "0"})
+            else:
+                results = writer.results([send], found)
+                has_body = is_own_client and any(result.is_duplicate for result in results)
+                listed = encode_body(results) if has_body else b""
+                connection.reply(command, 0, _receipt_of(results), body=listed)
+
+        def proceed(found: Found) -> None:
+            host = self.born_host(connection, command)
+            if not writer.append([send], found, host, partial(stored, found)):
+                stored(found, None)
+
+        writer.look_up([send], proceed, partial(self._fail, connection, command))
+
     def _warn_ignored(self, option: str, topic: str, reason: str) -> None:
         """Log once per topic that an option has no effect. RocketMQ accepts these sends too."""
         if (option, topic) not in self._warned and len(self._warned) < _WARNINGS_MAX:
@@ -364,13 +448,13 @@ class SendProcessor:
             topic=topic.name,
             queue_id=queue_id,
             producer_group=header.producer_group,
-            born_host=self._born_host(connection, command),
+            born_host=self.born_host(connection, command),
             callback=opened,
             opener=principal_of(command)[0],
             once=header.once,
         )
 
-    def _born_host(self, connection: Connection, command: Command) -> bytes:
+    def born_host(self, connection: Connection, command: Command) -> bytes:
         """Return the packed address of the message's producer.
 
         For a forwarded request, this is the original address that the follower reports.
@@ -397,7 +481,7 @@ class SendProcessor:
             reason = "the topic has no priorities; see `dledger topic create --priorities`"
             self._warn_ignored("priority", topic.name, reason)
         if header.queue_id >= 0:
-            return _checked_queue(topic, header.queue_id)
+            return checked_queue(topic, header.queue_id)
         return self._queues.choose(topic, _property_of(Property.SHARDING_KEY, header, batch))
 
     def _new_topic(self, header: _Header, batch: bytes) -> TopicConfig:
@@ -441,9 +525,10 @@ class SendProcessor:
         )
 
 
-def _checked_queue(topic: TopicConfig, wanted: int) -> int:
+def checked_queue(topic: TopicConfig, wanted: int) -> int:
+    """Return a queue ID, or raise `InvalidParameterError` if the topic has no such queue."""
     limit = max(topic.write_queue_count, topic.read_queue_count)
-    if wanted >= limit:
+    if not 0 <= wanted < limit:
         raise InvalidParameterError(
             f"request queueId[{wanted}] is illegal, topic {topic.name} has {limit} queues"
         )
@@ -452,6 +537,8 @@ def _checked_queue(topic: TopicConfig, wanted: int) -> int:
 
 def _batch_of(command: Command, header: _Header) -> bytes:
     """Return the encoded messages of a batch, or b"" if the send has a single message."""
+    if command.code == RequestCode.SEND_DEDUPLICATED and header.batch:
+        return split_ids(command.body)[1]
     return command.body if header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE else b""
 
 
@@ -478,6 +565,19 @@ def _identity(header: _Header) -> SendIdentity | None:
     if len(raw) != _PRODUCER_ID_BYTES:
         raise InvalidParameterError(f"{EXT_PRODUCER_ID} must be 16 hexadecimal digits")
     return SendIdentity(int.from_bytes(raw, "big"), sequence)
+
+
+def _receipt_of(results: list[StoredSend]) -> dict[str, str]:
+    """Return the response fields for messages with deduplication ids, led by the first message."""
+    first = results[0]
+    ids = ",".join(result.offset_message_id for result in results)
+    ext = _receipt(ids, first.queue_id, first.queue_offset)
+    ext[EXT_DEDUPLICATED] = "1" if first.is_duplicate else "0"
+    if len(results) == 1:
+        ext["transactionId"] = first.unique_key
+    if first.recall_handle:
+        ext["recallHandle"] = first.recall_handle
+    return ext
 
 
 def _receipt(ids: str, queue_id: int, queue_offset: int) -> dict[str, str]:

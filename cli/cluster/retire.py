@@ -5,6 +5,7 @@
 3. Its topics become read-only.
 4. Delayed messages, scheduled retries and messages that no consumer group reads are moved. Consumer
    groups read the rest, and open transactions end.
+5. Its deduplication ids are copied, and the others stop looking ids up in it.
 
 All progress is in the cluster's own state, so an interrupted run continues when it is repeated.
 """
@@ -32,6 +33,7 @@ from cli.shell_quoting import command_line
 from dledger.codes import Permission, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
+from dledger.remoting.bodies.dedup import CopyIds
 from dledger.remoting.bodies.migration import Metadata, MoveMessages, Remaining
 
 if TYPE_CHECKING:
@@ -153,7 +155,9 @@ class Retirement:
                 self._report(f"{self._name}: waiting {grace_s:g} s for producers to stop sending")
                 await asyncio.sleep(grace_s)
             await self._drain(timeout_s)
-            await self._hand_over(await self._succession())
+            succession = await self._succession()
+            await self._hand_over(succession)
+            await self._pass_on_ids(succession)
         except DLedgerError as error:
             again = command_line("broker-group retire", self._name)
             undo = command_line("broker-group add", self._name)
@@ -210,6 +214,18 @@ class Retirement:
                 self._report(f"{name}: copied the users {_some(users)}")
             await copy_consumer_groups(self._admin, [self._name], name, self._report)
         await self._copy_sole_topics(succession)
+
+    async def _pass_on_ids(self, succession: Succession) -> None:
+        """Copy the deduplication ids. Until all are copied, the others still find them here."""
+        moves = succession.move_request()
+        request, total = CopyIds(target=moves.target, topic_targets=moves.topic_targets), 0
+        while (copied := await self._migration.copy_dedup_ids(self._name, request)).position:
+            request, total = replace(request, after=copied.position), total + copied.count
+            self._progress(f"copied {total:,} deduplication ids so far")
+        if total:
+            self._report(f"{self._name}: copied {total:,} deduplication ids")
+        for name in (*(await self._admin.cluster()).brokers.keys() - {self._name}, self._name):
+            await self._migration.remove_dedup_peer(name, self._name)
 
     async def _copy_sole_topics(self, succession: Succession) -> None:
         if topics := succession.sole_topics():

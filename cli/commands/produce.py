@@ -20,6 +20,7 @@ from cli.streams.shutdown import ShutdownSignals
 from cli.streams.text_lines import TextLines, check_encoding
 from cli.streams.wait_notices import report_waits
 from dledger.codes import MESSAGE_BODY_BYTES_MAX
+from dledger.dedup import check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class ProduceJob:
         form: The parser that turns a line into a message.
         queue: Send all messages to the queue with this ID.
         priority: The priority of every message, in a topic with priorities.
+        dedup_id: The deduplication id of the first line, from which those of the others derive.
         is_whole: Send the entire input as one message.
         encoding: The input's encoding, or None to detect it.
         batch: The maximum number of messages per request.
@@ -49,6 +51,7 @@ class ProduceJob:
     nameserver: str
     queue: int | None = None
     priority: int | None = None
+    dedup_id: str | None = None
     is_whole: bool = False
     encoding: str | None = None
     batch: int = 2000
@@ -83,6 +86,17 @@ ProducePriority = Annotated[
     int | None,
     typer.Option(
         "--priority", min=0, help="Priority of every message, in a topic with priorities."
+    ),
+]
+DedupId = Annotated[
+    str | None,
+    typer.Option(
+        "--dedup-id",
+        metavar="ID",
+        help=(
+            "Deduplication id of the first line; line N gets ID#N. Running the command again "
+            "with the same input then stores only the missing lines."
+        ),
     ),
 ]
 Format = Annotated[
@@ -131,6 +145,7 @@ def produce(
     property_: ProduceProperty = None,
     delay: Delay = None,
     priority: ProducePriority = None,
+    dedup_id: DedupId = None,
     format_: Format = "raw",
     whole: Whole = False,
     encoding: Encoding = None,
@@ -152,7 +167,7 @@ def produce(
     if format_ not in ("raw", "json"):
         raise UsageError(f"--format must be raw or json, not {format_}")
     check_encoding(encoding)
-    _check_topic(topic)
+    _check_names(topic, dedup_id)
     form = MessageParser(
         topic=topic,
         is_json=format_ == "json",
@@ -167,6 +182,7 @@ def produce(
         nameserver=nameservers(nameserver),
         queue=queue,
         priority=priority,
+        dedup_id=dedup_id,
         is_whole=whole,
         encoding=encoding,
         batch=batch,
@@ -190,13 +206,15 @@ def produce(
         raise typer.Exit(counts.exit_code)
 
 
-def _check_topic(name: str) -> None:
-    """Reject an invalid topic name before any input is read."""
+def _check_names(topic: str, dedup_id: str | None) -> None:
+    """Reject an invalid topic name or deduplication id before any input is read."""
     from dledger.message import validate_topic
 
     try:
-        validate_topic(name)
-    except InvalidParameterError as error:
+        validate_topic(topic)
+        if dedup_id is not None:
+            check_dedup_id(dedup_id)
+    except (InvalidParameterError, MessageRejectedError) as error:
         raise UsageError(str(error)) from error
 
 
@@ -322,12 +340,15 @@ def _send(
         counts.record_failure(number, error)
         return
     counts.empty += not line
+    if outgoing.dedup_id is None and job.dedup_id is not None:
+        outgoing.dedup_id = job.dedup_id if number == 1 else f"{job.dedup_id}#{number}"
     future = producer.send(
         outgoing.message,
         queue=job.queue,
         shard_key=outgoing.shard_key,
         delay=outgoing.delay,
         priority=job.priority,
+        dedup_id=outgoing.dedup_id,
     )
     future.add_done_callback(lambda done: counts.record_outcome(number, done))
 

@@ -75,6 +75,7 @@ def create(
     backlog_bytes: options.BacklogBytes = None,
     ttl: options.Ttl = None,
     dead_letter_expired: options.DeadLetterExpired = None,
+    dedup_window: options.DedupWindow = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -95,6 +96,7 @@ def create(
             backlog_bytes=backlog_bytes,
             ttl=ttl,
             dead_letter_expired=dead_letter_expired,
+            dedup_window=dedup_window,
         )
     except InvalidParameterError as error:
         raise UsageError(str(error)) from error

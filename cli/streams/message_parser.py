@@ -33,7 +33,7 @@ _IGNORED_FIELDS: Final = frozenset(
 # A copy keeps its shard key and priority.
 _DROPPED_PROPERTIES: Final = RESERVED_PROPERTIES - {Property.SHARDING_KEY, Property.PRIORITY}
 _CONTENT: Final = frozenset(
-    {"body", "body_base64", "tags", "keys", "properties", "shard_key", "delay"}
+    {"body", "body_base64", "tags", "keys", "properties", "shard_key", "delay", "dedup_id"}
 )
 
 
@@ -44,6 +44,7 @@ class Outgoing:
     message: Message
     shard_key: str | None = None
     delay: float | None = None
+    dedup_id: str | None = None
 
 
 @dataclass(kw_only=True)
@@ -98,6 +99,7 @@ class MessageParser:
             ),
             shard_key=_field(content, "shard_key", str, self.shard_key),
             delay=delay,
+            dedup_id=_field(content, "dedup_id", str, None),
         )
 
 

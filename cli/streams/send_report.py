@@ -30,6 +30,7 @@ class ProduceCounts:
         unknown: Lines that were not acknowledged but may be stored.
         resent: Lines acknowledged after an attempt with an unknown outcome.
         deduplicated: Resent lines that the broker recognized as already stored.
+        duplicates: Other acknowledged lines whose deduplication ids were already stored.
         twice: Lines that may be stored twice, because the retry could not be deduplicated.
         input_left: Whether input after the last counted line was left unsent.
         taken: The number of unsent lines that had already been read from the input.
@@ -43,6 +44,7 @@ class ProduceCounts:
     unknown: LineSet = field(default_factory=LineSet)
     resent: int = 0
     deduplicated: int = 0
+    duplicates: int = 0
     twice: LineSet = field(default_factory=LineSet)
     first_error: str = ""
     gave_up: bool = False
@@ -69,6 +71,8 @@ class ProduceCounts:
                 self.deduplicated += result.deduplicated
                 if result.may_be_twice:
                     self.twice.add(number)
+            elif result.deduplicated:
+                self.duplicates += 1
         elif isinstance(error, DLedgerError):
             self.record_failure(number, error)
         else:
@@ -118,6 +122,7 @@ class ProduceCounts:
             "unknown": self.unknown.count,
             "resent": self.resent,
             "deduplicated": self.deduplicated,
+            "duplicates": self.duplicates,
             "possible_duplicates": self.twice.count,
             "failed_lines": self.failed.ranges(),
             "unknown_lines": self.unknown.ranges(),
@@ -141,6 +146,8 @@ class ProduceCounts:
             text += "; what follows in the input was not sent"
         if self.taken:
             text += f", of which {self.taken:,} lines had been read"
+        if self.duplicates:
+            text += f"\n{self.duplicates:,} were duplicates by their ids and were not stored again"
         if self.resent:
             text += f"\n{self.resent:,} were sent again after an unknown outcome"
             text += f" ({self.deduplicated:,} were there already): "

@@ -20,8 +20,9 @@ class SendResult(msgspec.Struct, frozen=True, gc=False):
         outcome_unknown_attempts: Number of earlier attempts with an unknown outcome. To detect
             possible duplicates, use `may_be_twice`.
         attempts: Total number of attempts, including the successful attempt.
-        deduplicated: Whether an earlier attempt had stored the message and the broker recognized
-            the retry.
+        deduplicated: Whether the message had been stored before: by an earlier attempt of this
+            send, or by another send with the same deduplication id. The other fields then describe
+            that message.
         may_be_twice: Whether an earlier attempt may have stored a duplicate. This is possible only
             if `idempotent` is off or the broker is not a dledger broker. If false, the message is
             stored exactly once.

@@ -26,7 +26,8 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from dledger.checksum import crc32
-from dledger.codes import PROPERTIES_BYTES_MAX, TTL_PROPERTY, MessageFlag
+from dledger.codes import DEDUP_ID_PROPERTY, PROPERTIES_BYTES_MAX, TTL_PROPERTY, MessageFlag
+from dledger.dedup import check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError, RemoteProtocolError
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
 from dledger.message.ids import format_host, offset_message_id, pack_host
@@ -98,6 +99,15 @@ class Message(msgspec.Struct):
         if not 0 < seconds < 2**31:
             raise InvalidParameterError(f"a time to live of {seconds} s is out of range")
         properties = {**self.properties, TTL_PROPERTY: str(max(1, round(seconds * 1000)))}
+        return msgspec.structs.replace(self, properties=properties)
+
+    def with_dedup_id(self, dedup_id: str) -> Message:
+        """Return a copy with a deduplication id, as for a batch. See `AsyncProducer.send`.
+
+        Raises:
+            MessageRejectedError: The id is not a string of 1 to 256 printable characters.
+        """
+        properties = {**self.properties, DEDUP_ID_PROPERTY: check_dedup_id(dedup_id)}
         return msgspec.structs.replace(self, properties=properties)
 
 

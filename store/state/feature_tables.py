@@ -22,6 +22,7 @@ TOPIC_GENERATIONS: Final = "topic_lives"
 ACCESS: Final = "access"
 GROUP_TIME: Final = "group_time"
 RECALLS: Final = "recalls"
+DEDUP_IDS: Final = "dedup_ids"
 ROW_DATABASES: Final = (
     LOCKS,
     TRANSACTIONS,
@@ -32,6 +33,7 @@ ROW_DATABASES: Final = (
     ACCESS,
     GROUP_TIME,
     RECALLS,
+    DEDUP_IDS,
 )
 
 _ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page

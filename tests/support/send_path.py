@@ -158,6 +158,8 @@ class Side:
             Delays(TimersSection(), store, clock, broker_name="b"),  # type: ignore[arg-type]
             nothing,
             SimpleNamespace(any_held=lambda _group: has_queue_locks),  # type: ignore[arg-type]
+            nothing,
+            nothing,
             store_host=HOST,
             redirect=dispatcher.redirect,
         )

@@ -11,6 +11,7 @@ from dledger.codes import ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, Response
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.dedup import CopiedIds, CopyIds
 from dledger.remoting.bodies.migration import (
     CopyUsers,
     Metadata,
@@ -78,6 +79,24 @@ class Migration:
             be in both broker groups.
         """
         return await self._call(source, Code.MOVE_MESSAGES, request, int)
+
+    async def copy_dedup_ids(self, source: str, request: CopyIds) -> CopiedIds:
+        """Copy one batch of deduplication ids out of `source`.
+
+        Durability:
+            On return, a majority of each target has committed the ids.
+        """
+        return await self._call(source, Code.COPY_DEDUP_IDS, request, CopiedIds)
+
+    async def remove_dedup_peer(self, broker_name: str, peer: str) -> None:
+        """Make a broker group stop looking up deduplication ids in `peer`, which may be itself."""
+        try:
+            await self._session.call_leader(
+                broker_name, Code.REMOVE_DEDUP_PEER, None, encode_body(peer)
+            )
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
 
     async def set_routed(self, broker_name: str, is_routed: bool) -> None:
         """Make all nameservers include a broker group in producers' routes, or leave it out."""

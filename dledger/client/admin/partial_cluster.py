@@ -158,7 +158,10 @@ class PartialAdmin(AsyncAdmin):
         return msgspec.structs.replace(info, brokers=brokers)
 
     async def forget(self, broker_name: str) -> None:
-        """Remove a decommissioned broker group from the nameservers.
+        """Remove a decommissioned broker group from the nameservers and the other broker groups.
+
+        The other broker groups stop looking up deduplication ids in it. Repeat the call for those
+        that are unavailable now.
 
         Raises:
             InvalidParameterError: A replica of the broker group is still registered. Nothing took
@@ -168,5 +171,7 @@ class PartialAdmin(AsyncAdmin):
             raise InvalidParameterError(
                 f"replicas of {broker_name} are still running; stop them first"
             )
+        for name in (await self.cluster()).brokers:
+            await self.migration().remove_dedup_peer(name, broker_name)
         header = DeleteKvConfigHeader(namespace=BROKER_GROUPS_NAMESPACE, key=broker_name)
         await self._session.request_all_nameservers(RequestCode.DELETE_KV_CONFIG, header)

@@ -47,6 +47,7 @@ class TopicRetention:
         backlog_bytes_max: int | None = None,
         ttl_s: float | None = None,
         dead_letter_expired: bool | None = None,
+        dedup_window_s: float | None = None,
         broker_names: Sequence[str] | None = None,
     ) -> None:
         """Change the given settings of a topic. A number of 0 restores the default.
@@ -61,6 +62,7 @@ class TopicRetention:
                 messages in a broker group beyond this limit.
             ttl_s: The time to live of messages that have none of their own.
             dead_letter_expired: Dead-letter expired messages instead of skipping them.
+            dedup_window_s: How long the deduplication ids of new messages are remembered.
             broker_names: The broker groups to change. Defaults to all that have the topic.
 
         Raises:
@@ -77,6 +79,7 @@ class TopicRetention:
             retention.BACKLOG_BYTES_MAX: backlog_bytes_max,
             retention.TTL_MS: _milliseconds(ttl_s),
             retention.DEAD_LETTER_EXPIRED: dead_letter_expired,
+            retention.DEDUP_WINDOW_MS: _milliseconds(dedup_window_s),
         }
         changes = [_change(name, value) for name, value in values.items() if value is not None]
         if retention_s == 0:

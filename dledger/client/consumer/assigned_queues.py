@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -169,6 +170,38 @@ class AssignedQueues:
                     self._group, window.queue, offset, timeout_s=timeout_s, only=ONLY_HIGHER
                 )
                 window.committed_offset = offset
+
+    def window_of(self, message: ReceivedMessage) -> ProcessQueue | None:
+        """Return the `ProcessQueue` of a delivered message, or None if its queue is lost."""
+        self._deliveries.apply_finished()
+        topics = [message.topic]
+        if message.properties.get(Property.RETRY_TOPIC) == message.topic:
+            topics.insert(0, self._retry_topic)
+        queues = [MessageQueue(topic, message.broker_name, message.queue_id) for topic in topics]
+        windows = [self.windows[queue] for queue in queues if queue in self.windows]
+        unfinished = (window for window in windows if window.is_unfinished(message))
+        return next(unfinished, self.windows.get(queues[0]))
+
+    @asynccontextmanager
+    async def acknowledging(
+        self, window: ProcessQueue, message: ReceivedMessage
+    ) -> AsyncIterator[int]:
+        """Finish a message if the block succeeds.
+
+        Yields:
+            The offset that the block may commit, or 0 if earlier messages are unfinished.
+        """
+        offset = message.queue_offset
+        is_first = window.commit_offset == offset and window.is_unfinished(message)
+        async with self._commit_lock(window) if is_first else nullcontext():
+            yield window.commit_offset_after(offset) if is_first else 0
+            if window.is_unfinished(message):
+                window.finish(offset)
+
+    async def commit_at(self, window: ProcessQueue, offset: int) -> None:
+        """Commit the offset that `acknowledging` has yielded, unless it is 0."""
+        if offset and not window.moved:
+            await self.offsets.commit(self._group, window.queue, offset, only=ONLY_HIGHER)
 
     def _known_commit(self, window: ProcessQueue) -> int | None:
         """Return a queue's last committed offset, or `None` if it may be out of date.

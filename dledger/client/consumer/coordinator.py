@@ -229,6 +229,11 @@ class ConsumerCoordinator:
         return sorted(queue for queue in self._queues.windows if queue.topic != self._retry_topic)
 
     @property
+    def queues(self) -> AssignedQueues:
+        """The assigned queues with their offsets."""
+        return self._queues
+
+    @property
     def last_denial(self) -> NotPermittedError | None:
         """The error that blocks pulling, if the user has lost a permission since the start."""
         return self._session.denials.last

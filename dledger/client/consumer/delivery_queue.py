@@ -400,6 +400,9 @@ class DeliveryQueue:
         if delivery.ended is not None:
             delivery.ended(rejection.reason or "rejected")
             return
+        if not delivery.window.is_unfinished(delivery.message):  # `ack_and_send` acknowledged it
+            self._settle(delivery)
+            return
         self._broker.spawn(
             delivery.as_sent(),
             delivery.window.queue.broker_name,

@@ -36,6 +36,7 @@ from dledger.message import (
     decode_start_offsets,
     retry_mark,
 )
+from dledger.model import MessageQueue
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import to_ext
@@ -186,6 +187,11 @@ class Popper:
             invisible_ms=changed.invisible_ms,
             revive_queue=changed.revive_queue,
         ).encode()
+
+    def source_of(self, message: ReceivedMessage) -> MessageQueue:
+        """Return the queue from which `message` was popped, which may be in the retry topic."""
+        handle, topic = self._handle(message)
+        return MessageQueue(topic, handle.broker_name, handle.queue_id)
 
     def broker_of(self, message: ReceivedMessage) -> str:
         """Return the name of the broker group that leased `message`."""

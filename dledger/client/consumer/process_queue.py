@@ -75,6 +75,15 @@ class ProcessQueue:
         """The lowest unprocessed offset, at which a new owner must start."""
         return self._order[0] if self._order else self.next_offset
 
+    def is_unfinished(self, message: Stored) -> bool:
+        """Return whether a message was pulled from this queue and is not finished."""
+        return self._sizes.get(message.queue_offset) == message.size_bytes
+
+    def commit_offset_after(self, queue_offset: int) -> int:
+        """Return the value that `commit_offset` would have if a message were finished."""
+        unfinished = (each for each in self._order if each != queue_offset and each in self._sizes)
+        return next(unfinished, self.next_offset)
+
     def raise_prefetch_limit(self, messages_max: int) -> None:
         """Raise the message limit to at least `messages_max`. Thread-safe."""
         self._messages_max = max(self._messages_max, messages_max)

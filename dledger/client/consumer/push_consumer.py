@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import functools
 import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -12,6 +13,14 @@ from typing import Any
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses, one_of
+from dledger.client.consumer.ack_and_send import (
+    Delay,
+    Input,
+    Outputs,
+    OutputSender,
+    input_id,
+    with_options,
+)
 from dledger.client.consumer.auto_ack import AsyncMessageIterator, TaskAcks
 from dledger.client.consumer.batch_collector import BatchCollector, OrderedBatchCollector
 from dledger.client.consumer.coordinator import ConsumerCoordinator
@@ -22,11 +31,13 @@ from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog, check_handler
 from dledger.client.hooks import HandleHook
+from dledger.client.results import SendResult
 from dledger.client.tasks import finish_closing
 from dledger.clock import Clock, SystemClock
-from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError
+from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError, QueueLostError
 from dledger.message import ReceivedMessage, validate_group
 from dledger.model import ConsumeFrom, MessageModel, MessageQueue
+from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
 from dledger.tls.config import TlsConfig, client_tls
@@ -133,6 +144,8 @@ class AsyncPushConsumer(AsyncLifetime):
             manual_ack=manual_ack,
         )
         self._ordered = ordered
+        self._clock = clock
+        self._is_broadcasting = message_model is MessageModel.BROADCASTING
         self._deliveries = self._reader.deliveries
         self.failures = FailureLog(group)
         self.hooked = HookRunner(hooks, self._deliveries, self.failures, self._session, group)
@@ -334,6 +347,72 @@ class AsyncPushConsumer(AsyncLifetime):
         """
         deliveries = self._acknowledged()
         return deliveries.reject(message, delay, reason=reason, dead_letter=dead_letter)
+
+    async def ack_and_send(
+        self,
+        message: ReceivedMessage,
+        outputs: Outputs,
+        *,
+        shard_key: str | None = None,
+        delay: Delay = None,
+        priority: int | None = None,
+    ) -> list[SendResult]:
+        """Acknowledge a message and send its outputs, so that both take effect or neither does.
+
+        An input has outputs only once per consumer group, within the deduplication window of its
+        topic. If it is delivered again, a second call stores nothing. Outputs for a topic or shard
+        key in another broker group are sent just before the acknowledgement, with deduplication ids
+        derived from the input. They are stored once if the handler repeats them in the same order.
+
+        Args:
+            message: A message that this consumer delivered.
+            outputs: A message, or up to 256, for any topics.
+            shard_key, delay, priority: As for `AsyncProducer.send`, for all outputs.
+
+        Returns:
+            The results of the outputs, in order. After an earlier call for the same input, these
+            are its results, with `deduplicated` set; an output that it lacked is left out.
+
+        Raises:
+            QueueLostError: The message's queue now belongs to another member, which gets the
+                message. Nothing took effect if the error is `definite`.
+            LocalProtocolError: The consumer is broadcasting. Nothing took effect.
+            DLedgerError: As for `AsyncProducer.send`. The call may be repeated.
+
+        Durability:
+            On return, a majority of replicas has the outputs and knows that the input is done.
+        """
+        self._session.check_open()
+        if self._is_broadcasting:
+            raise LocalProtocolError(
+                "a broadcasting consumer has no acknowledgement in the broker: send with dedup_id"
+            )
+        messages = with_options(outputs, shard_key, delay, priority)
+        window = self._reader.queues.window_of(message)
+        if window is None or window.dropped:
+            raise QueueLostError(
+                f"queue {message.queue_id} of {message.topic} in {message.broker_name} is no "
+                "longer assigned to this consumer"
+            )
+        async with self._reader.queues.acknowledging(window, message) as commit_offset:
+            request = AckAndSend(
+                queue_id=message.queue_id,
+                queue_offset=message.queue_offset,
+                input_id=input_id(message),
+                client_id=self._session.client_id,
+                is_ordered=self._ordered,
+                commit_offset=commit_offset,
+            )
+            source = Input(window.queue, request, QueueLostError)
+            commit = functools.partial(self._reader.queues.commit_at, window, commit_offset)
+            results = await self._outputs.send(source, messages, shard_key, commit)
+        if isinstance(self._deliveries, ManualAckQueue):
+            self._deliveries.acknowledge(message)
+        return results
+
+    @functools.cached_property
+    def _outputs(self) -> OutputSender:
+        return OutputSender(self._session, self.group, self._clock)
 
     def pause(self) -> None:
         """Suspend delivery until `resume`. Thread-safe, and allowed in a handler.

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from collections.abc import Mapping, Sequence
 
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SimpleConsumerConfig, nameserver_addresses, one_of
+from dledger.client.consumer.ack_and_send import (
+    Delay,
+    Input,
+    Outputs,
+    OutputSender,
+    input_id,
+    with_options,
+)
 from dledger.client.consumer.filters import Sql, Subscription, subscribe, subscribe_all
 from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offset_requests import Offsets
@@ -29,6 +38,7 @@ from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
 from dledger.client.ignored_options import IgnoredOptions, NackWatch
+from dledger.client.results import SendResult
 from dledger.client.retry import backoff_s
 from dledger.clock import Clock, SystemClock
 from dledger.codes import RETRY_PREFIX
@@ -39,11 +49,13 @@ from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
     PermissionDeniedError,
+    ReceiptHandleError,
     RouteNotFoundError,
 )
-from dledger.message import ReceivedMessage, Rejection, validate_group
+from dledger.message import Property, ReceivedMessage, Rejection, validate_group
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.bodies import ConsumerData
+from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
 from dledger.tls.config import TlsConfig, client_tls
 
@@ -331,6 +343,42 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 acknowledged.
         """
         return await self._popper.ack_all(messages, patience_s)
+
+    async def ack_and_send(
+        self,
+        message: ReceivedMessage,
+        outputs: Outputs,
+        *,
+        shard_key: str | None = None,
+        delay: Delay = None,
+        priority: int | None = None,
+    ) -> list[SendResult]:
+        """Acknowledge a message and send its outputs, so that both take effect or neither does.
+
+        See `AsyncPushConsumer.ack_and_send` for the arguments, the result and the other errors.
+
+        Raises:
+            ReceiptHandleError: The message's lease has ended. Nothing took effect if the error is
+                `definite`.
+        """
+        self._session.check_open()
+        queue = self._popper.source_of(message)
+        request = AckAndSend(
+            queue_id=queue.queue_id,
+            queue_offset=message.queue_offset,
+            input_id=input_id(message),
+            receipt=message.properties[Property.POP_CHECKPOINT],
+        )
+        return await self._outputs.send(
+            Input(queue, request, ReceiptHandleError),
+            with_options(outputs, shard_key, delay, priority),
+            shard_key,
+            functools.partial(self._popper.ack, message),
+        )
+
+    @functools.cached_property
+    def _outputs(self) -> OutputSender:
+        return OutputSender(self._session, self.group, self._clock)
 
     async def change_invisible_duration(self, message: ReceivedMessage, seconds: float) -> None:
         """Make a message's lease expire `seconds` from now; 0 releases it immediately.

@@ -48,6 +48,7 @@ _LENGTH = struct.Struct(">h")
 _FIXED_BYTES = _HEAD.size + _LENGTH.size
 _is_alone = operator.attrgetter("alone")
 _keys = operator.attrgetter("keys")
+_dedup_ids = operator.attrgetter("dedup_ids")
 _STREAM_COUNT_MIN = 2
 _STREAM_COUNT_MAX = 256
 _STREAM_BYTES_MAX = 256 * 1024
@@ -82,6 +83,8 @@ class Pending(msgspec.Struct):
         deadline: Time limit on the event loop's clock, set when the item starts to count as in
             flight.
         attempts, unknown, rejections: Counts of attempts, unknown outcomes and rejections.
+        dedup_ids: The deduplication id of each message, or none. Items with and without ids do not
+            share a request.
     """
 
     future: asyncio.Future[Any]
@@ -99,6 +102,7 @@ class Pending(msgspec.Struct):
     rejections: int = 0
     target: Target = None
     shard_key: str | None = None
+    dedup_ids: tuple[str, ...] = ()
 
     @property
     def may_change_group(self) -> bool:
@@ -238,6 +242,7 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
         size + count * (_FIXED_BYTES + _KEY_BYTES) <= bytes_max
         and not any(map(_is_alone, first))
         and not any(map(_keys, first))
+        and (not any(map(_dedup_ids, first)) or all(map(_dedup_ids, first)))
     ):
         for _ in first:
             waiting.popleft()
@@ -248,7 +253,12 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
         item = waiting[0]
         count += item.count
         size += item.size_bytes
-        if batch and (item.alone or count > count_max or size > bytes_max):
+        if batch and (
+            item.alone
+            or count > count_max
+            or size > bytes_max
+            or bool(item.dedup_ids) != bool(batch[0].dedup_ids)
+        ):
             break
         batch.append(waiting.popleft())
     return batch

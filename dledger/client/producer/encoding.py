@@ -19,7 +19,8 @@ from dledger.client.producer.accumulator import (
     encode_uniform_batch,
     needs_own_request,
 )
-from dledger.codes import PROPERTIES_BYTES_MAX
+from dledger.codes import DEDUP_ID_PROPERTY, PROPERTIES_BYTES_MAX
+from dledger.dedup import check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import (
     RESERVED_PROPERTIES,
@@ -131,6 +132,34 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
     return msgspec.structs.replace(message, properties=properties)
 
 
+def split_dedup_id(message: Message, dedup_id: str | None) -> tuple[Message, str | None]:
+    """Return a message without the id property, and its id from there or from the argument.
+
+    Raises:
+        InvalidParameterError: The argument contradicts the property.
+        MessageRejectedError: The property is not a valid id.
+    """
+    if DEDUP_ID_PROPERTY not in message.properties:
+        return message, dedup_id
+    properties = dict(message.properties)
+    own = check_dedup_id(properties.pop(DEDUP_ID_PROPERTY))
+    if dedup_id not in (None, own):
+        raise InvalidParameterError(
+            f"the message already has the deduplication id {own!r}: omit dedup_id"
+        )
+    return msgspec.structs.replace(message, properties=properties), own
+
+
+def reject_dedup_id(message: Message, kind: str) -> None:
+    """Reject a deduplication id on a kind of message that does not support it.
+
+    Raises:
+        MessageRejectedError: The message has an id.
+    """
+    if DEDUP_ID_PROPERTY in message.properties:
+        raise MessageRejectedError(f"a {kind} message cannot have a deduplication id: use send()")
+
+
 def _with_shard_key(message: Message, shard_key: str) -> Message:
     properties = {**message.properties, Property.SHARDING_KEY: shard_key}
     return msgspec.structs.replace(message, properties=properties)
@@ -191,12 +220,17 @@ class MessageEncoder:
             message = _with_shard_key(message, shard_key)
         return self._encode_any(message, future)
 
+    def check(self, message: Message, shard_key: str = "") -> bytes:
+        """Validate a message as `encode` does, and return its body. Thread-safe."""
+        body = self._checked_body(message)
+        self._properties(_with_shard_key(message, shard_key) if shard_key else message)
+        return body
+
     def assign_keys(self, items: Sequence[Pending]) -> None:
         """Assign unique keys to the messages that have none."""
         assign_keys(items, self._unique_keys.take)
 
-    def _encode_any(self, message: Message, future: asyncio.Future[Any]) -> Pending:
-        """Encode any message, including those that the fast path of `encode` cannot handle."""
+    def _checked_body(self, message: Message) -> bytes:
         body = message.body
         if type(body) is not bytes:
             body = self._as_bytes(body)
@@ -207,6 +241,11 @@ class MessageEncoder:
             )
         if not -_FLAG_MAX <= message.flag < _FLAG_MAX:
             raise MessageRejectedError(f"message flag {message.flag} does not fit 32 bits")
+        return body
+
+    def _encode_any(self, message: Message, future: asyncio.Future[Any]) -> Pending:
+        """Encode any message, including those that the fast path of `encode` cannot handle."""
+        body = self._checked_body(message)
         key, properties = self._properties(message)
         pending = Pending(future, key, body, properties, message.flag)
         if message.properties and needs_own_request(message.properties):
@@ -237,6 +276,8 @@ class MessageEncoder:
         if uniform is not None:
             body, unique_keys = uniform
             return Pending(future, "", body, b"", keys=tuple(unique_keys))
+        if any(DEDUP_ID_PROPERTY in message.properties for message in messages):
+            return self._encode_batch_with_ids(messages, future, shard_key)
         if shard_key:
             self._tags_property(messages[0].tags)  # enables the uniform path
             messages = [_with_shard_key(message, shard_key) for message in messages]
@@ -259,6 +300,19 @@ class MessageEncoder:
         self.assign_keys(elements)
         keys = tuple(element.key for element in elements)
         return Pending(future, "", encode_elements(elements), b"", keys=keys)
+
+    def _encode_batch_with_ids(
+        self, messages: Sequence[Message], future: asyncio.Future[Any], shard_key: str
+    ) -> Pending:
+        pairs = [split_dedup_id(message, None) for message in messages]
+        ids = tuple([dedup_id for _, dedup_id in pairs if dedup_id is not None])
+        if len(ids) != len(pairs):
+            raise MessageRejectedError(
+                "only some messages of the batch have a deduplication id: give one to each"
+            )
+        pending = self.encode_batch([message for message, _ in pairs], future, shard_key)
+        pending.dedup_ids = ids
+        return pending
 
     def _encode_uniform_batch(
         self, messages: Sequence[Message], shard_key: str

@@ -41,7 +41,13 @@ from dledger.client.producer.accumulator import (
     take_batch,
     total_messages,
 )
-from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized
+from dledger.client.producer.encoding import (
+    MessageEncoder,
+    delayed,
+    prioritized,
+    reject_dedup_id,
+    split_dedup_id,
+)
 from dledger.client.producer.placement import placement, stored_shard_key
 from dledger.client.producer.recall import recall_message
 from dledger.client.producer.request_reply import RequestExchange, send_reply
@@ -59,6 +65,7 @@ from dledger.client.tasks import TaskSet, finish_closing
 from dledger.client.tracing import Tracer
 from dledger.clock import Clock, SystemClock
 from dledger.codes import MessageFlag, RequestCode
+from dledger.dedup import check_dedup_id
 from dledger.errors import (
     ClientClosedError,
     ConnectFailedError,
@@ -293,6 +300,7 @@ class AsyncProducer(AsyncLifetime):
         delay: float | datetime.timedelta | None = None,
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
+        dedup_id: str | None = None,
     ) -> asyncio.Future[SendResult]:
         """Send one message, and return a future for its result.
 
@@ -315,6 +323,9 @@ class AsyncProducer(AsyncLifetime):
             priority: The message's priority, 0 or more, in a topic with priorities. Consumers that
                 pop receive higher priorities first. The default is 0. If this send creates the
                 topic, the topic has priorities.
+            dedup_id: A deduplication id of 1 to 256 printable characters. Within the topic's window
+                (24 hours by default), a second send with this id stores nothing, whichever producer
+                makes it. It returns the first send's result with `deduplicated` set.
 
         Returns:
             A future that can be awaited or passed to `asyncio.create_task`. Awaiting it raises the
@@ -346,9 +357,12 @@ class AsyncProducer(AsyncLifetime):
             if self._sends is not None:
                 [message] = self._hooked([message], future)
             if message.properties:
+                message, dedup_id = split_dedup_id(message, dedup_id)
                 queue, shard_key = placement((message,), queue, shard_key, self._ignored)
             stored_key = "" if shard_key is None else stored_shard_key(shard_key, self._ignored)
             pending = self._encoder.encode(message, future, stored_key)
+            if dedup_id is not None:
+                pending.dedup_ids = (check_dedup_id(dedup_id),)
             self._accept(message.topic, pending, queue, shard_key)
             if self._tracer is not None:
                 self._encoder.assign_keys((pending,))
@@ -379,6 +393,7 @@ class AsyncProducer(AsyncLifetime):
         try:
             if self._sends is not None:
                 [message] = self._hooked([message], future, is_half=True)
+            reject_dedup_id(message, "transactional")
             queue, shard_key = placement((message,), queue, shard_key, self._ignored)
             stored_key = stored_shard_key(shard_key, self._ignored)
             pending = self._encoder.encode(message, future, stored_key)
@@ -406,6 +421,9 @@ class AsyncProducer(AsyncLifetime):
         The messages get consecutive offsets. This method is not needed for throughput, because
         `send` batches automatically. `queue`, `shard_key` or `priority` selects the queue, as for
         `send`; without them the producer chooses one.
+
+        Either all messages have a deduplication id (`Message.with_dedup_id`) or none has.
+        Duplicates are left out, and the other messages are stored all or none.
 
         Returns:
             One result per message, in order.
@@ -456,6 +474,7 @@ class AsyncProducer(AsyncLifetime):
         unknown: asyncio.Future[list[SendResult]] = loop.create_future()
         [message] = self._hooked([message], unknown)
         unknown.set_result([])
+        reject_dedup_id(message, "one-way")
         if queue is not None and shard_key is not None:
             self._ignored.warn("shard_key", "`queue` selects the queue; pass only one of them")
         queue, shard_key = placement((message,), queue, shard_key, self._ignored)
@@ -506,6 +525,7 @@ class AsyncProducer(AsyncLifetime):
             The request is stored like any other message. The reply is not stored.
         """
         self._check_open()
+        reject_dedup_id(message, "request")  # a duplicate would get no reply
         exchange = RequestExchange(self._session, message, timeout_s)
         send = functools.partial(self.send, queue=queue, shard_key=shard_key, priority=priority)
         return await exchange.run(send, guess_queues=self.config.default_topic_queue_count)

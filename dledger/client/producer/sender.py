@@ -5,6 +5,8 @@ message, so the broker can deduplicate retries. This works only for the same mes
 queue. After an attempt with an unknown outcome, the batch is therefore neither split nor moved
 until it is acknowledged or its last message times out.
 
+A batch with deduplication ids needs no sequence number: its ids identify the retries.
+
 Fast path. Most first attempts succeed within milliseconds, so they run without a task. The callback
 runs in the loop iteration that reads the response. A task takes over only if the attempt fails or
 is slow.
@@ -33,7 +35,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import chain, islice, repeat
 from typing import Any
 
 from dledger.client.cluster.broker_versions import BrokerVersions
@@ -62,6 +64,8 @@ from dledger.errors import (
 )
 from dledger.message import get_property
 from dledger.model import MessageQueue, SendStatus
+from dledger.remoting.bodies.dedup import StoredSend, join_ids
+from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.connection import PendingRequest
 from dledger.remoting.error_responses import response_error
@@ -232,6 +236,7 @@ _STALE_ROUTE_ATTEMPTS_MAX = 8  # with backoff, more than a second for the namese
 _NO_SUCH_QUEUE = re.compile(r"request queueId\[\d+\] is illegal")
 _ADVISED_COUNT = re.compile(r"\[QUOTA\].*; send batches of ([1-9]\d{0,8})$")
 _keys = operator.attrgetter("keys")
+_dedup_ids = operator.attrgetter("dedup_ids")
 _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
 
 
@@ -450,6 +455,8 @@ class BatchSender:
                 if response.code in STATUS:
                     self.hindrance = ""
                     return self._succeed(queue, batch, response)
+                if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED and batch[0].dedup_ids:
+                    return self._fail(batch, unsupported_ids_error(queue.broker_name))
                 error = response_error(response, address)
             except DLedgerError as exc:
                 self._session.record_failure(queue.broker_name, address, exc)
@@ -492,6 +499,9 @@ class BatchSender:
         code = RequestCode.SEND_BATCH_MESSAGE if is_batch else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
         header[EXT_NO_FORWARD] = "1"
+        if batch[0].dedup_ids:
+            ids = chain.from_iterable(map(_dedup_ids, batch))
+            return RequestCode.SEND_DEDUPLICATED, header, join_ids(ids, body)
         if self._config.idempotent:
             header[EXT_PRODUCER_ID] = self.producer_id
             header[EXT_SEQUENCE] = self._take_sequence(queue, total_messages(batch))
@@ -629,6 +639,8 @@ class BatchSender:
                 item.unknown += 1
 
     def _succeed(self, queue: MessageQueue, batch: list[Pending], response: Command) -> Outcome:
+        if batch[0].dedup_ids and response.body:
+            return self._succeed_with_duplicates(queue, batch, response)
         ext = response.ext
         status = STATUS[response.code]
         try:
@@ -645,7 +657,7 @@ class BatchSender:
         recognised = ext.get(EXT_DEDUPLICATED)
         if recognised is None:
             self._without_deduplication.add(queue.broker_name)
-        twice = recognised is None or not self._config.idempotent
+        twice = recognised is None or not (self._config.idempotent or batch[0].dedup_ids)
         again = recognised == "1"
         if len(ids) != count:
             ids = [ids[0]] * count
@@ -695,6 +707,26 @@ class BatchSender:
                 count -= len(item.keys) or 1  # already timed out and counted as failed
         return Outcome(sent=count, done=batch)
 
+    def _succeed_with_duplicates(
+        self, queue: MessageQueue, batch: list[Pending], response: Command
+    ) -> Outcome:
+        """Resolve the futures from the response's list of the messages' locations."""
+        try:
+            listed = decode_body(response.body, list[StoredSend])
+            if len(listed) != total_messages(batch):
+                raise RemoteProtocolError("the send response does not list every message")
+        except RemoteProtocolError as error:
+            self._count(batch, definite=False)
+            return self._fail(batch, error)
+        remaining, count = iter(listed), 0
+        for item in batch:
+            results = [result_of(queue.topic, each, item) for each in islice(remaining, item.count)]
+            if not item.future.done() or item.future.cancelled():
+                count += item.count
+            if not item.future.done():
+                item.future.set_result(results if item.keys else results[0])
+        return Outcome(sent=count, done=batch)
+
     def _fail(self, batch: list[Pending], error: DLedgerError) -> Outcome:
         self.hindrance = ""  # the futures now carry the error
         for item in batch:
@@ -708,6 +740,27 @@ class BatchSender:
         outcome = self._fail(expired, error)
         outcome.again = [item for item in batch if item.deadline > now]
         return outcome
+
+
+def result_of(topic: str, stored: StoredSend, item: Pending) -> SendResult:
+    """Return the result of a message with a deduplication id."""
+    return SendResult(
+        stored.unique_key,
+        stored.offset_message_id,
+        MessageQueue(topic, stored.broker_name, stored.queue_id),
+        stored.queue_offset,
+        outcome_unknown_attempts=item.unknown,
+        attempts=item.attempts + 1,
+        deduplicated=stored.is_duplicate,
+        recall_handle=stored.recall_handle,
+    )
+
+
+def unsupported_ids_error(broker_name: str) -> MessageRejectedError:
+    """Return the error for a deduplication id sent to an older broker or to Apache RocketMQ."""
+    return MessageRejectedError(
+        f"{broker_name} supports neither deduplication ids nor ack-and-send: upgrade it first"
+    )
 
 
 def unsupported_delay_error(broker_name: str) -> MessageRejectedError:

@@ -186,6 +186,7 @@ class Producer(BlockingClient[AsyncProducer]):
         delay: float | datetime.timedelta | None = None,
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
+        dedup_id: str | None = None,
     ) -> SendResult:
         """Send a message and block until it is committed.
 
@@ -193,7 +194,9 @@ class Producer(BlockingClient[AsyncProducer]):
         """
         self._loop.check_not_loop_thread()
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
-        send = functools.partial(self._inner.send, message, queue=queue, shard_key=shard_key)
+        send = functools.partial(
+            self._inner.send, message, queue=queue, shard_key=shard_key, dedup_id=dedup_id
+        )
         if not self._permits.take_nowait():
             self._permits.take()
         try:
@@ -210,6 +213,7 @@ class Producer(BlockingClient[AsyncProducer]):
         delay: float | datetime.timedelta | None = None,
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
+        dedup_id: str | None = None,
     ) -> concurrent.futures.Future[SendResult]:
         """Send a message and return a future for its result.
 
@@ -233,7 +237,7 @@ class Producer(BlockingClient[AsyncProducer]):
             self._loop.check_not_loop_thread()
             self._permits.take()
         try:
-            self._loop.call_soon(self._send, future, message, queue, shard_key)
+            self._loop.call_soon(self._send, future, message, queue, shard_key, dedup_id)
         except BaseException:
             self._permits.release()
             raise
@@ -273,9 +277,10 @@ class Producer(BlockingClient[AsyncProducer]):
         message: Message,
         queue: Target,
         shard_key: str | None,
+        dedup_id: str | None,
     ) -> None:
         try:
-            inner = self._inner.send(message, queue=queue, shard_key=shard_key)
+            inner = self._inner.send(message, queue=queue, shard_key=shard_key, dedup_id=dedup_id)
         except Exception as error:  # such as a TypeError; pass it to the calling thread
             self._permits.release()
             future.settle(None, error)

@@ -333,6 +333,7 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
 
     ack = direct(AsyncPushConsumer.ack)
     nack = direct(AsyncPushConsumer.nack)
+    ack_and_send = blocking(AsyncPushConsumer.ack_and_send)
     pause = direct(AsyncPushConsumer.pause)
     resume = direct(AsyncPushConsumer.resume)
 

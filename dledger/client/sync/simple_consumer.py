@@ -61,5 +61,6 @@ class SimpleConsumer(BlockingClient[AsyncSimpleConsumer]):
 
     ack = blocking(AsyncSimpleConsumer.ack)
     ack_all = blocking(AsyncSimpleConsumer.ack_all)
+    ack_and_send = blocking(AsyncSimpleConsumer.ack_and_send)
     change_invisible_duration = blocking(AsyncSimpleConsumer.change_invisible_duration)
     reject = blocking(AsyncSimpleConsumer.reject)

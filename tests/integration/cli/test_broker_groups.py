@@ -36,9 +36,7 @@ from tests.support.ports import free_port_base
 
 SECRET = "a secret of this test"
 RULES = [UserRule(resource="Topic:t", actions=("Pub",))]
-OtherGroups = import_module(
-    "dledger.testing.server_loader.broker.migration.other_groups"
-).OtherGroups
+OtherGroups = import_module("dledger.testing.server_loader.broker.other_groups").OtherGroups
 QUICKLY = ("--grace", "0", "--timeout", "0")
 
 

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from broker.context import BrokerContext
-from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
+from dledger.codes import BROKER_GROUPS_NAMESPACE, EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError, RequestError
-from dledger.remoting.bodies import decode_cluster_info
+from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.client import RemotingClient
 
 NAMESERVER_TIMEOUT_S: Final = 1.0
 LEADER_TIMEOUT_S: Final = 5.0
 _LEADER_ID: Final = 0
+_LISTED: Final = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
 _TRANSIENT: Final = (ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY)
 
 
@@ -25,14 +28,34 @@ class TargetUnavailableError(DLedgerError):
     response_code = ResponseCode.SYSTEM_BUSY
 
 
+class OlderVersionError(RequestError):
+    """Another broker group does not know a request."""
+
+
 class OtherGroups:
     """Client for the leaders of the cluster's other broker groups."""
 
     def __init__(self, context: BrokerContext, client: RemotingClient) -> None:
         self._context = context
         self._client = client
+        self._leaders: dict[str, str] = {}  # the address that responded last, by broker group
 
-    async def call(self, name: str, code: RequestCode, body: object) -> bytes:
+    async def names(self) -> list[str]:
+        """Return the other broker groups that any nameserver knows, including those that are down.
+
+        Raises:
+            TargetUnavailableError: No nameserver responds.
+        """
+        config = self._context.config
+        found = await asyncio.gather(*map(self._names_at, config.nameservers))
+        known = [names for names in found if names is not None]
+        if found and not known:
+            raise TargetUnavailableError("no nameserver lists the broker groups")
+        return sorted(set[str]().union(*known) - {config.broker_name})
+
+    async def call(
+        self, name: str, code: RequestCode, request: object, *, timeout_s: float = LEADER_TIMEOUT_S
+    ) -> bytes:
         """Send a request to a broker group's leader once, and return the response's body.
 
         Raises:
@@ -42,10 +65,21 @@ class OtherGroups:
         """
         if name == self._context.config.broker_name:
             raise InvalidParameterError(f"the target {name} must be another broker group")
-        address = await self._leader(name)
+        address = self._leaders.get(name) or await self._leader(name)
+        try:
+            body = await self._request(name, address, code, request, timeout_s)
+        except DLedgerError:
+            self._leaders.pop(name, None)
+            raise
+        self._leaders[name] = address
+        return body
+
+    async def _request(
+        self, name: str, address: str, code: RequestCode, body: object, timeout_s: float
+    ) -> bytes:
         try:
             response = await self._client.request(
-                address, code, {EXT_NO_FORWARD: "1"}, encode_body(body), LEADER_TIMEOUT_S
+                address, code, {EXT_NO_FORWARD: "1"}, encode_body(body), timeout_s
             )
         except NotAdmittedError as error:
             raise RequestError(
@@ -57,10 +91,22 @@ class OtherGroups:
         if response.code in _TRANSIENT:
             raise TargetUnavailableError(f"{name} is unavailable: {response.remark}")
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            raise RequestError(f"{name} runs an older version: upgrade it first")
+            raise OlderVersionError(f"{name} runs an older version: upgrade it first")
         if response.code != ResponseCode.SUCCESS:
             raise RequestError(f"{name} rejected {code.name}: {response.remark}")
         return bytes(response.body)
+
+    async def _names_at(self, nameserver: str) -> set[str] | None:
+        request = partial(self._client.request, nameserver, timeout_s=NAMESERVER_TIMEOUT_S)
+        with suppress(DLedgerError):
+            running = await request(RequestCode.GET_BROKER_CLUSTER_INFO)
+            ever = await request(
+                RequestCode.GET_KVLIST_BY_NAMESPACE, {"namespace": BROKER_GROUPS_NAMESPACE}
+            )
+            if running.code == ResponseCode.SUCCESS and ever.code in _LISTED:
+                table = decode_kv_table(ever.body) if ever.code == ResponseCode.SUCCESS else {}
+                return {*decode_cluster_info(running.body).brokers, *table}
+        return None
 
     async def _leader(self, name: str) -> str:
         for nameserver in self._context.config.nameservers:

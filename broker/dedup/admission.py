@@ -1,0 +1,271 @@
+"""The decision which messages with deduplication ids are new. Serving leader only.
+
+An id is new if it is not in the table, not being appended, and in none of the topic's peers. The
+applied table and the appends in flight cover all that can commit here, because a leader serves only
+after it has applied everything of earlier terms. The state machine therefore does not check again.
+
+Two broker groups may get the same id at once. Each *claims* its ids before it queries the other,
+and reports its claims to queries, so at least one of them sees the other's claim and starts again.
+A claim needs no log entry: it is only used in the term in which it was made, and a query is
+answered only by a confirmed leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from broker.append.deduplication import RECHECK_S, still_in_flight_error
+from broker.context import FATAL_ERRORS, BrokerContext
+from broker.dedup.peers import TopicPeers
+from broker.dedup.table import IdTable
+from broker.replicated.feature_levels import Level
+from dledger.errors import (
+    DLedgerError,
+    FlowControlError,
+    MessageRejectedError,
+    NotLeaderError,
+    TopicNotFoundError,
+)
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.dedup import FoundIds, StoredSend
+
+CONTEST_PAUSE_S: Final = 0.005
+CONTESTS_MAX: Final = 8
+ROUND_IDS_MAX: Final = 16_384
+
+Found = dict[bytes, StoredSend]
+
+
+@dataclass(slots=True)
+class Lookup:
+    """A request that waits for the decision about its ids.
+
+    Attributes:
+        topics: The topics whose peers may have the ids.
+        digests: The digests of the ids.
+        proceed: Receives the ids that are not new. It must append the others before it returns, and
+            report them to `Admission.begin`. It may raise `DLedgerError`.
+        fail: Receives the error if nothing was appended.
+    """
+
+    topics: Sequence[TopicConfig]
+    digests: list[bytes]
+    proceed: Callable[[Found], None]
+    fail: Callable[[DLedgerError], None]
+
+
+@dataclass(slots=True)
+class Append:
+    """The ids of messages that are being appended.
+
+    Attributes:
+        waiting: The requests with one of these ids.
+        resolved_at: After an unknown outcome, the log index at which the outcome is known.
+    """
+
+    digests: list[bytes]
+    waiting: list[Lookup] = field(default_factory=list)
+    resolved_at: int = 0
+
+
+class Admission:
+    """Serializer of the requests that share a deduplication id. Implements `RaftListener`."""
+
+    def __init__(self, context: BrokerContext, table: IdTable, peers: TopicPeers) -> None:
+        self._context = context
+        self._table = table
+        self._peers = peers
+        self._appending: dict[bytes, Append] = {}
+        self._overdue: list[Append] = []
+        # By the IDs of a request's topics: the requests that wait for peers, and the claimed ids.
+        self._waiting: dict[tuple[int, ...], list[Lookup]] = {}
+        self._claims: dict[tuple[int, ...], set[bytes]] = {}
+        context.raft.add_listener(self)
+
+    def check_level(self) -> None:
+        """Raise `MessageRejectedError` if some replica could not record ids."""
+        level = self._context.store.level
+        if level < Level.FOURTH_RELEASE:
+            raise MessageRejectedError(
+                f"deduplication ids require feature level {Level.FOURTH_RELEASE:d}, but the broker "
+                f"group is at level {level}: upgrade all its replicas first"
+            )
+
+    def look_up(self, lookup: Lookup) -> None:
+        """Call one of the request's callbacks, at once if its topics have no peers.
+
+        Requests for the same topics proceed in order, except those that wait for their original.
+        """
+        key = tuple(sorted({topic.topic_id for topic in lookup.topics}))
+        if key in self._waiting:
+            self._waiting[key].append(lookup)
+        elif self._peers.names(lookup.topics) == set():
+            self._decide(lookup, {})
+        else:
+            self._waiting[key] = [lookup]
+            self._context.tasks.spawn(self._query_peers(key), "dedup-peers")
+
+    def check_capacity(self, count: int) -> None:
+        """Raise `FlowControlError` unless the table can take `count` more ids."""
+        limit = self._context.config.limits.dedup_ids_max
+        if self._table.count + len(self._appending) + count > limit:
+            raise FlowControlError(
+                f"limits.dedup_ids_max = {limit} is reached: raise it, or shorten the windows "
+                "with `dledger topic update --dedup-window`"
+            )
+
+    def begin(self, digests: list[bytes]) -> Append:
+        """Record that the appender has accepted messages with these ids."""
+        append = Append(digests)
+        self._appending.update(dict.fromkeys(digests, append))
+        return append
+
+    def end(self, append: Append, error: DLedgerError | None) -> None:
+        """Record that an append was applied or has failed."""
+        if error is None or error.definite:
+            self._remove(append)
+        else:
+            append.resolved_at = self._context.log.last_index
+            self._overdue.append(append)
+        for lookup in append.waiting:  # later, because proposing is not allowed during an apply
+            asyncio.get_running_loop().call_soon(self.look_up, lookup)
+        append.waiting = []
+
+    async def report(self, digests: list[bytes]) -> FoundIds:
+        """Respond to a peer's query.
+
+        Raises:
+            NotLeaderError, FlowControlError: This replica does not know all ids of its group.
+        """
+        raft = self._context.raft
+        await raft.read_barrier()
+        if not raft.is_serving:
+            raise NotLeaderError(raft.leader_id, raft.term)
+        self._drop_resolved()
+        stored = self._table.find(digests)
+        unknown = [digest for digest in digests if digest not in stored]
+        claims = (self._appending.keys(), *self._claims.values())
+        return FoundIds(stored, not all(claim.isdisjoint(unknown) for claim in claims))
+
+    # --- leadership -------------------------------------------------------------------------
+
+    def on_serving(self, term: int) -> None:
+        """Forget the appends of earlier terms, which are applied or discarded by now."""
+        self._appending.clear()
+        self._overdue.clear()
+
+    def on_stopped_serving(self) -> None:
+        """Do nothing: requests in flight fail when they next reach the log."""
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Ignore this Raft event: which replica is the leader does not matter here."""
+
+    # --- internals --------------------------------------------------------------------------
+
+    def _decide(self, lookup: Lookup, elsewhere: Found) -> None:
+        try:
+            raft = self._context.raft
+            if not raft.is_serving:
+                raise NotLeaderError(raft.leader_id, raft.term)
+            original = self._original(lookup.digests)
+            if original is None:
+                found = self._table.find(lookup.digests)
+                if elsewhere:
+                    found |= {each: elsewhere[each] for each in elsewhere.keys() & lookup.digests}
+                lookup.proceed(found)
+            elif original.resolved_at:
+                # Without the pause, the client would retry in a tight loop.
+                loop = asyncio.get_running_loop()
+                loop.call_later(RECHECK_S, lookup.fail, still_in_flight_error())
+            else:
+                original.waiting.append(lookup)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            lookup.fail(error)
+
+    def _original(self, digests: list[bytes]) -> Append | None:
+        """Return an append in flight that has one of the ids."""
+        self._drop_resolved()
+        appending = self._appending
+        if appending.keys().isdisjoint(digests):
+            return None
+        return next(appending[digest] for digest in digests if digest in appending)
+
+    def _drop_resolved(self) -> None:
+        overdue = self._overdue
+        while overdue and overdue[0].resolved_at <= self._context.raft.applied_index:
+            self._remove(overdue.pop(0))
+
+    def _remove(self, append: Append) -> None:
+        appending = self._appending
+        for digest in append.digests:
+            if appending.get(digest) is append:
+                del appending[digest]
+
+    async def _query_peers(self, key: tuple[int, ...]) -> None:
+        """Decide the waiting requests in rounds, with one query per peer and round."""
+        waiting = self._waiting[key]
+        try:
+            while waiting:
+                lookups = _take_round(waiting)
+                try:
+                    elsewhere = await self._claim(key, lookups)
+                except FATAL_ERRORS:
+                    raise
+                except DLedgerError as error:
+                    for lookup in lookups:
+                        lookup.fail(_without_effect(error))
+                else:
+                    for lookup in lookups:
+                        self._decide(lookup, elsewhere)
+                self._claims.pop(key, None)
+        finally:
+            del self._waiting[key]
+
+    async def _claim(self, key: tuple[int, ...], lookups: list[Lookup]) -> Found:
+        """Claim the ids of these requests, and return those that peers have stored."""
+        raft, topics = self._context.raft, lookups[0].topics
+        for topic in topics:
+            await self._peers.join(topic)
+        digests = [digest for lookup in lookups for digest in lookup.digests]
+        for _ in range(CONTESTS_MAX):
+            names, term = self._peers.names(topics), raft.term
+            if names is None:
+                raise TopicNotFoundError("the topic was deleted meanwhile")
+            if not raft.is_serving:
+                raise NotLeaderError(raft.leader_id, term)
+            self._claims[key] = set(digests)
+            responses = await self._peers.find(names, digests)
+            if raft.term != term:
+                raise NotLeaderError(raft.leader_id, raft.term)
+            if not any(response.is_contested for response in responses):
+                return _merged(responses)
+            del self._claims[key]
+            # Each broker group pauses for a different time, so that one of them wins.
+            rank = sum(name < self._context.config.broker_name for name in names)
+            await asyncio.sleep(CONTEST_PAUSE_S * (1 + 2 * rank))
+        raise FlowControlError("another broker group is storing the same ids; try again")
+
+
+def _take_round(waiting: list[Lookup]) -> list[Lookup]:
+    """Remove and return the requests for the next query, at least one."""
+    count = total = 0
+    while count < len(waiting) and total < ROUND_IDS_MAX:
+        total += len(waiting[count].digests)
+        count += 1
+    taken = waiting[:count]
+    del waiting[:count]
+    return taken
+
+
+def _merged(responses: Iterable[FoundIds]) -> Found:
+    return {digest: send for response in responses for digest, send in response.stored.items()}
+
+
+def _without_effect(error: DLedgerError) -> DLedgerError:
+    """Return a definite error: even if joining the peers may take effect, no message is stored."""
+    return error if error.definite else FlowControlError(f"the ids were not looked up: {error}")

@@ -1,0 +1,139 @@
+"""Handlers by which broker groups look up each other's deduplication ids, and pass them on."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+from msgspec.structs import replace
+
+from broker.access.permissions import SERVERS, UPDATE, on_cluster
+from broker.context import BrokerContext
+from broker.dedup.admission import Admission
+from broker.dedup.peers import TopicPeers
+from broker.dedup.table import IdTable
+from broker.handler_registry import HandledBy, handles
+from broker.other_groups import OtherGroups
+from broker.replicated import dedup_table
+from broker.replicated.commands import encode_entry
+from broker.replicated.dedup_table import DIGEST_BYTES, IdRow, PutIds, RemovePeer
+from broker.replicated.feature_levels import Level
+from dledger.codes import RequestCode as Code
+from dledger.errors import InvalidParameterError, TopicNotFoundError
+from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic
+from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+
+COPY_ROWS_MAX: Final = 512
+COPY_IDS_MAX: Final = 8192
+_TIME_MAX_MS: Final = 1 << 61
+
+# The request of IMPORT_DEDUP_IDS: rows by topic, with the time left in place of their expiry.
+CopiedRows = dict[str, list[IdRow]]
+
+
+class DedupProcessor:
+    """Handlers for the requests about deduplication ids that are not sends."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        table: IdTable,
+        peers: TopicPeers,
+        admission: Admission,
+        others: OtherGroups,
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._peers = peers
+        self._admission = admission
+        self._others = others
+
+    @handles(Code.JOIN_DEDUP_PEERS, at=HandledBy.LEADER, requires=[SERVERS])
+    async def join(self, connection: Connection, command: Command) -> None:
+        """Record that another broker group stores ids of a topic.
+
+        Durability: committed on a majority before the response.
+        """
+        is_peer = await self._peers.admit(decode_body(command.body, JoinTopic))
+        connection.reply(command, body=encode_body(is_peer))
+
+    @handles(Code.FIND_DEDUP_IDS, at=HandledBy.LEADER, requires=[SERVERS])
+    async def find(self, connection: Connection, command: Command) -> None:
+        """Respond with the messages that this broker group has stored under some ids."""
+        found = await self._admission.report(decode_body(command.body, list[bytes]))
+        connection.reply(command, body=encode_body(found))
+
+    @handles(Code.REMOVE_DEDUP_PEER, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def remove_peer(self, connection: Connection, command: Command) -> None:
+        """Stop looking up ids in a broker group that is retired or lost.
+
+        Durability: committed on a majority before the response.
+        """
+        name = decode_body(command.body, str)
+        if not name:
+            raise InvalidParameterError("the name of the broker group must not be empty")
+        if self._context.store.level >= Level.FOURTH_RELEASE:
+            is_own = name == self._context.config.broker_name
+            await self._context.raft.submit(encode_entry(RemovePeer("" if is_own else name)))
+        connection.reply(command)
+
+    @handles(Code.COPY_DEDUP_IDS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def copy(self, connection: Connection, command: Command) -> None:
+        """Copy the next batch of ids to other broker groups. They stay here as well.
+
+        Durability: committed on a majority of each target before the response.
+        """
+        request = decode_body(command.body, CopyIds)
+        context, store = self._context, self._context.store
+        await context.raft.read_barrier()
+        by_target: dict[str, CopiedRows] = defaultdict(lambda: defaultdict(list))
+        position = count = 0
+        for number, row in dedup_table.rows_after(store.rows, request.after, COPY_ROWS_MAX):
+            if count >= COPY_IDS_MAX:
+                break
+            position = number
+            topic = store.topic_by_id(row.topic_id)
+            left_ms = row.expires_ms - context.group_clock.now_ms()
+            # A row without unique keys marks an input of ACK_AND_SEND, which stays here.
+            if topic is not None and left_ms > 0 and row.unique_keys:
+                origin = row.broker_name or context.config.broker_name
+                target = request.topic_targets.get(topic.name, request.target)
+                copy = replace(row, expires_ms=left_ms, broker_name=origin)
+                by_target[target][topic.name].append(copy)
+                count += row.count
+        for target, rows in by_target.items():
+            await self._others.call(target, Code.IMPORT_DEDUP_IDS, rows)
+        connection.reply(command, body=encode_body(CopiedIds(position, count)))
+
+    @handles(Code.IMPORT_DEDUP_IDS, at=HandledBy.LEADER, requires=[SERVERS])
+    async def import_ids(self, connection: Connection, command: Command) -> None:
+        """Store the ids that another broker group copies, except those that are already here.
+
+        Durability: committed on a majority before the response.
+        """
+        context = self._context
+        self._admission.check_level()
+        new: list[IdRow] = []
+        for name, rows in decode_body(command.body, CopiedRows).items():
+            topic = context.store.topic(name)
+            if topic is None:
+                raise TopicNotFoundError(f"topic {name} does not exist: create it here first")
+            await self._peers.join(topic)
+            for row in rows:
+                _check_row(row)
+                if not self._table.find([row.digests[:DIGEST_BYTES]]):
+                    expires_ms = context.group_clock.now_ms() + row.expires_ms
+                    new.append(replace(row, topic_id=topic.topic_id, expires_ms=expires_ms))
+        if new:
+            context.gate.check()
+            self._admission.check_capacity(sum(row.count for row in new))
+            await context.raft.submit(encode_entry(PutIds(context.group_clock.now_ms(), new)))
+        connection.reply(command)
+
+
+def _check_row(row: IdRow) -> None:
+    count = row.unique_keys.count(b"\x02") + 1
+    if not (len(row.digests) == count * DIGEST_BYTES and 0 < row.expires_ms < _TIME_MAX_MS):
+        raise InvalidParameterError("a copied row of deduplication ids is malformed")

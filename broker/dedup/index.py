@@ -1,0 +1,93 @@
+"""The in-memory hash index of the table of deduplication ids.
+
+The first two bytes of an id's digest select one of 65,536 buckets. A bucket holds 8-byte slots:
+
+    0                      3                 8
+    +----------------------+-----------------+
+    | next bytes of digest | row number      |
+    +----------------------+-----------------+
+
+A match is only a candidate: the caller must check the row. Every replica keeps the index, so that
+a new leader has it at once. After a start or a snapshot, it is rebuilt from the table in steps.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from struct import Struct
+from typing import Final
+
+from broker.replicated.dedup_table import DIGEST_BYTES, pack_number, rows_after
+from store.state.feature_tables import RowReader
+
+ROWS_PER_STEP: Final = 64  # at most 16,384 ids, a few milliseconds
+_PREFIX_BYTES: Final = 5
+_MARK_BYTES: Final = 3
+_SLOT_BYTES: Final = 8
+_DIGEST: Final = Struct(f"2s{_MARK_BYTES}s{DIGEST_BYTES - _PREFIX_BYTES}x")
+
+
+class IdIndex:
+    """A map from the digest of an id to the numbers of the rows that may have it.
+
+    Attributes:
+        is_complete: Whether all rows are indexed.
+    """
+
+    def __init__(self, rows: RowReader) -> None:
+        self._rows = rows
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard the index and start to rebuild it."""
+        self._buckets: dict[bytes, bytearray] = defaultdict(bytearray)
+        self._newest = 0
+        self.is_complete = False
+        self.step()
+
+    def step(self) -> None:
+        """Index the next rows."""
+        found = rows_after(self._rows, self._newest, ROWS_PER_STEP)
+        buckets = self._buckets
+        for self._newest, row in found:
+            number = pack_number(self._newest)
+            for bucket, mark in _DIGEST.iter_unpack(row.digests):
+                buckets[bucket] += mark + number
+        self.is_complete = len(found) < ROWS_PER_STEP
+
+    def rows_added(self) -> None:
+        """Index new rows at once, unless the index is still being rebuilt."""
+        if self.is_complete:
+            self.step()
+            while not self.is_complete:
+                self.step()
+
+    def row_deleted(self, number: bytes, digests: bytes) -> None:
+        """Remove the slots of a deleted row."""
+        for bucket, mark in _DIGEST.iter_unpack(digests):
+            slots = self._buckets.get(bucket)
+            if slots is not None:
+                at = next(_positions(slots, mark + number), None)
+                if at is not None:
+                    del slots[at : at + _SLOT_BYTES]
+                if not slots:
+                    del self._buckets[bucket]
+
+    def candidates(self, digests: Iterable[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield (digest, packed row number) for the rows that may have one of the digests."""
+        bucket_of = self._buckets.get
+        for digest in digests:
+            slots = bucket_of(digest[:2])
+            if slots is not None and slots.find(mark := digest[2:_PREFIX_BYTES]) >= 0:
+                for at in _positions(slots, mark):
+                    yield digest, bytes(slots[at + _MARK_BYTES : at + _SLOT_BYTES])
+
+
+def _positions(slots: bytearray, prefix: bytes) -> Iterator[int]:
+    """Yield the positions of the slots that start with `prefix`."""
+    at = slots.find(prefix)
+    while at >= 0:
+        if not at % _SLOT_BYTES:
+            yield at
+        at = slots.find(prefix, at + 1)

@@ -1,0 +1,245 @@
+"""The table of deduplication ids, and the commands that change it. No I/O.
+
+A row holds the ids of up to 256 consecutive messages. Rows are numbered in log order, so storing
+ids appends to the table and dirties few pages, however many it has. Finding an id needs the index
+that each replica derives from the rows (`broker.dedup.index`).
+
+Rows in `dedup_ids`:
+
+    "c"                            -> the newest row number u64, the number of ids u64
+    "e", expiry u64, row number    -> empty: index by expiry, on the group clock
+    "p", topic id u32              -> msgpack Peers
+    "r", row number u40            -> msgpack IdRow
+
+The rows of a deleted topic stay until they expire. Its topic ID is never reused, so they match
+nothing. Requires `Level.FOURTH_RELEASE`.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+import msgspec
+
+from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
+from broker.replicated.pop_table import U62
+from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader
+from store.state.keys import TOPIC_ID
+from store.state.write_batch import WriteBatch
+
+ATTACHED_IDS: Final = 0x70
+DIGEST_BYTES: Final = 16
+NUMBER_BYTES: Final = 5
+IDS_PER_ROW_MAX: Final = 256
+_EXPIRED_ROWS_MAX: Final = 256  # per command
+_EXPIRED_IDS_MAX: Final = 4096
+_ALL: Final = 1 << 30
+_COUNTS_KEY: Final = b"c"
+_COUNTS: Final = Struct(">QQ")
+
+
+class IdRow(msgspec.Struct, frozen=True, array_like=True):
+    """The ids of consecutive messages in a queue, and the results of their sends.
+
+    In an attached command, `expires_ms` is relative to the time of the log entry, and the offsets
+    are relative to the request's first message.
+
+    Attributes:
+        topic_id, queue_id: The destination, also of a delayed message.
+        expires_ms: The end of the window, on the group clock.
+        digests: The concatenated digests of the ids.
+        queue_offset, physical_offset: The offsets of the first message.
+        sizes: The stored size of each message.
+        unique_keys: The unique key of each message, separated by 0x02.
+        store_host: The packed address in the offset message IDs.
+        deliver_ms: The due time of a delayed message, or 0.
+        broker_name: The broker group that stored the messages, if the row was copied from there.
+    """
+
+    topic_id: int
+    queue_id: int
+    expires_ms: int
+    digests: bytes
+    queue_offset: int = 0
+    physical_offset: int = 0
+    sizes: tuple[int, ...] = (0,)
+    unique_keys: bytes = b""
+    store_host: bytes = bytes(8)
+    deliver_ms: int = 0
+    broker_name: str = ""
+
+    @property
+    def count(self) -> int:
+        """The number of ids."""
+        return len(self.digests) // DIGEST_BYTES
+
+
+class Peers(msgspec.Struct, frozen=True, array_like=True):
+    """The other broker groups that store ids of a topic. See `broker.dedup.peers`.
+
+    Attributes:
+        is_complete: Whether this broker group has announced itself to all others.
+    """
+
+    names: tuple[str, ...] = ()
+    is_complete: bool = False
+
+
+class PutIds(msgspec.Struct, frozen=True, array_like=True):
+    """Command that stores rows copied from another broker group. Result: None."""
+
+    now_ms: U62
+    rows: list[IdRow]
+
+
+class ExpireIds(msgspec.Struct, frozen=True, array_like=True):
+    """Command that deletes a bounded number of expired rows. Result: the number of their ids."""
+
+    now_ms: U62
+
+
+class AddPeers(msgspec.Struct, frozen=True, array_like=True):
+    """Command that creates or extends a topic's `Peers`. Result: None."""
+
+    topic_id: int
+    peers: Peers
+
+
+class RemovePeer(msgspec.Struct, frozen=True, array_like=True):
+    """Command that removes a broker group from the `Peers` of all topics. Result: None.
+
+    An empty name stands for this broker group, and deletes all `Peers`.
+    """
+
+    name: str
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_row = msgspec.msgpack.Decoder(IdRow).decode
+_decode_peers = msgspec.msgpack.Decoder(Peers).decode
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+def counts(rows: RowReader | RowChanges) -> tuple[int, int]:
+    """Return the newest row number and the number of ids, including those about to be deleted."""
+    raw = rows.get(DEDUP_IDS, _COUNTS_KEY)
+    return (0, 0) if raw is None else _COUNTS.unpack(raw)
+
+
+def id_row(rows: RowReader | RowChanges, number: bytes) -> IdRow | None:
+    """Return the row with a packed number, or None."""
+    raw = rows.get(DEDUP_IDS, b"r" + number)
+    return None if raw is None else _decode_row(raw)
+
+
+def rows_after(rows: RowReader, number: int, limit: int) -> list[tuple[int, IdRow]]:
+    """Return up to `limit` (number, row) pairs that follow a row number."""
+    found = rows.scan(DEDUP_IDS, b"r", start=b"r" + pack_number(number + 1), limit=limit)
+    return [(int.from_bytes(key[1:]), _decode_row(raw)) for key, raw in found]
+
+
+def has_expired(rows: RowReader, now_ms: int) -> bool:
+    """Return whether `ExpireIds` would delete a row."""
+    return any(_expiry_of(key) <= now_ms for key, _ in rows.scan(DEDUP_IDS, b"e", limit=1))
+
+
+def peers_of(rows: RowReader | RowChanges, topic_id: int) -> Peers | None:
+    """Return a topic's peers, or None if this broker group stores no ids of the topic."""
+    raw = rows.get(DEDUP_IDS, _peers_key(topic_id))
+    return None if raw is None else _decode_peers(raw)
+
+
+def pack_number(number: int) -> bytes:
+    """Return a row number in the form that keys and the index use."""
+    return number.to_bytes(NUMBER_BYTES)
+
+
+# --- changing -------------------------------------------------------------------------------------
+
+
+def attached_ids(row: IdRow) -> AttachedCommand:
+    """Return a command that records ids in the log entry that stores their messages."""
+    return AttachedCommand(ATTACHED_IDS, _encode(row))
+
+
+def apply_attached(
+    batch: WriteBatch, attached: DecodedAttachedCommand, effects: AppliedEffects
+) -> None:
+    """Record the ids of messages that were just stored."""
+    row = _decode_row(attached.payload)
+    row = msgspec.structs.replace(
+        row,
+        expires_ms=attached.time_ms + row.expires_ms,
+        queue_offset=attached.queue_offset + row.queue_offset,
+        physical_offset=attached.physical_offset + row.physical_offset,
+    )
+    _add(batch.rows, row, effects)
+
+
+def apply_put(batch: WriteBatch, command: PutIds, effects: AppliedEffects) -> None:
+    """Store copied rows."""
+    for row in command.rows:
+        _add(batch.rows, row, effects)
+
+
+def apply_expire(batch: WriteBatch, command: ExpireIds, effects: AppliedEffects) -> int:
+    """Delete the rows that expired first."""
+    rows, deleted = batch.rows, 0
+    for key, _ in rows.scan(DEDUP_IDS, b"e", limit=_EXPIRED_ROWS_MAX):
+        if _expiry_of(key) > command.now_ms or deleted >= _EXPIRED_IDS_MAX:
+            break
+        number = key[-NUMBER_BYTES:]
+        if (row := id_row(rows, number)) is not None:
+            deleted += row.count
+            effects.ids_deleted.append((number, row.digests))
+        rows.delete(DEDUP_IDS, key)
+        rows.delete(DEDUP_IDS, b"r" + number)
+    newest, count = counts(rows)
+    rows.put(DEDUP_IDS, _COUNTS_KEY, _COUNTS.pack(newest, count - deleted))
+    return deleted
+
+
+def apply_add_peers(batch: WriteBatch, command: AddPeers) -> None:
+    """Merge the command's peers into those of the topic, unless that was deleted."""
+    if batch.has_topic(command.topic_id):
+        known = peers_of(batch.rows, command.topic_id) or Peers()
+        names = tuple(sorted({*known.names, *command.peers.names}))
+        merged = Peers(names, known.is_complete or command.peers.is_complete)
+        batch.rows.put(DEDUP_IDS, _peers_key(command.topic_id), _encode(merged))
+
+
+def apply_remove_peer(batch: WriteBatch, command: RemovePeer) -> None:
+    """Remove a broker group from the peers of all topics."""
+    for key, raw in batch.rows.scan(DEDUP_IDS, b"p", limit=_ALL):
+        peers = _decode_peers(raw)
+        if not command.name:
+            batch.rows.delete(DEDUP_IDS, key)
+        elif command.name in peers.names:
+            names = tuple(name for name in peers.names if name != command.name)
+            batch.rows.put(DEDUP_IDS, key, _encode(Peers(names, peers.is_complete)))
+
+
+def drop_topic(rows: RowChanges, topic_id: int) -> None:
+    """Delete the peers of a deleted topic."""
+    rows.delete(DEDUP_IDS, _peers_key(topic_id))
+
+
+def _add(rows: RowChanges, row: IdRow, effects: AppliedEffects) -> None:
+    newest, count = counts(rows)
+    number = pack_number(newest + 1)
+    rows.put(DEDUP_IDS, _COUNTS_KEY, _COUNTS.pack(newest + 1, count + row.count))
+    rows.put(DEDUP_IDS, b"e" + row.expires_ms.to_bytes(8) + number, b"")
+    rows.put(DEDUP_IDS, b"r" + number, _encode(row))
+    effects.ids_added = True
+
+
+def _expiry_of(key: bytes) -> int:
+    return int.from_bytes(key[1:-NUMBER_BYTES])
+
+
+def _peers_key(topic_id: int) -> bytes:
+    return b"p" + TOPIC_ID.pack(topic_id)

@@ -1,0 +1,144 @@
+"""Bodies of the requests with deduplication ids (dledger extensions).
+
+SEND_DEDUPLICATED has the header of SEND_MESSAGE_V2. Its body is the size of the ids (u32), the ids
+separated by 0x02, and then the body of that request. The other bodies are MessagePack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dledger.errors import MalformedBodyError
+
+OUTPUTS_MAX: Final = 256
+_SIZE_BYTES: Final = 4
+
+_Int32 = Annotated[int, Meta(ge=-(1 << 31), lt=1 << 31)]
+_QueueId = Annotated[int, Meta(ge=0, lt=1 << 31)]
+_Offset = Annotated[int, Meta(ge=0, lt=1 << 62)]
+_BrokerName = Annotated[str, Meta(min_length=1, max_length=127)]
+
+
+def join_ids(ids: Iterable[str], body: bytes) -> bytes:
+    """Return the body of SEND_DEDUPLICATED."""
+    joined = "\x02".join(ids).encode()
+    return b"".join((len(joined).to_bytes(_SIZE_BYTES), joined, body))
+
+
+def split_ids(data: bytes) -> tuple[list[bytes], bytes]:
+    """Split the body of SEND_DEDUPLICATED into the ids and the messages.
+
+    Raises:
+        MalformedBodyError: The body is truncated.
+    """
+    stop = _SIZE_BYTES + int.from_bytes(data[:_SIZE_BYTES])
+    if stop > len(data):
+        raise MalformedBodyError("malformed SEND_DEDUPLICATED body: the ids are truncated")
+    return data[_SIZE_BYTES:stop].split(b"\x02"), data[stop:]
+
+
+class StoredSend(Struct, frozen=True, array_like=True, gc=False):
+    """The location of the message that was stored under a deduplication id.
+
+    If SEND_DEDUPLICATED finds a duplicate, the body of its response lists one for each message.
+    """
+
+    unique_key: str
+    offset_message_id: str
+    broker_name: str
+    queue_id: int
+    queue_offset: int
+    recall_handle: str
+    is_duplicate: bool
+
+
+class Output(Struct, frozen=True, array_like=True):
+    """A message that ACK_AND_SEND stores."""
+
+    topic: str
+    queue_id: _QueueId
+    dedup_id: str
+    flag: _Int32
+    sys_flag: _Int32
+    properties: str
+    body: bytes
+
+
+class AckAndSend(Struct, frozen=True, kw_only=True):
+    """Request of ACK_AND_SEND. The header names the consumer group and the input's topic.
+
+    Attributes:
+        queue_id, queue_offset: The position of the input.
+        input_id: Identifies the input within the consumer group, also in its retries.
+        outputs: The messages to store. Without any, the broker only checks the ownership.
+        receipt: The receipt handle of a popped input; empty for a push consumer.
+        client_id: The push consumer.
+        is_ordered: Whether the push consumer must hold the queue's lock.
+        commit_offset: The offset that the push consumer commits with the outputs, or 0.
+    """
+
+    queue_id: _QueueId
+    queue_offset: _Offset
+    input_id: str
+    born_timestamp_ms: _Offset = 0
+    outputs: Annotated[list[Output], Meta(max_length=OUTPUTS_MAX)] = []
+    receipt: str = ""
+    client_id: str = ""
+    is_ordered: bool = False
+    commit_offset: _Offset = 0
+
+
+class AckAndSendResult(Struct, frozen=True):
+    """Response of ACK_AND_SEND.
+
+    Attributes:
+        outputs: The location of each output. None if an earlier request completed the input without
+            this output.
+        is_acknowledged: Whether this request acknowledged the input. If not, it stored nothing, and
+            the client acknowledges in the usual way.
+    """
+
+    outputs: list[StoredSend | None]
+    is_acknowledged: bool
+
+
+class JoinTopic(Struct, frozen=True):
+    """Request of JOIN_DEDUP_PEERS. The response says whether the receiver stores such ids too."""
+
+    topic: str
+    broker_name: _BrokerName
+
+
+class FoundIds(Struct, frozen=True):
+    """Response of FIND_DEDUP_IDS, whose request is a list of digests of ids.
+
+    Attributes:
+        stored: The messages that the broker group has stored under these ids, by digest.
+        is_contested: Whether it is about to store a message under one of the ids.
+    """
+
+    stored: dict[bytes, StoredSend]
+    is_contested: bool
+
+
+class CopyIds(Struct, frozen=True, kw_only=True):
+    """Request of COPY_DEDUP_IDS, which copies one batch of ids to other broker groups.
+
+    Attributes:
+        target, topic_targets: As in `MoveMessages`.
+        after: The `position` of the previous response, or 0.
+    """
+
+    target: str
+    topic_targets: dict[str, str] = {}
+    after: Annotated[int, Meta(ge=0, lt=1 << 39)] = 0
+
+
+class CopiedIds(Struct, frozen=True):
+    """Response of COPY_DEDUP_IDS. `position` is 0 if no ids are left."""
+
+    position: int
+    count: int
