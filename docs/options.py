@@ -23,6 +23,8 @@ SEND_WAYS: Final = (
     "request",
     "transaction",
     "delayed",
+    "output",
+    "outbox",
     "CLI",
     "remoting",
     "remoting batch",
@@ -57,7 +59,7 @@ def _row(ways: tuple[str, ...], usual: str, *others: tuple[str, tuple[str, ...]]
 SENDING: Final[Matrix] = {
     "tag, keys, properties": _row(SEND_WAYS, WORKS),
     "flag": _row(SEND_WAYS, WORKS, (ABSENT, ("CLI", *_GRPC))),
-    "queue": _row(SEND_WAYS, WORKS, (ABSENT, _GRPC)),
+    "queue": _row(SEND_WAYS, WORKS, (ABSENT, ("output", "outbox", *_GRPC))),
     "shard key": _row(SEND_WAYS, WORKS, (ERROR, _GRPC[1:])),
     "shard key, order topic": _row(SEND_WAYS, WORKS, (ERROR, _GRPC[1:])),
     "delay": _row(
@@ -66,13 +68,18 @@ SENDING: Final[Matrix] = {
         (ERROR, ("batch", "request", "transaction", *_REMOTING[1:], "gRPC transaction")),
     ),
     "time to live": _row(SEND_WAYS, WORKS),
+    "deduplication id": _row(
+        SEND_WAYS,
+        WORKS,
+        (ERROR, ("one-way", "request", "transaction", "remoting transaction", "gRPC transaction")),
+    ),
     "priority": _row(SEND_WAYS, WORKS),
     "priority, new topic": _row(SEND_WAYS, WORKS),
     "priority, ordinary topic": _row(SEND_WAYS, WARNS, (ERROR, _GRPC)),
     "priority and shard key": _row(SEND_WAYS, ERROR, (WARNS, _REMOTING)),
     "no priority, priority topic": _row(SEND_WAYS, WORKS),
     "shard key, priority topic": _row(SEND_WAYS, WARNS, (WORKS, _REMOTING), (ERROR, _GRPC)),
-    "trace": _row(SEND_WAYS, WORKS, (ABSENT, ("CLI", *_REMOTING, *_GRPC))),
+    "trace": _row(SEND_WAYS, WORKS, (ABSENT, ("output", "CLI", *_REMOTING, *_GRPC))),
 }
 
 _LEASED: Final = ("SimpleConsumer", "gRPC")
@@ -91,5 +98,8 @@ CONSUMING: Final[Matrix] = {
     "expired messages": _row(CONSUME_WAYS, WORKS),
     "priority topic": _row(CONSUME_WAYS, WARNS, (WORKS, _LEASED)),
     "group quota": _row(CONSUME_WAYS, WORKS),
+    "ack and send": _row(
+        CONSUME_WAYS, WORKS, (ERROR, ("broadcasting",)), (ABSENT, ("PullConsumer", "CLI", "gRPC"))
+    ),
     "hooks": _row(CONSUME_WAYS, WORKS, (ABSENT, ("CLI", "gRPC"))),
 }

@@ -12,7 +12,6 @@ from jepsen_tests.run_log import RunLog
 from jepsen_tests.worker_pool import WorkerPool, WorkerProcess
 from jepsen_tests.workloads.plan import WorkerPlan
 
-_LIFETIME_S = (4.0, 9.0)
 _FIRST_INDEX, _INDEX_MAX = 20, 89
 
 
@@ -26,6 +25,7 @@ class ClientKiller:
         kinds: Collection[str],
         rng: random.Random,
         plan: Callable[[str, int, str], WorkerPlan],
+        gap_s: tuple[float, float],
     ) -> None:
         """Schedule the first kill.
 
@@ -33,6 +33,7 @@ class ClientKiller:
             log: Records each kill as a fault.
             kinds: The activities whose workers may be killed.
             plan: Builds a replacement's plan from (kind, index, host).
+            gap_s: The range of the time between two kills.
         """
         self._pool = pool
         self._log = log
@@ -40,13 +41,14 @@ class ClientKiller:
         self._rng = rng
         self._plan = plan
         self._next_index = itertools.count(_FIRST_INDEX)
-        self._due = time.monotonic() + rng.uniform(*_LIFETIME_S)
+        self._gap_s = gap_s
+        self._due = time.monotonic() + rng.uniform(*gap_s)
 
     def tick(self) -> WorkerProcess | None:
         """Kill a worker if a kill is due, and return its replacement. Call frequently."""
         if not self._kinds or time.monotonic() < self._due:
             return None
-        self._due = time.monotonic() + self._rng.uniform(*_LIFETIME_S)
+        self._due = time.monotonic() + self._rng.uniform(*self._gap_s)
         candidates = [w for w in self._pool.workers if w.is_running and w.plan.kind in self._kinds]
         index = next(self._next_index)
         if not candidates or index > _INDEX_MAX:

@@ -194,6 +194,15 @@ CONTROLS: Sequence[Control] = (
         time_s=15,
     ),
     Control(
+        "K23",
+        "transfers posted twice",
+        "pipeline without deduplication ids and ack-and-send",
+        "W9",
+        ("E1",),
+        ("F1", "F3", "F4"),
+        time_s=30,
+    ),
+    Control(
         "K19",
         "a fault without effect",
         "cut between hosts that never talk",

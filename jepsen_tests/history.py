@@ -34,6 +34,7 @@ offsets from 0.
 | `send` `recall` | a message without a known offset (delayed: rule D6) | W5 |
 | `half` `resolve` `check_back` | transactions, rule D5 | W4 |
 | `call` | compare-and-set objects, locks, configuration: linearizability search | W7 |
+| `transfer` `posting` | money transfers and the final ledger, rule E1 | W9 |
 | `fault` `phase` `note` | timeline bands; proof that a fault took effect | nemeses, runner |
 """
 
@@ -390,6 +391,31 @@ class Call(Record, tag="call"):
     error: str = ""
 
 
+class Transfer(Record, tag="transfer"):
+    """A database transaction that orders a transfer of money between two accounts."""
+
+    process: int
+    value: Value
+    source: int
+    target: int
+    amount: int
+    inv: int
+    ret: int
+    status: Status
+    error: str = ""
+
+
+class Posting(Record, tag="posting"):
+    """An entry of the final ledger: the debit (negative) or the credit of a transfer."""
+
+    value: Value
+    account: int
+    amount: int
+    t: int
+    queue: str = ""
+    offset: int = -1
+
+
 # --- faults and notes ---------------------------------------------------------------------------
 
 
@@ -448,6 +474,8 @@ AnyRecord: TypeAlias = (
     | Recall
     | CheckBack
     | Call
+    | Transfer
+    | Posting
     | Fault
     | Phase
     | Note

@@ -93,6 +93,7 @@ _FULL: Final = {
     "W6": ("F1", "F4", "F5", "F10", "F14"),
     "W7": ("F1", "F2", "F3", "F4", "F5", "F8", "F10", "F14"),
     "W8": ("F1", "F4", "F10", "F14"),
+    "W9": ("F1", "F3", "F4", "F5", "F10"),
     "GRPC": ("F4",),
 }
 _FULL_S: Final = 35.0
@@ -105,6 +106,7 @@ def cells(tier: str) -> list[Cell]:
     found = [Cell(workload, (f,), _FULL_S) for workload, faults in _FULL.items() for f in faults]
     found += [Cell("W1", (f,), _FULL_S, replicas=5) for f in ("F1", "F2", "F4", "F10", "F14")]
     found += [Cell("W1", ("F7", other), 50) for other in ("F1", "F6")]
+    found.append(Cell("W9", ("F1", "F3", "F4"), 50, groups=2))
     return [*found, Cell("W1", ("F1", "F4", "F5", "F6"), 50, groups=2)]
 
 

@@ -229,7 +229,7 @@ class _Run:
         self.cluster.start_all()
         self.cluster.wait_serving()
         self.report(f"serving: {self.options.replicas} replicas on {self.machine.backend.value}")
-        self.pool.run(self._plan("setup", 0, self.clients[0]), 30.0)
+        self.pool.run(self._plan(self.workload.setup, 0, self.clients[0]), 30.0)
         self.monitor.start()
         self.clean_up.add("monitor", self.monitor.stop)
         try:
@@ -265,6 +265,7 @@ class _Run:
             self.workload.killable,
             random.Random(f"{self.options.seed}-deaths"),
             self._plan,
+            self.workload.kill_gap_s,
         )
         rng = random.Random(f"{self.options.seed}-times")
         schedule = Schedule(context, self.log, self.nemeses, rng, self.report, self._tick)

@@ -196,7 +196,7 @@ class WorkerPool:
     def failed(self) -> str:
         """Return an error message if a worker exited prematurely, else ""."""
         for worker in self.workers:
-            if worker.is_replaced or worker.plan.kind in ("setup", "final"):
+            if worker.is_replaced or worker.plan.kind.endswith(("setup", "final")):
                 continue
             if not worker.is_running:
                 return f"worker {worker.plan.index} ({worker.plan.kind}) ended: {worker.tail()}"

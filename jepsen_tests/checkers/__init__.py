@@ -35,6 +35,7 @@ D10  Every delivered message matches the subscription, and its send did not fail
 
 Other rules:
 
+E1   The final ledger has one debit and one credit for each committed transfer, and nothing else.
 M1-3 Committed offsets are a linearizable max-register: a fetched offset was committed (M1),
      never decreases (M2) and is not seen before its commit is invoked (M3).
 W    Locks, transactions, settings, resettable offsets and membership are linearizable. The

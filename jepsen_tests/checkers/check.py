@@ -30,6 +30,7 @@ from jepsen_tests.checkers.transactions import (
     check_transactions,
     transaction_objects,
 )
+from jepsen_tests.checkers.transfers import Ledger
 from jepsen_tests.checkers.verdict import Outcome, Reason, Verdict, Violation, span_of
 from jepsen_tests.history import (
     AnyRecord,
@@ -47,12 +48,14 @@ from jepsen_tests.history import (
     Group,
     Half,
     Meta,
+    Posting,
     Read,
     Recall,
     Record,
     Resolve,
     Revoke,
     Send,
+    Transfer,
     Value,
     read_history,
 )
@@ -70,8 +73,9 @@ _COUNTED: dict[type[Record], str] = {
     Resolve: "resolves",
     Recall: "recalls",
     Call: "calls",
+    Transfer: "transfers",
 }
-_WRITES = (Append, BatchAppend, Send, Half, Commit, Resolve, Recall, Call)
+_WRITES = (Append, BatchAppend, Send, Half, Commit, Resolve, Recall, Call, Transfer)
 _NS_PER_MS = 1_000_000
 
 
@@ -137,6 +141,7 @@ class _HistoryChecker:
         self.registers: dict[str, MaxRegister] = {}
         self.calls: dict[tuple[str, str], list[tuple[int, Call]]] = defaultdict(list)
         self.offset_calls: dict[str, list[tuple[int, Commit | Fetch]]] = defaultdict(list)
+        self.ledger = Ledger()
         self.faults: dict[int, Fault] = {}
         self.counts: Counter[tuple[type[Record], str]] = Counter()
         self.extra: dict[str, int | float] = {}
@@ -200,6 +205,8 @@ class _HistoryChecker:
             Recall: self._recall,
             CheckBack: self._check_back,
             Call: self._call,
+            Transfer: self.ledger.add_transfer,
+            Posting: self.ledger.add_posting,
             Fault: self._fault,
         }
         return table
@@ -263,6 +270,7 @@ class _HistoryChecker:
         for register in self.registers.values():
             violations += register.check()
         reasons = self._evidence()
+        violations += self.ledger.check(reasons, self.extra)
         if self.has_consumers:
             violations += self._check_consumers(source, reasons)
         for subject, operations, model in self._searches(reasons):

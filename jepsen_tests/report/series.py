@@ -22,6 +22,7 @@ from jepsen_tests.history import (
     Read,
     Record,
     Send,
+    Transfer,
 )
 
 NS_PER_S = 1_000_000_000
@@ -97,7 +98,7 @@ def measure(records: Iterable[AnyRecord], phases: Sequence[Phase]) -> Series:
     faults: dict[int, Fault] = {}
     for record in records:
         match record:
-            case Append() | BatchAppend() | Send() | Half() | Call():
+            case Append() | BatchAppend() | Send() | Half() | Call() | Transfer():
                 _append(series, record, acks)
             case Read():
                 _read(series, record)
@@ -126,11 +127,16 @@ def _bucket(series: Series, ns: int) -> Bucket:
     return buckets[min(number, 40_000)]
 
 
-_KINDS: Mapping[type[Record], str] = {Send: "sends", Half: "halves", Call: "calls"}
+_KINDS: Mapping[type[Record], str] = {
+    Send: "sends",
+    Half: "halves",
+    Call: "calls",
+    Transfer: "transfers",
+}
 
 
 def _append(
-    series: Series, record: Append | BatchAppend | Send | Half | Call, acks: list[int]
+    series: Series, record: Append | BatchAppend | Send | Half | Call | Transfer, acks: list[int]
 ) -> None:
     series.counts[f"{_KINDS.get(type(record), 'appends')} {record.status}"] += 1
     bucket = _bucket(series, record.ret)

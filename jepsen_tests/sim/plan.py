@@ -179,7 +179,7 @@ def plan_for(layer: str, plan: Plan) -> Plan:
         return replace(plan, weights={"nap": 1.0}, changes_gap_s=0.0)
     if layer == "raft":
         return with_deposed_leaders(aim(plan))
-    plan = with_storage_faults(with_resets(with_retention(shortened(plan))))
+    plan = with_storage_faults(with_pipeline(with_resets(with_retention(shortened(plan)))))
     return with_async_flush(with_install_time(with_stalls(plan)))
 
 
@@ -261,6 +261,13 @@ def with_resets(plan: Plan) -> Plan:
     if Random(f"resets/{plan.seed}").random() >= MORE_SHARE:
         return plan
     return replace(plan, features=(*plan.features, "resets"))
+
+
+def with_pipeline(plan: Plan) -> Plan:
+    """Add the workload of the outbox and ack-and-send for some seeds."""
+    if Random(f"pipeline/{plan.seed}").random() >= MORE_SHARE:
+        return plan
+    return replace(plan, features=(*plan.features, "pipeline"))
 
 
 def with_stalls(plan: Plan) -> Plan:

@@ -37,6 +37,7 @@ from jepsen_tests.history import (
 from jepsen_tests.sim.broker_client import Client, Clients
 from jepsen_tests.sim.changing_topic import ChangingTopic
 from jepsen_tests.sim.delays import Delays
+from jepsen_tests.sim.pipeline import Pipeline
 from jepsen_tests.sim.pops import Pops
 from jepsen_tests.sim.resets import Resets
 from jepsen_tests.sim.topic_retention import TopicRetention
@@ -416,5 +417,6 @@ KINDS: dict[str, type[Feature]] = {
     "pops": Pops,
     "topics": ChangingTopic,
     "retention": TopicRetention,
+    "pipeline": Pipeline,
     "group": Members,
 }

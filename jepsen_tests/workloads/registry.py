@@ -33,6 +33,8 @@ class Workload:
         promises: `Meta` fields for the guarantees that depend on those settings.
         retry_max: See `WorkerPlan`.
         killable: The activities whose workers are killed and replaced during the load.
+        kill_gap_s: The range of the time between two such kills.
+        setup: The activity that prepares the run.
     """
 
     name: str
@@ -46,7 +48,11 @@ class Workload:
     promises: Mapping[str, Any] = field(default_factory=dict)
     retry_max: int = -1
     killable: tuple[str, ...] = ()
+    kill_gap_s: tuple[float, float] = (4.0, 9.0)
+    setup: str = "setup"
 
+
+_PIPELINE = ("transfer-relay", "transfer-approve", "transfer-debit", "transfer-credit")
 
 WORKLOADS: Mapping[str, Workload] = {
     workload.name: workload
@@ -127,12 +133,26 @@ WORKLOADS: Mapping[str, Workload] = {
             supports_external=False,
             promises={"lasting_topics": False, "final_read_required": False},
         ),
+        Workload(
+            "W9",
+            "money transfers through an outbox and three stages, whose processes are killed",
+            ("transfer-request", "transfer-relay", *_PIPELINE),
+            rate_max=600,
+            acks_min_per_s=10,
+            supports_external=False,
+            settings={"timers": {"delay_levels": " ".join(["1s"] * 18)}},
+            killable=_PIPELINE,
+            kill_gap_s=(1.5, 3.0),
+            setup="transfer-setup",
+        ),
     )
 }
 
 _STAGES: Mapping[str, Stage] = {
     "transact": Stage.SETTLE,
     "delayed-send": Stage.SETTLE,
+    "transfer-request": Stage.SETTLE,
+    **dict.fromkeys(_PIPELINE, Stage.DRAIN),
     "group-consume": Stage.DRAIN,
     "ordered-consume": Stage.DRAIN,
     "ordered-group": Stage.DRAIN,

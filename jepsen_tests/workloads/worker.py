@@ -16,6 +16,7 @@ from pathlib import Path
 
 from dledger.errors import DLedgerError
 from jepsen_tests.hosts.proxy_dialer import redirect_dialing
+from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.planted_faults.clients import recorder_class
 from jepsen_tests.workloads.delayed_send import run_delayed_send
 from jepsen_tests.workloads.final_read import run_final_read
@@ -89,7 +90,18 @@ def main() -> int:
     return 0
 
 
+def _activity(kind: str) -> Activity:
+    if kind in ACTIVITIES:
+        return ACTIVITIES[kind]
+    try:
+        from jepsen_tests.workloads import transfers
+    except ModuleNotFoundError as error:
+        raise HarnessError(f"{error}: install dledger-mq[sqlalchemy]") from error
+    return transfers.ACTIVITIES[kind]
+
+
 async def _run(plan: WorkerPlan) -> None:
+    activity = _activity(plan.kind)
     recorder = recorder_class(plan.plant)(Path(plan.history), plan.index, plan.replicas)
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -99,7 +111,7 @@ async def _run(plan: WorkerPlan) -> None:
     reporter = asyncio.create_task(_report(recorder))
     _print_line("ready")
     try:
-        await ACTIVITIES[plan.kind](plan, recorder, stopping)
+        await activity(plan, recorder, stopping)
     finally:
         listener.cancel()
         reporter.cancel()

@@ -12,6 +12,8 @@ from functools import partial
 
 from dledger import (
     AsyncPushConsumer,
+    DLedgerError,
+    Message,
     PullConsumer,
     PushConsumer,
     PushConsumerConfig,
@@ -42,6 +44,9 @@ class Job:
     timestamp_ms: int = 0
     reconsume_max: int | None = None
     hooks: tuple = ()
+    forward_to: str = ""  # the topic to which `ack_and_send` passes each message
+    consumer: object = None
+    errors: list = field(default_factory=list)
     bodies: list = field(default_factory=list)
     stopping: threading.Event = field(default_factory=threading.Event)
     running: object = None
@@ -49,6 +54,11 @@ class Job:
     def handle(self, message):
         if self.handler is not None:
             self.handler(message)
+        if self.forward_to and self.consumer is not None:
+            try:
+                self.consumer.ack_and_send(message, Message(self.forward_to, message.body))
+            except DLedgerError as error:
+                self.errors.append(error)
         self.bodies.append(message.body)
 
     def wait(self, condition):
@@ -75,6 +85,7 @@ def _pushed(work, job, settings=None, **more):
         ThreadPoolExecutor(1) as pool,
         PushConsumer(job.topic, **job.push_arguments(**settings or {}), **more) as consumer,
     ):
+        job.consumer = consumer
         working = pool.submit(work, job, consumer)
         job.stopping.wait()
         consumer.stop()
@@ -99,7 +110,7 @@ def _manual(job, consumer):
         job.handle(message)
         rejection, message.rejection = message.rejection, None
         if rejection is None:
-            assert consumer.ack(message)
+            assert consumer.ack(message) != bool(job.forward_to)
         else:
             delay_s = (rejection.delay_ms or 0) / 1000
             assert consumer.nack(message, delay_s, dead_letter=rejection.dead_letter)
@@ -114,7 +125,13 @@ def _broadcasting(job):
 
 async def _asyncio(job):
     async with AsyncPushConsumer(job.topic, **job.push_arguments()) as consumer:
-        running = asyncio.create_task(consumer.run(job.handle))
+
+        async def handle(message):
+            if job.forward_to:
+                await consumer.ack_and_send(message, Message(job.forward_to, message.body))
+            job.handle(message)
+
+        running = asyncio.create_task(consumer.run(handle))
         await asyncio.to_thread(job.stopping.wait)
         consumer.stop()
         await running
@@ -123,6 +140,7 @@ async def _asyncio(job):
 def _simple(job):
     subscriptions = {job.topic: job.expression}
     with SimpleConsumer(job.topic, subscriptions=subscriptions, **job.arguments) as consumer:
+        job.consumer = consumer
         while not job.stopping.is_set():
             for message in consumer.receive(32, wait_s=_POLL_S):
                 job.handle(message)

@@ -1,7 +1,8 @@
 """Every way to send, behind one signature: `send(cluster, topic, **options)`.
 
 Each way sends `BODIES` as an application would, and raises if the send is rejected. The options are
-the fields of `Message`, the arguments of `Producer.send`, and `trace`.
+the fields of `Message`, the arguments of `Producer.send`, `trace`, and `has_ids`, which gives each
+message its body as its deduplication id.
 """
 
 import asyncio
@@ -14,22 +15,28 @@ import time
 import uuid
 from functools import partial
 
+import sqlalchemy as sa
+
 from dledger import (
     AsyncProducer,
     AsyncSimpleConsumer,
     Message,
+    MessageQueue,
     Producer,
     ProducerConfig,
     SessionConfig,
+    SimpleConsumer,
     SimpleConsumerConfig,
     TransactionProducer,
     TransactionState,
 )
 from dledger.client.producer.accumulator import Pending, encode_elements
-from dledger.codes import MessageFlag, RequestCode
+from dledger.codes import DEDUP_ID_PROPERTY, MessageFlag, RequestCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, MessageType, TransactionResolution
 from dledger.message import Property, encode_properties, message_properties, parse_offset_message_id
+from dledger.outbox import Relay
+from dledger.outbox.sqlalchemy import Outbox
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.headers import EndTransactionHeader, SendMessageHeaderV2
 from dledger.tls.contexts import client_context
@@ -39,19 +46,29 @@ BODIES = (b"one", b"two")
 DELAY_S = 0.05
 # For a consumer that must soon notice a broker group that joins its topic or is down.
 ALERT = SimpleConsumerConfig(poll_s=0.5, leader_wait_s=0.2, session=SessionConfig(route_poll_s=0.5))
-_FIELDS = ("tags", "keys", "properties", "flag")
+_FIELDS = ("tags", "keys", "flag")
 
 
 class RejectedError(Exception):
     """A command, or a raw request, has failed."""
 
 
+def _with_id(properties, body, has_ids):
+    return {**(properties or {}), DEDUP_ID_PROPERTY: body.decode()} if has_ids else properties or {}
+
+
 def _split(topic, options):
     """Return the messages, the arguments of `send` and the producer's config."""
+    options = dict(options)
+    has_ids, properties = options.pop("has_ids", False), options.pop("properties", None)
     fields = {name: value for name, value in options.items() if name in _FIELDS}
     arguments = {name: value for name, value in options.items() if name not in (*_FIELDS, "trace")}
     config = ProducerConfig(trace=options.get("trace", False))
-    return [Message(topic, body, **fields) for body in BODIES], arguments, config
+    messages = [
+        Message(topic, body, properties=_with_id(properties, body, has_ids), **fields)
+        for body in BODIES
+    ]
+    return messages, arguments, config
 
 
 def _blocking(method, cluster, topic, **options):
@@ -106,6 +123,30 @@ def _transaction(cluster, topic, **options):
             assert producer.send(message, commit, **arguments).is_ended
 
 
+def _output(cluster, topic, **options):
+    """Send the messages as the outputs of an input in broker-a."""
+    messages, arguments, _ = _split(topic, options)
+    place, source = {"nameserver": cluster.nameserver}, f"{topic}-input"
+    with Producer("p", **place) as producer:
+        producer.send(Message(source, b""), queue=MessageQueue(source, "broker-a", 0))
+    with SimpleConsumer(source, subscriptions={source: "*"}, config=ALERT, **place) as consumer:
+        consumer.ack_and_send(consumer.receive()[0], messages, **arguments)
+
+
+def _outbox(cluster, topic, **options):
+    messages, arguments, config = _split(topic, options)
+    engine, outbox = sa.create_engine("sqlite://"), Outbox(sa.MetaData())
+    try:
+        with engine.begin() as connection:
+            outbox.table.create(connection)
+            for message in messages:
+                connection.execute(outbox.insert(message, **arguments))
+        with Relay(outbox.store(engine), nameserver=cluster.nameserver, config=config) as relay:
+            assert relay.run_once() == len(messages)
+    finally:
+        engine.dispose()
+
+
 def command(cluster, *words):
     """Return the command line of a `dledger` command."""
     return [sys.executable, "-m", "dledger", *map(str, words), "--nameserver", cluster.nameserver]
@@ -117,8 +158,8 @@ def log_lines(text):
         logging.getLogger("command").warning("%s", line)
 
 
-def _cli(cluster, topic, *, tags="", keys=(), properties=None, **options):
-    words = ["--tag", tags, *(f"--key={key}" for key in keys)]
+def _cli(cluster, topic, *, tags="", keys=(), properties=None, has_ids=False, **options):
+    words = ["--tag", tags, *(f"--key={key}" for key in keys), *["--dedup-id=x"] * has_ids]
     words += [f"--property={name}={value}" for name, value in (properties or {}).items()]
     words += [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
     line = command(cluster, "produce", topic, *words)
@@ -209,7 +250,8 @@ async def _grpc(kind, cluster, topic, *, tags="", keys=(), properties=None, **op
         system["message_type"] = MessageType.TRANSACTION
     async with grpc_client(cluster) as client:
         for body in BODIES:
-            message = grpc_clients.message(topic, uuid.uuid4().hex, body, properties, **system)
+            named = _with_id(properties, body, options.get("has_ids"))
+            message = grpc_clients.message(topic, uuid.uuid4().hex, body, named, **system)
             [entry] = await client.send(message)
             if entry.status.code != Code.OK:
                 raise RejectedError(entry.status.message)
@@ -235,6 +277,8 @@ WAYS = {
     "request": partial(_run, _request),
     "transaction": _transaction,
     "delayed": partial(_blocking, "send", delay=DELAY_S),
+    "output": _output,
+    "outbox": _outbox,
     "CLI": _cli,
     "remoting": partial(_run, _remoting, "single"),
     "remoting batch": partial(_run, _remoting, "batch"),

@@ -86,14 +86,20 @@ def with_options(
 class OutputSender:
     """Sender of one consumer's outputs."""
 
-    def __init__(self, session: ClientSession, group: str, clock: Clock) -> None:
+    def __init__(
+        self,
+        session: ClientSession,
+        group: str,
+        clock: Clock,
+        unique_keys: UniqueKeyGenerator | None = None,
+    ) -> None:
         self._session = session
         self._group = group
         self._config = ProducerConfig(
             send_timeout_s=session.config.operation_timeout_s,
             attempt_timeout_s=session.config.request_timeout_s,
         )
-        self._encoder = MessageEncoder(self._config, UniqueKeyGenerator(clock))
+        self._encoder = MessageEncoder(self._config, unique_keys or UniqueKeyGenerator(clock))
         self._sender = BatchSender(session, self._config, group, clock)
         self._hooks = SendHookRunner((), group)
         self._ignored = IgnoredOptions(group)

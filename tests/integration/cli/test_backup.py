@@ -28,7 +28,8 @@ def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
     spec = ClusterSpec(replicas=1, port_base=free_port_base(8))
     with LocalCluster(old, spec) as cluster:
         numbers = "".join(f"{number}\n" for number in range(500)).encode()
-        dledger("produce", "t", "--queue", 0, nameserver=cluster.nameserver, stdin=numbers)
+        produce = ("produce", "t", "--queue", 0, "--dedup-id", "numbers")
+        dledger(*produce, nameserver=cluster.nameserver, stdin=numbers)
         read = ("consume", "t", "--group", "g", "--queue", 0)
         first = dledger(*read, "--from", "earliest", "--count", 200, nameserver=cluster.nameserver)
         (taken,) = json.loads(dledger("backup", folder, "--data", old, "--json"))
@@ -40,6 +41,9 @@ def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
         with LocalCluster(new) as again:
             rest = dledger(*read, "--count", 300, nameserver=again.nameserver)
             assert first + rest == numbers
+            assert b"500 were duplicates" in dledger(
+                *produce, nameserver=again.nameserver, stdin=numbers
+            )
             assert stored(again, "t") == 500
     assert b"holds no backup" in dledger("restore", tmp_path, "--data", tmp_path / "x", code=2)
     (folder / "broker-a").rename(folder / "broker-b")

@@ -27,6 +27,7 @@ from dledger.remoting.headers import GetTopicConfigHeader
 from tests.support import consuming_ways, sending_ways
 from tests.support.realistic_cluster import APPLICATION, PRIORITIES, RealisticCluster
 from tests.support.sending_ways import ALERT, BODIES, RejectedError
+from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
 
 OPTIONS = runpy.run_path(str(Path(__file__).parents[3] / "docs" / "options.py"))
@@ -87,6 +88,10 @@ class Cell:
         response = self.cluster.manage(lambda admin: admin._session.call_leader(*request))
         return decode_topic_config(response.body)
 
+    def timers(self):
+        waiting = self.cluster.manage(lambda admin: admin.waiting().timers(count_max=1000))
+        return [t for each in waiting.found.values() for t in each.timers if t.topic == self.topic]
+
     def dead_letters(self):
         queue = MessageQueue(DEAD_LETTER_PREFIX + self.topic, "broker-a", 0)
         try:
@@ -102,6 +107,16 @@ def fields(cell):
     cell.create()
     for message in cell.send(tags="t", keys=["k", "l"], properties={"a": "b"}):
         assert (message.tags, list(message.keys), message.properties["a"]) == ("t", ["k", "l"], "b")
+
+
+def deduplication_id(cell):
+    cell.create()
+    with cell.cluster.whole():  # the first id of a topic is announced to all broker groups
+        sending_ways.WAYS[cell.way](cell.cluster, cell.topic, has_ids=True)
+        cell.send(has_ids=True)
+        if "delayed" in cell.way:
+            wait_until(lambda: not cell.timers())
+        assert sorted(bodies_in(cell.cluster, cell.topic)) == sorted(BODIES)
 
 
 def flag(cell):
@@ -299,7 +314,20 @@ def hooks(cell):
     assert cell.first(hooks=[shout]) == b"X"
 
 
+def ack_and_send(cell):
+    cell.create()
+    cell.cluster.create_topic(output := f"{cell.topic}-output", queue_count=1, groups=["broker-a"])
+    cell.put(b"passed on")
+    with cell.cluster.whole(), cell.consuming(forward_to=output) as job:
+        job.wait(lambda: job.bodies)
+    if job.errors:
+        raise job.errors[0]
+    assert bodies_in(cell.cluster, output) == [b"passed on"]
+
+
 CHECKS = {
+    "deduplication id": deduplication_id,
+    "ack and send": ack_and_send,
     "tag, keys, properties": fields,
     "flag": flag,
     "queue": queue,
@@ -328,6 +356,8 @@ CHECKS = {
     "hooks": hooks,
 }
 NAMED = {
+    "deduplication id": "deduplication id",
+    "ack and send": "broadcasting",
     "shard key": "message group",
     "shard key, order topic": "message group",
     "delay": "delay|delivery time",

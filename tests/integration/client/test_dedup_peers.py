@@ -1,0 +1,97 @@
+"""Tests of deduplication ids in a topic of several broker groups."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from cli.main import run
+from dledger import AsyncProducer, Message, MessageQueue, Producer, ProducerConfig
+from dledger.errors import SendFailedError
+from dledger.testing import LocalCluster
+from tests.support.stored import bodies_in
+from tests.support.waiting import wait_until
+
+A, B, C = (MessageQueue("t", f"broker-{letter}", 0) for letter in "abc")
+IMPATIENT = ProducerConfig(send_timeout_s=1.0, attempt_timeout_s=1.0)
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    monkeypatch.setattr("cli.cluster.retire.POLL_S", 0.02)
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        yield cluster
+
+
+def send(cluster, dedup_id, queue, config=None):
+    with Producer(nameserver=cluster.nameserver, config=config) as producer:
+        return producer.send(Message("t", dedup_id.encode()), dedup_id=dedup_id, queue=queue)
+
+
+def command(cluster, *words):
+    assert run(["broker-group", *words, "--nameserver", cluster.nameserver]) == 0
+
+
+def stop(cluster, group):
+    cluster.stop(cluster.replicas(group)[0])
+
+
+async def test_broker_groups_that_get_the_same_ids_at_once_store_each_once(cluster):
+    async def send_all(queue):
+        async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+            return [
+                await producer.send(Message("t", b"%d" % n), dedup_id=str(n), queue=queue)
+                for n in range(100)
+            ]
+
+    for one, two in zip(*await asyncio.gather(send_all(A), send_all(B)), strict=True):
+        assert (one.message_id, one.queue) == (two.message_id, two.queue)
+        assert one.deduplicated != two.deduplicated
+    assert sorted(map(int, bodies_in(cluster, "t"))) == list(range(100))
+
+
+def test_ids_hold_while_broker_groups_are_added_and_retired(cluster):
+    old = send(cluster, "old", B)
+    command(cluster, "add", cluster.add_group(1))
+    new = send(cluster, "new", C)
+    for queue in (A, B, C):
+        assert send(cluster, "old", queue) == replace(old, deduplicated=True)
+        assert send(cluster, "new", queue) == replace(new, deduplicated=True)
+
+    command(cluster, "retire", "broker-b", "--grace", "0", "--timeout", "0")
+    stop(cluster, "broker-b")
+    for queue in (A, C):
+        assert send(cluster, "old", queue) == replace(old, deduplicated=True)
+    assert not send(cluster, "later", C).deduplicated
+    cluster.mend()
+    cluster.advance(hours=25)
+    assert not send(cluster, "old", C).deduplicated
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_a_send_fails_while_a_broker_group_that_may_have_its_id_is_down(cluster, has_joined):
+    send(cluster, "x", B)
+    if has_joined:
+        send(cluster, "y", A)
+    stop(cluster, "broker-b")
+    with pytest.raises(SendFailedError, match="broker-b") as caught:
+        send(cluster, "x", A, IMPATIENT)
+    assert caught.value.definite
+    cluster.mend()
+    assert send(cluster, "x", A).deduplicated
+
+
+def test_a_broker_group_without_ids_of_the_topic_may_be_down(cluster):
+    send(cluster, "x", A)
+    stop(cluster, "broker-b")
+    assert send(cluster, "x", A).deduplicated and not send(cluster, "y", A).deduplicated
+
+
+def test_forgetting_a_lost_broker_group_gives_up_its_ids(cluster):
+    send(cluster, "x", B)
+    send(cluster, "y", A)
+    stop(cluster, "broker-b")
+    place = ["--nameserver", cluster.nameserver]
+    wait_until(lambda: run(["broker-group", "forget", "broker-b", *place]) == 0)
+    assert not send(cluster, "x", A).deduplicated and send(cluster, "y", A).deduplicated
