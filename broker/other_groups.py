@@ -13,10 +13,12 @@ from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError
 from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.client import RemotingClient
+from dledger.remoting.commands import Command
 
 NAMESERVER_TIMEOUT_S: Final = 1.0
 LEADER_TIMEOUT_S: Final = 5.0
 _LEADER_ID: Final = 0
+_TARGET: Final = "brokerName"
 _LISTED: Final = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
 _TRANSIENT: Final = (ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY)
 
@@ -53,6 +55,15 @@ class OtherGroups:
             raise TargetUnavailableError("no nameserver lists the broker groups")
         return sorted(set[str]().union(*known) - {config.broker_name})
 
+    def check_target(self, command: Command) -> None:
+        """Raise `RequestError` if another broker group's request is not meant for this one.
+
+        Its sender may have an outdated address, which now belongs to this replica.
+        """
+        own = self._context.config.broker_name
+        if command.ext.get(_TARGET) != own:
+            raise RequestError(f"the address belongs to broker group {own} now")
+
     async def call(
         self, name: str, code: RequestCode, request: object, *, timeout_s: float = LEADER_TIMEOUT_S
     ) -> bytes:
@@ -79,7 +90,7 @@ class OtherGroups:
     ) -> bytes:
         try:
             response = await self._client.request(
-                address, code, {EXT_NO_FORWARD: "1"}, encode_body(body), timeout_s
+                address, code, {EXT_NO_FORWARD: "1", _TARGET: name}, encode_body(body), timeout_s
             )
         except NotAdmittedError as error:
             raise RequestError(

@@ -56,12 +56,14 @@ class DedupProcessor:
 
         Durability: committed on a majority before the response.
         """
+        self._others.check_target(command)
         is_peer = await self._peers.admit(decode_body(command.body, JoinTopic))
         connection.reply(command, body=encode_body(is_peer))
 
     @handles(Code.FIND_DEDUP_IDS, at=HandledBy.LEADER, requires=[SERVERS])
     async def find(self, connection: Connection, command: Command) -> None:
         """Respond with the messages that this broker group has stored under some ids."""
+        self._others.check_target(command)
         found = await self._admission.report(decode_body(command.body, list[bytes]))
         connection.reply(command, body=encode_body(found))
 
@@ -114,6 +116,7 @@ class DedupProcessor:
         Durability: committed on a majority before the response.
         """
         context = self._context
+        self._others.check_target(command)
         self._admission.check_level()
         new: list[IdRow] = []
         for name, rows in decode_body(command.body, CopiedRows).items():

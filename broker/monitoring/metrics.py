@@ -31,6 +31,7 @@ from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlog, Backlogs
 from broker.monitoring.retention_risks import retention_ms
+from broker.replicated import dedup_table
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import (
     LATENCY_BUCKETS_S,
@@ -367,6 +368,16 @@ class BrokerMetrics(Collector):
         yield _gauge("dledger_topics", "Topics.", len(context.store.topics))
         yield _gauge(
             "dledger_timers", "Delayed messages awaiting delivery.", context.store.timers.count()
+        )
+        yield _gauge(
+            "dledger_dedup_ids",
+            "Deduplication ids that are remembered.",
+            dedup_table.counts(context.store.rows)[1],
+        )
+        yield _gauge(
+            "dledger_dedup_ids_max",
+            "The limit of deduplication ids, beyond which sends with new ids are refused.",
+            context.config.limits.dedup_ids_max,
         )
         yield _gauge("dledger_groups", "Consumer groups.", len(context.store.groups))
         yield _counter("dledger_forwarded", "Requests forwarded to the leader.", counters.forwarded)

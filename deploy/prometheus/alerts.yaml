@@ -108,6 +108,13 @@ groups:
           summary: "{{ $labels.topic }} refuses sends because of its backlog"
           description: "`dledger doctor` names the limit and the slowest consumer group."
 
+      - alert: DledgerDedupIdsNearLimit
+        expr: dledger_dedup_ids > 0.8 * dledger_dedup_ids_max
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will soon refuse sends with new deduplication ids"
+          description: "Shorten the topics' windows, or raise limits.dedup_ids_max."
+
       - alert: DledgerUnreadDeleted
         expr: increase(dledger_unread_deleted_total[15m]) > 0
         labels: {severity: critical}
