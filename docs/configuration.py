@@ -170,6 +170,7 @@ def _metrics() -> str:
     """Return a table of the broker's metrics."""
     context: Any = MagicMock()  # an empty broker
     context.statistics.put_times = LatencyHistogram()
+    context.store.rows.get.return_value = None
     rows = {
         family.name + {"counter": "_total", "info": "_info"}.get(family.type, ""): (
             ", ".join(family.samples[0].labels if family.type == "info" else family._labelnames),
