@@ -64,7 +64,7 @@ async def one_by_one(producer: AsyncProducer, message: Message, count: int, has_
 
 
 async def compare_sends(producer: AsyncProducer, rounds: int, label: str) -> None:
-    for case, count in ((stream, 60_000), (one_by_one, 700)):
+    for case, count in ((stream, 60_000), (one_by_one, 300)):
         rates: dict[bool, list[float]] = {False: [], True: []}
         for number in range(rounds):
             for has_ids in (number % 2 == 0, number % 2 != 0):

@@ -69,7 +69,7 @@ class Dispatcher:
                 return
         # Read barrier: a send may be acknowledged before it is applied. Other sends need no
         # barrier, because the appender tracks the offsets and ids of unapplied messages.
-        if command.code not in SENDS:
+        if command.code not in SENDS and command.code != RequestCode.SEND_DEDUPLICATED:
             self._apply_deferred()
         if route.handled_by is HandledBy.LEADER and not self._is_serving():
             self.redirect(connection, command)

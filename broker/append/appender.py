@@ -135,6 +135,7 @@ class Attached(NamedTuple):
     messages: Messages
     callback: AppendCallback
     commands: Sequence[AttachedCommand]
+    flush_response: Callable[[], None] | None = None
 
 
 class _SinglesRequest(NamedTuple):
@@ -350,7 +351,7 @@ class Appender:
     def append_together(self, items: Sequence[Attached]) -> None:
         """Append messages for several queues, with their commands, in the same log entry.
 
-        Errors and durability are as in `append`. The callbacks run after the entry is applied.
+        Errors and durability are as in `append`.
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
@@ -361,7 +362,10 @@ class Appender:
         batch = self._pending_batch(size, items[0].commands[0])
         before = batch.size_bytes
         for item, part in zip(items, parts, strict=True):
-            batch.add(AppendRequest(part, item.topic, item.queue_id, item.callback), item.commands)
+            request = AppendRequest(
+                part, item.topic, item.queue_id, item.callback, item.flush_response
+            )
+            batch.add(request, item.commands)
         self._pending_bytes += batch.size_bytes - before
         self._schedule_flush()
 
@@ -599,7 +603,7 @@ class Appender:
         for request in early:
             request.respond(None)
         may_wait = len(early) == len(batch.requests)
-        may_wait = may_wait and batch.whole is None and not batch.attachments
+        may_wait = may_wait and batch.whole is None
         for request in early:
             if request.flush_response is not None:
                 request.flush_response()

@@ -63,7 +63,8 @@ class Append:
 
     Attributes:
         waiting: The requests with one of these ids.
-        resolved_at: After an unknown outcome, the log index at which the outcome is known.
+        resolved_at: Once the append is committed or has timed out, a log index that is applied
+            only after its entry.
     """
 
     digests: list[bytes]
@@ -79,7 +80,7 @@ class Admission:
         self._table = table
         self._peers = peers
         self._appending: dict[bytes, Append] = {}
-        self._overdue: list[Append] = []
+        self._ended: list[Append] = []  # those with `resolved_at`
         # By the IDs of a request's topics: the requests that wait for peers, and the claimed ids.
         self._waiting: dict[tuple[int, ...], list[Lookup]] = {}
         self._claims: dict[tuple[int, ...], set[bytes]] = {}
@@ -124,12 +125,13 @@ class Admission:
         return append
 
     def end(self, append: Append, error: DLedgerError | None) -> None:
-        """Record that an append was applied or has failed."""
-        if error is None or error.definite:
+        """Record that an append was committed or has failed."""
+        context = self._context
+        if error is not None and error.definite:
             self._remove(append)
         else:
-            append.resolved_at = self._context.log.last_index
-            self._overdue.append(append)
+            append.resolved_at = context.log.last_index if error else context.raft.commit_index
+            self._ended.append(append)
         for lookup in append.waiting:  # later, because proposing is not allowed during an apply
             asyncio.get_running_loop().call_soon(self.look_up, lookup)
         append.waiting = []
@@ -142,6 +144,7 @@ class Admission:
         """
         raft = self._context.raft
         await raft.read_barrier()
+        raft.apply_deferred()
         if not raft.is_serving:
             raise NotLeaderError(raft.leader_id, raft.term)
         self._drop_resolved()
@@ -155,7 +158,7 @@ class Admission:
     def on_serving(self, term: int) -> None:
         """Forget the appends of earlier terms, which are applied or discarded by now."""
         self._appending.clear()
-        self._overdue.clear()
+        self._ended.clear()
 
     def on_stopped_serving(self) -> None:
         """Do nothing: requests in flight fail when they next reach the log."""
@@ -171,6 +174,9 @@ class Admission:
             if not raft.is_serving:
                 raise NotLeaderError(raft.leader_id, raft.term)
             original = self._original(lookup.digests)
+            if original is not None and original.resolved_at:
+                raft.apply_deferred()
+                original = self._original(lookup.digests)
             if original is None:
                 found = self._table.find(lookup.digests)
                 if elsewhere:
@@ -196,9 +202,11 @@ class Admission:
         return next(appending[digest] for digest in digests if digest in appending)
 
     def _drop_resolved(self) -> None:
-        overdue = self._overdue
-        while overdue and overdue[0].resolved_at <= self._context.raft.applied_index:
-            self._remove(overdue.pop(0))
+        applied_index, ended = self._context.raft.applied_index, self._ended
+        self._ended = [append for append in ended if append.resolved_at > applied_index]
+        for append in ended:
+            if append.resolved_at <= applied_index:
+                self._remove(append)
 
     def _remove(self, append: Append) -> None:
         appending = self._appending

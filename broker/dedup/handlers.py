@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Final
+from typing import Annotated, Final
 
+from msgspec import Meta
 from msgspec.structs import replace
 
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
@@ -29,6 +30,8 @@ COPY_ROWS_MAX: Final = 512
 COPY_IDS_MAX: Final = 8192
 _TIME_MAX_MS: Final = 1 << 61
 
+# The request of FIND_DEDUP_IDS.
+Digests = list[Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]]
 # The request of IMPORT_DEDUP_IDS: rows by topic, with the time left in place of their expiry.
 CopiedRows = dict[str, list[IdRow]]
 
@@ -64,7 +67,7 @@ class DedupProcessor:
     async def find(self, connection: Connection, command: Command) -> None:
         """Respond with the messages that this broker group has stored under some ids."""
         self._others.check_target(command)
-        found = await self._admission.report(decode_body(command.body, list[bytes]))
+        found = await self._admission.report(decode_body(command.body, Digests))
         connection.reply(command, body=encode_body(found))
 
     @handles(Code.REMOVE_DEDUP_PEER, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])

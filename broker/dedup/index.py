@@ -13,8 +13,7 @@ a new leader has it at once. After a start or a snapshot, it is rebuilt from the
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Final
 
@@ -22,10 +21,10 @@ from broker.replicated.dedup_table import DIGEST_BYTES, pack_number, rows_after
 from store.state.feature_tables import RowReader
 
 ROWS_PER_STEP: Final = 64  # at most 16,384 ids, a few milliseconds
-_PREFIX_BYTES: Final = 5
+_BUCKET_COUNT: Final = 1 << 16
 _MARK_BYTES: Final = 3
 _SLOT_BYTES: Final = 8
-_DIGEST: Final = Struct(f"2s{_MARK_BYTES}s{DIGEST_BYTES - _PREFIX_BYTES}x")
+_DIGEST: Final = Struct(f">H{_MARK_BYTES}s{DIGEST_BYTES - 2 - _MARK_BYTES}x")
 
 
 class IdIndex:
@@ -41,7 +40,7 @@ class IdIndex:
 
     def reset(self) -> None:
         """Discard the index and start to rebuild it."""
-        self._buckets: dict[bytes, bytearray] = defaultdict(bytearray)
+        self._buckets: list[bytearray] = []  # 4 MB, so not before the first id
         self._newest = 0
         self.is_complete = False
         self.step()
@@ -49,6 +48,8 @@ class IdIndex:
     def step(self) -> None:
         """Index the next rows."""
         found = rows_after(self._rows, self._newest, ROWS_PER_STEP)
+        if found and not self._buckets:
+            self._buckets = [bytearray() for _ in range(_BUCKET_COUNT)]
         buckets = self._buckets
         for self._newest, row in found:
             number = pack_number(self._newest)
@@ -65,21 +66,18 @@ class IdIndex:
 
     def row_deleted(self, number: bytes, digests: bytes) -> None:
         """Remove the slots of a deleted row."""
-        for bucket, mark in _DIGEST.iter_unpack(digests):
-            slots = self._buckets.get(bucket)
-            if slots is not None:
-                at = next(_positions(slots, mark + number), None)
-                if at is not None:
-                    del slots[at : at + _SLOT_BYTES]
-                if not slots:
-                    del self._buckets[bucket]
+        for bucket, mark in _DIGEST.iter_unpack(digests) if self._buckets else ():
+            slots = self._buckets[bucket]
+            if (at := next(_positions(slots, mark + number), None)) is not None:
+                del slots[at : at + _SLOT_BYTES]
 
-    def candidates(self, digests: Iterable[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    def candidates(self, digests: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
         """Yield (digest, packed row number) for the rows that may have one of the digests."""
-        bucket_of = self._buckets.get
-        for digest in digests:
-            slots = bucket_of(digest[:2])
-            if slots is not None and slots.find(mark := digest[2:_PREFIX_BYTES]) >= 0:
+        buckets = self._buckets
+        parts = _DIGEST.iter_unpack(b"".join(digests)) if buckets else iter(())
+        for digest, (bucket, mark) in zip(digests, parts, strict=False):
+            slots = buckets[bucket]
+            if slots.find(mark) >= 0:
                 for at in _positions(slots, mark):
                     yield digest, bytes(slots[at + _MARK_BYTES : at + _SLOT_BYTES])
 

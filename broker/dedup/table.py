@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -25,8 +25,13 @@ CHECK_S: Final = 1.0
 
 def digests_of(scope: str, ids: Iterable[bytes]) -> list[bytes]:
     """Return the digests of ids. `scope` is their topic, or another name without 0x00."""
-    prefix = scope.encode() + b"\0"
-    return [blake2b(prefix + each, digest_size=DIGEST_BYTES).digest() for each in ids]
+    scoped = blake2b(scope.encode() + b"\0", digest_size=DIGEST_BYTES).copy
+    digests = []
+    for each in ids:
+        hasher = scoped()
+        hasher.update(each)
+        digests.append(hasher.digest())
+    return digests
 
 
 class IdTable:
@@ -50,7 +55,7 @@ class IdTable:
         for number, digests in effects.ids_deleted:
             self._index.row_deleted(number, digests)
 
-    def find(self, digests: Iterable[bytes]) -> dict[bytes, StoredSend]:
+    def find(self, digests: Sequence[bytes]) -> dict[bytes, StoredSend]:
         """Return the messages stored under these ids within their windows, by digest. Leader only.
 
         Raises:

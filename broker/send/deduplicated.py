@@ -176,6 +176,7 @@ class DeduplicatedSends:
         *,
         attached: Sequence[AttachedCommand] = (),
         others: Sequence[bytes] = (),
+        flush_response: Callable[[], None] | None = None,
     ) -> bool:
         """Append the new messages in one log entry. Call from the `proceed` of `look_up`.
 
@@ -183,9 +184,10 @@ class DeduplicatedSends:
             sends: The messages.
             found: The ids that are not new.
             born_host: The packed address of the sender.
-            callback: Receives None once the entry is applied, or else the error.
+            callback: Receives None once the entry is committed, or else the error.
             attached: Further commands for the entry.
             others: The digests that `attached` records.
+            flush_response: As for `Appender.append`.
 
         Returns:
             Whether any message is new. If not, nothing was appended and `callback` is not called.
@@ -230,6 +232,7 @@ class DeduplicatedSends:
                     each.encoded.messages,
                     partial(appended, each),
                     [*map(attached_ids, each.send.rows), *(attached if not number else ())],
+                    flush_response if each.target is each.send.topic else None,
                 )
                 for number, each in enumerate(prepared)
             ]

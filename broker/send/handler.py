@@ -385,7 +385,8 @@ class SendProcessor:
 
         def proceed(found: Found) -> None:
             host = self.born_host(connection, command)
-            if not writer.append([send], found, host, partial(stored, found)):
+            callback = partial(stored, found)
+            if not writer.append([send], found, host, callback, flush_response=connection.flush):
                 stored(found, None)
 
         writer.look_up([send], proceed, partial(self._fail, connection, command))

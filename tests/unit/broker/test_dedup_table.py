@@ -55,4 +55,4 @@ def test_the_index_finds_exactly_the_stored_ids_while_it_is_rebuilt(tmp_path, mo
             assert dedup_table.counts(rows)[1] == len(expiries)
             if index.is_complete:
                 assert all(map(is_found, expiries)) and not any(map(is_found, gone))
-                assert sum(map(len, index._buckets.values())) == 8 * len(expiries)
+                assert sum(map(len, index._buckets)) == 8 * len(expiries)

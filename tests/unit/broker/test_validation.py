@@ -40,7 +40,7 @@ def encode(body=b"x", is_batch=False, **fields):
 
 def test_an_encoded_message_is_complete_except_for_its_offsets():
     text = "TAGS\x01a\x02KEYS\x01k1 k2\x02UNIQ_KEY\x01U\x02"
-    (message,), unique_key, _ = encode(b"body", properties=text)
+    (message,), unique_key, *_ = encode(b"body", properties=text)
     assert unique_key == "U"
     assert (message.tag_hash, message.unique_key) == (java_hash("a"), b"U")
     assert list(message.keys) == [b"k1", b"k2"]
@@ -65,13 +65,13 @@ def test_an_encoded_message_is_complete_except_for_its_offsets():
     ],
 )
 def test_properties_are_completed_and_cleaned(properties, expected):
-    (message,), _, _ = encode(properties=properties)
+    (message,), *_ = encode(properties=properties)
     stored = decode_stored(message.stored)
     assert stored.properties == {**expected, **ADDED}
 
 
 def test_the_stored_properties_end_with_the_separator():
-    (message,), _, _ = encode(properties="a\x01b")
+    (message,), *_ = encode(properties="a\x01b")
     assert message.stored.endswith(b"\x02")
 
 
@@ -98,7 +98,7 @@ def test_a_delayed_message_in_a_batch_is_rejected(name):
 
 
 def test_the_clients_address_and_transaction_flags_are_cleared():
-    (message,), _, _ = encode(sys_flag=0x30 | 0x8 | 0x1)
+    (message,), *_ = encode(sys_flag=0x30 | 0x8 | 0x1)
     assert decode_stored(message.stored, decompress=False).sys_flag == 0x1
 
 
@@ -107,7 +107,7 @@ def test_batch_properties_are_inherited_by_each_message():
     elements = [(b"1", b"UNIQ_KEY\x01A1\x02"), (b"2", b"own\x01mine\x02UNIQ_KEY\x01A2")]
     body = b"".join(encode_batch_element(*element) for element in elements)
     shared = "WAIT\x01true\x02UNIQ_KEY\x01B\x02traceparent\x01t\x02own\x01shared\x02"
-    encoded, _, _ = encode(body, is_batch=True, properties=shared)
+    encoded, *_ = encode(body, is_batch=True, properties=shared)
     found = [decode_stored(message.stored).properties for message in encoded]
     assert [each["UNIQ_KEY"] for each in found] == ["A1", "A2"]
     assert [each["traceparent"] for each in found] == ["t", "t"]
@@ -117,7 +117,7 @@ def test_batch_properties_are_inherited_by_each_message():
 
 def test_a_batch_keeps_order_flags_and_keys():
     messages = [Message("t", b"%d" % n, tags="ab"[n % 2], flag=n) for n in range(5)]
-    encoded, unique_key, _ = encode(encode_batch(messages), is_batch=True)
+    encoded, unique_key, *_ = encode(encode_batch(messages), is_batch=True)
     assert unique_key == ""
     stored = [decode_stored(message.stored) for message in encoded]
     assert [m.body for m in stored] == [b"0", b"1", b"2", b"3", b"4"]
@@ -140,7 +140,7 @@ def test_empty_torn_and_oversized_batches_are_rejected():
 
 def test_a_key_that_is_not_utf8_is_stored_unchanged():
     element = encode_batch_element(b"x", b"UNIQ_KEY\x01\xff\x02")
-    (message,), _, _ = encode(element, is_batch=True)
+    (message,), *_ = encode(element, is_batch=True)
     assert message.unique_key == b"\xff"
     assert decode_properties(message.unique_key) == {}
 
