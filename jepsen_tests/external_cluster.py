@@ -80,6 +80,7 @@ class ExternalRun:
                 self.workload.killable,
                 deaths,
                 lambda kind, index, _host: self._plan(kind, index),
+                self.workload.kill_gap_s,
             )
             self._wait(time.monotonic() + self.options.time_s, client_killer)
             end_ns = self.log.phase("heal")
