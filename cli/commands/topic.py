@@ -122,6 +122,8 @@ def create(
         return configs
 
     found = run_admin(nameserver, operation, changes=True, needs=groups)
+    if queues is not None and any(config.has_priorities for config in found.values()):
+        print_notice(f"warning: each queue is a priority, so {name} now has {queues} priorities")
     if json_output:
         print_json({"topic": name, "groups": {group: _settings(c) for group, c in found.items()}})
     else:
@@ -222,6 +224,8 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             f"{config.write_queue_count} write queues, {_permission(config.permission)}"
         )
         print_line(f"  {options.describe_policy(policy_of(config))}")
+        if config.has_priorities:
+            print_line(f"  priorities 0 to {config.write_queue_count - 1}, one for each queue")
     print_table(
         ["broker group", "queue", "first offset", "next offset", "messages"],
         [

@@ -159,7 +159,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
 
         Args:
             delay: Seconds, or a timedelta, until redelivery. By default the broker increases the
-                delay with each failure.
+                delay with each failure. It shortens a delay beyond `timers.delay_max_s` (45 days).
             reason: Stored with the message, at most 512 characters.
             dead_letter: Move the message to the group's dead-letter queue instead of redelivering
                 it.

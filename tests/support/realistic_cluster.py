@@ -43,11 +43,18 @@ NEED_PLAIN_CLUSTER = (
     "test_local_cluster_works_with_green_threads",
     "test_users_are_listed",
 )
-# These tests make administrative changes, or expect messages in every broker group.
+# These tests make administrative changes or queries, or expect messages in every broker group.
 NEED_ALL_GROUPS = (
     "test_examples.py",
     "test_interop_checks.py",
+    "test_a_member_with_a_conflicting_filter_is_rejected",
+    "test_a_producer_follows_a_topic_that_is_recreated",
+    "test_an_unclosed_consumer_commits_at_shutdown",
+    "test_automatic_batches_shrink_to_the_quota",
+    "test_close_does_not_lose_in_flight_traces",
     "test_every_message_goes_to_one_member",
+    "test_prefetched_tasks_that_never_started_keep_their_attempts",
+    "test_receive_dead_letters_only_the_message_that_fails_in_a_hook",
 )
 APPLICATION = (
     UserRule(resource="Topic:*", actions=("Pub", "Sub")),

@@ -15,19 +15,18 @@ from types import MappingProxyType
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.admin.unregistered_groups import unregistered_groups
 from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import (
-    BrokerResponseError,
     ConnectFailedError,
     DLedgerError,
     InvalidParameterError,
     NotAdmittedError,
 )
-from dledger.remoting.bodies import ClusterInfo, decode_kv_table
-from dledger.remoting.headers import to_ext
-from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, GetKvListHeader
+from dledger.remoting.bodies import ClusterInfo
+from dledger.remoting.nameserver_headers import DeleteKvConfigHeader
 
 _ELECTION_WAIT_S = 5.0  # an election takes about 1 s
 
@@ -55,10 +54,9 @@ class PartialSession(ClientSession):
                 for name, data in registered.items()
             )
         )
-        unregistered = [name for name in await self._ever_registered() if name not in registered]
         self.missing = {
             **{name: why for name, why in zip(registered, lacks, strict=True) if why},
-            **dict.fromkeys(unregistered, "none of its replicas is registered"),
+            **await unregistered_groups(self, registered),
         }
 
     async def broker_names(self) -> list[str]:
@@ -119,17 +117,6 @@ class PartialSession(ClientSession):
             if response.code != ResponseCode.SERVICE_NOT_AVAILABLE:
                 return True
         return False
-
-    async def _ever_registered(self) -> list[str]:
-        """Return every broker group that ever registered. Apache's nameservers report none."""
-        header = GetKvListHeader(namespace=BROKER_GROUPS_NAMESPACE)
-        try:
-            response = await self.request_nameserver(
-                RequestCode.GET_KVLIST_BY_NAMESPACE, to_ext(header)
-            )
-        except BrokerResponseError:
-            return []
-        return sorted(decode_kv_table(response.body))
 
 
 class PartialAdmin(AsyncAdmin):

@@ -142,6 +142,12 @@ def test_a_topic_created_in_a_further_broker_group_keeps_its_type(two: Operator,
     assert (found.attributes, found.write_queue_count) == ({"message.type": "PRIORITY"}, 6)
 
 
+def test_changing_the_queues_of_a_priority_topic_names_the_effect(one: Operator) -> None:
+    one.run("topic create ranked --priorities 4")
+    assert "priorities 0 to 3" in one.run("topic show ranked")
+    assert "now has 2 priorities" in one.run("topic create ranked --queues 2")
+
+
 def test_doctor_reports_a_change_that_missed_a_broker_group(two: Operator) -> None:
     two.cluster.stop("broker-b-0")
     two.run("user rotate shop", code=3)
