@@ -112,7 +112,8 @@ class RequestExchange:
                 await self._session.register_with_leader(result.queue.broker_name)
                 return await self._requests.wait_reply(self._name)
         except TimeoutError:
-            text = f"no reply to {self._name} in topic {self._message.topic} within {self._timeout_s} s"
+            topic = self._message.topic
+            text = f"no reply to request {self._name} in topic {topic} within {self._timeout_s} s"
             raise RequestTimeoutError(text) from None
         finally:
             self._requests.close(self._name)
