@@ -2,7 +2,7 @@
 
     PYTHONPATH=. .venv/bin/python benchmarks/console_clicks.py
 
-Creates six stuck messages with different causes. Finds each in Chromium from the start page, once
+Creates stuck messages with different causes. Finds each in Chromium from the start page, once
 through the links of its consumer group or topic and once by its key. Times cover page loads only,
 not reading. Takes a minute, and fails if a cause needs more than three clicks.
 """
@@ -26,8 +26,6 @@ def main():
         served(cluster.nameserver) as address,
         open_page(chromium, address) as page,
     ):
-        page.goto("/")  # wait until the filtering consumer group has skipped its message
-        page.get_by_role("cell").filter(has_text="keeps up").wait_for()
         for key in CAUSES:
             walks = by_links(page, key), by_key(page, key)
             worst = max(worst, *(walk.clicks for walk in walks))

@@ -164,6 +164,8 @@ class Authorizer:
         self._clock = clock
         self._report_only = report_only
         self.audit = Audit(clock)
+        # Called with a consumer group and the permission that one of its consumers lacks.
+        self.on_consumer_denied: Callable[[str, RequiredPermission], None] = lambda *_: None
         self._users: dict[str, CachedUser] = {}
         self._stored: dict[str, tuple[User, tuple[Rule, ...]]] = {}
         self.users_changed()
@@ -410,7 +412,7 @@ class Authorizer:
             self._deny(user.name, _checked(command).source, what, why, denied=True)
 
     def check_needs(
-        self, connection: Connection, what: str, required: Iterable[RequiredPermission]
+        self, connection: Connection, what: str, required: Collection[RequiredPermission]
     ) -> None:
         """Check the permissions of a connection's user for an operation that has no `Command`.
 
@@ -481,7 +483,7 @@ class Authorizer:
         self,
         principal: Principal,
         what: str,
-        required: Iterable[RequiredPermission],
+        required: Collection[RequiredPermission],
         names: Collection[str] | None = None,
     ) -> None:
         """Deny the request unless the principal has every required permission.
@@ -492,6 +494,8 @@ class Authorizer:
             return  # report-only mode: the failed authentication is already audited
         for need in required:
             if not principal.user.may(need, principal.source):
+                if not self._report_only:
+                    self._report_consumer(required, need)
                 is_named = need.kind in (Kind.TOPIC, Kind.GROUP)
                 may_disclose = names is None or not is_named or need.name in names
                 lacks = (
@@ -500,6 +504,14 @@ class Authorizer:
                 text = f"user {shown_name(principal.name)} needs {lacks} for {what}"
                 why = f"it needs {need}"
                 self._deny(principal.name, principal.source, what, why, text=text, denied=True)
+
+    def _report_consumer(
+        self, required: Iterable[RequiredPermission], lacking: RequiredPermission
+    ) -> None:
+        """Report a denial if the request was that of a consumer."""
+        for need in required:
+            if need.kind is Kind.GROUP and need.actions == SUB:
+                self.on_consumer_denied(need.name, lacking)
 
     def _deny(
         self,

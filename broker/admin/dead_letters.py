@@ -9,6 +9,7 @@ from broker.access.permissions import DELETE, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated import commands
+from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, TopicNotFoundError
 from dledger.remoting.admin_headers import DeleteDeadLettersHeader
@@ -44,7 +45,10 @@ class DeadLetterProcessor:
             raise InvalidParameterError(f"invalid offset {header.offset}: expected 0 to {high}")
         # No check of the write gate: this must work on a disk that dead letters have filled.
         minimum = (topic.topic_id, header.queue_id, header.offset)
+        history = HistoryRecorder(context)
+        events = history.trim_events([(minimum[:2], header.offset)])
         await context.raft.submit(commands.encode_trim_queues([minimum]))
+        history.deleted(events)
         count = max(0, header.offset - low)
         logger.info("dead letters deleted: group=%s count=%d", header.group, count)
         await context.raft.apply_barrier()

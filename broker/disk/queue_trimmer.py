@@ -10,8 +10,11 @@ from typing import Final
 from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated import commands
+from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.consumption import Consumption
+from broker.topics.history_recorder import HistoryRecorder
 from dledger.model import TopicConfig
+from dledger.offset_history import EventKind, OffsetEvent
 from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
@@ -40,33 +43,41 @@ async def trim_queues(
     is_full = raft.is_log_full or raft.full_replicas
     step = min(MINIMUMS_PER_TINY_COMMAND, MINIMUMS_PER_COMMAND) if is_full else MINIMUMS_PER_COMMAND
     reported: Losses = Counter()
+    history, events = HistoryRecorder(context), []
     try:
         for at in range(0, len(minimums), step):
             some = minimums[at : at + step]
-            losses = _losses(context, consumption, some)
+            losses, deletions = _losses(context, consumption, some)
+            deletions += history.trim_events(some)
             await raft.submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
             reported.update(losses)
+            events += deletions
     finally:
         _report(context, reported, reason)
+        history.deleted(events)
 
 
 def _losses(
     context: BrokerContext, consumption: Consumption, minimums: Sequence[tuple[Queue, int]]
-) -> Losses:
+) -> tuple[Losses, list[tuple[GroupQueue, OffsetEvent]]]:
+    """Return the counts of unconsumed messages below the minimums, and their history events."""
     losses: Losses = Counter()
+    events = []
     for (topic_id, queue_id), minimum in minimums:
         topic = context.store.topic_by_id(topic_id)
         if topic is None:
             continue
         groups = consumption.groups_of(topic.name)
         for group in sorted(groups):
-            losses[topic.name, group] += max(
-                0, minimum - consumption.position(group, topic, queue_id)
-            )
+            position = consumption.position(group, topic, queue_id)
+            if position < minimum:
+                losses[topic.name, group] += minimum - position
+                event = OffsetEvent(EventKind.DELETED, context.clock.wall_ms(), position, minimum)
+                events.append((GroupQueue(group, topic.name, queue_id), event))
         if not groups and not _is_system(context, topic):
             low, _ = context.store.queue_bounds(topic_id, queue_id)
             losses[topic.name, NO_GROUP] += minimum - low
-    return +losses  # without the zero counts
+    return +losses, events  # without the zero counts
 
 
 def _is_system(context: BrokerContext, topic: TopicConfig) -> bool:

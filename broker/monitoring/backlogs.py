@@ -13,6 +13,7 @@ from broker.replicated.pop_table import (
     unpack_bits,
     valid_cursor,
 )
+from broker.replicated.topic_generations import first_offset
 from broker.runtime.message_reader import MessageReader
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
@@ -52,6 +53,7 @@ class Backlog(NamedTuple):
         messages: The message count, excluding messages deleted by retention.
         waiting: The first unconsumed message of each queue that has one.
         unacked: How many of the messages a consumer has received and still holds.
+        deleted: The number of messages from the committed offsets on that retention has deleted.
     """
 
     topic: str
@@ -59,6 +61,7 @@ class Backlog(NamedTuple):
     messages: int
     waiting: Collection[FirstUnconsumed]
     unacked: int = 0
+    deleted: int = 0
 
 
 class Backlogs:
@@ -111,8 +114,17 @@ class Backlogs:
             ]
             messages = sum(lag.messages for lag in lags.values())
             unacked = sum(lag.unacked for lag in lags.values())
-            found.append(Backlog(name, group, messages, waiting, unacked))
+            deleted = sum(
+                self._deleted(topic, queue_id, offsets[name, queue_id])
+                for queue_id, lag in lags.items()
+                if lag.first > offsets.get((name, queue_id), lag.first)
+            )
+            found.append(Backlog(name, group, messages, waiting, unacked, deleted))
         return found
+
+    def _deleted(self, topic: TopicConfig, queue_id: int, offset: int) -> int:
+        low, _ = self._store.queue_bounds(topic.topic_id, queue_id)
+        return max(0, low - max(offset, first_offset(self._store.rows, topic.name, queue_id)))
 
     def since_ms(self, waiting: Collection[FirstUnconsumed]) -> int:
         """Return the earliest store timestamp of the given messages, or 0 if there are none.

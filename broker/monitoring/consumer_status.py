@@ -9,54 +9,44 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
-from typing import Final
-
-import msgspec
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Final, TypeVar
 
 from broker import system_topics
 from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, queue_lag
-from broker.replicated.pop_leases import holder_of
-from broker.replicated.pop_table import (
-    RunKey,
-    queue_key,
-    queue_row,
-    run_row,
-    runs_by_time,
-    unpack_bits,
-    valid_cursor,
-)
+from broker.monitoring.backlogs import Backlogs, FirstUnconsumed
+from broker.monitoring.queue_progress import QueueProgress
+from broker.monitoring.topic_summaries import summarize_topic
 from broker.runtime.client_registry import latest
-from broker.runtime.consumer_activity import GroupQueue
+from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import REPLAY_GROUP, RETRY_PREFIX
+from dledger.codes import REPLAY_GROUP
 from dledger.codes import RequestCode as Code
-from dledger.message import Property, decode_properties, stored_properties
-from dledger.model import TopicConfig
+from dledger.model import MessageModel, TopicConfig
 from dledger.remoting.admin_headers import BacklogHeader
 from dledger.remoting.bodies import backlogs as bodies
 from dledger.remoting.bodies.backlogs import (
     Backlog,
+    ClientInfo,
     GroupBacklog,
     MemberInfo,
     QueueBacklog,
-    UnackedRange,
+    RefusalInfo,
     encode_backlog_body,
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
-RUNS_SHOWN_MAX: Final = 20  # per queue
 QUEUES_SHOWN_MAX: Final = 2000
-TIMER_SCAN_COUNT_MAX: Final = 1000
-TIMER_SCAN_BYTES_MAX: Final = 1024 * 1024
-_ALL: Final = 1 << 62
-_RETRY: Final = RETRY_PREFIX.encode()
+CLIENTS_SHOWN_MAX: Final = 5000
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
+_ALL: Final = 1 << 62
+
+T = TypeVar("T")
 
 
 class ConsumerStatusProcessor:
@@ -66,6 +56,8 @@ class ConsumerStatusProcessor:
         self._context = context
         self._reader = reader
         self._backlogs = Backlogs(context, reader)
+        if context.authorizer is not None:
+            context.authorizer.on_consumer_denied = self._record_denial
 
     @handles(
         Code.GET_BACKLOGS,
@@ -75,33 +67,53 @@ class ConsumerStatusProcessor:
         ],
     )
     async def backlogs(self, connection: Connection, command: Command) -> None:
-        """Report the size and age of every consumer group's backlog.
+        """Report every consumer group's backlog, every topic's size and the connected clients.
 
         Raises:
-            PermissionDeniedError: The user may not see any consumer group.
+            PermissionDeniedError: The user may see neither a consumer group nor a topic.
         """
-        context = self._context
-        store, clock = context.store, context.clock
-        known = {name for name in store.groups if not system_topics.is_system_group(name)}
-        known.update(n for n in store.groups_with_offsets() if not system_topics.is_system_group(n))
-        shown = context.visible(
-            command, known, lambda name: RequiredPermission(Kind.GROUP, name, SEE)
-        )
+        context, store = self._context, self._context.store
         sees_all = context.may(command, SEE_ALL)
+        names = {*store.groups, *store.groups_with_offsets()}
+        known = sorted(name for name in names if not system_topics.is_system_group(name))
+        shown = [n for n in known if context.may(command, RequiredPermission(Kind.GROUP, n, SEE))]
+        usable = list(store.topics.values()) if sees_all else self._usable(command, store.topics)
+        if sees_all:
+            shown = known
+        elif not (shown or usable):
+            context.require(command, SEE_ALL)
+        topic_names, visible = {topic.name for topic in usable}, set(shown)
+        deleted: Counter[str] = Counter()
+        for (topic, group), count in context.counters.unread_deleted.items():
+            deleted[group] += count if topic in topic_names else 0
         retries = self._retries()
+        consumed: set[str] = set()
         groups: list[GroupBacklog] = []
         seen: list[FirstUnconsumed] = []
-        began = clock.monotonic()
-        for name in sorted(shown):
-            row = self._group(command, name, seen, sees_all=sees_all)
-            groups.append(msgspec.structs.replace(row, retries=retries[name]))
-            if clock.monotonic() - began > STEP_S:
-                await asyncio.sleep(0)
-                began = clock.monotonic()
+        async for name in self._paced(known):
+            offsets = store.consumer_offsets(name)
+            consumed.update(topic for topic, _ in offsets)
+            if (online := context.clients.consumer_group(name)) is not None:
+                consumed.update(online.subscriptions)
+            if name in visible:
+                own = {key: at for key, at in offsets.items() if key[0] in topic_names}
+                groups.append(self._group(command, name, own, seen, retries[name], deleted[name]))
         if sees_all:
             self._backlogs.forget(seen)
-        timers = store.timers.count() if sees_all else 0
-        body = bodies.Backlogs(now_ms=clock.wall_ms(), groups=groups, timers=timers)
+        topics = [
+            summarize_topic(context, self._reader, topic, is_consumed=topic.name in consumed)
+            async for topic in self._paced(usable)
+            if store.topic_by_id(topic.topic_id) is not None
+        ]
+        clients = list(islice(self._clients(shown, with_producers=sees_all), CLIENTS_SHOWN_MAX + 1))
+        body = bodies.Backlogs(
+            now_ms=context.clock.wall_ms(),
+            groups=groups,
+            timers=store.timers.count() if sees_all else 0,
+            topics=topics,
+            clients=clients[:CLIENTS_SHOWN_MAX],
+            has_more_clients=len(clients) > CLIENTS_SHOWN_MAX,
+        )
         connection.reply(command, body=encode_backlog_body(body))
 
     @handles(
@@ -110,19 +122,22 @@ class ConsumerStatusProcessor:
         requires=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
     )
     def backlog(self, connection: Connection, command: Command) -> None:
-        """Report one consumer group's members, and its offset and leases in each queue."""
-        group = command.header(BacklogHeader).group
-        context = self._context
+        """Report one consumer group's members, and its offset, leases and history in each queue."""
+        header = command.header(BacklogHeader)
+        context, group = self._context, header.group
         stored = context.store.consumer_offsets(group)
         online = context.clients.consumer_group(group)
         members = [] if online is None else list(online.members.values())
-        topics = {name for name, _ in stored} | set(online.subscriptions if online else ())
-        holders = {holder_of(m.identity.client_id): m.identity.client_id for m in members}
+        names = {name for name, _ in stored if not context.clients.has_left(group, name)}
+        names.update(online.subscriptions if online else (), [system_topics.retry_topic(group)])
+        topics = self._usable(command, [header.topic, *sorted(names - {header.topic})])
+        refs = [(topic, n) for topic in topics for n in range(topic.read_queue_count)]
+        progress = QueueProgress(context, self._reader, group)
         queues: list[QueueBacklog] = []
-        for topic in self._usable(command, sorted(topics)):
-            for queue_id in range(topic.read_queue_count):
-                offset = stored.get((topic.name, queue_id))
-                queues.append(self._queue(group, topic, queue_id, offset, holders))
+        for topic, queue_id in refs[:QUEUES_SHOWN_MAX]:
+            is_named = (topic.name, queue_id) == (header.topic, header.queue_id)
+            offset, wanted = stored.get((topic.name, queue_id)), header.offset if is_named else None
+            queues.append(progress.of_queue(topic, queue_id, offset, wanted))
         seen = {m.identity.client_id: m.last_seen_ms for m in members}
         body = Backlog(
             now_ms=context.clock.wall_ms(),
@@ -135,44 +150,40 @@ class ConsumerStatusProcessor:
                 )
                 for each in latest(context.clients.consumer_members(group))
             ],
-            queues=queues[:QUEUES_SHOWN_MAX],
+            queues=queues,
+            is_whole=len(refs) <= QUEUES_SHOWN_MAX,
+            refusal=self._refusal(command, group),
+            copies_deleted_ms=progress.copies_deleted_ms(),
+            expired=sum(context.counters.expired.get((topic.name, group), 0) for topic in topics),
         )
         connection.reply(command, body=encode_backlog_body(body))
 
-    # --- all consumer groups ----------------------------------------------------------------
-
     def _retries(self) -> Counter[str]:
-        """Count each consumer group's scheduled redeliveries.
-
-        Only a limited number of delayed messages is scanned, starting with the earliest due.
-        """
+        """Count each consumer group's scheduled redeliveries."""
+        timers = self._context.store.timers
         found: Counter[str] = Counter()
-        timers = self._context.store.timers.due(
-            _ALL, count_max=TIMER_SCAN_COUNT_MAX, bytes_max=TIMER_SCAN_BYTES_MAX
-        )
-        for timer in timers:
-            if _RETRY in timer.stored:
-                topic = decode_properties(stored_properties(timer.stored)).get(Property.REAL_TOPIC)
-                found[system_topics.group_of_retry_topic(topic or "") or ""] += 1
+        for topic in timers.due_topics(_ALL):
+            group = system_topics.group_of_retry_topic(topic.decode(errors="replace"))
+            if group is not None:
+                found[group] = timers.count_of(topic)
         return found
 
     def _group(
         self,
         command: Command,
         name: str,
+        offsets: Mapping[tuple[str, int], int],
         seen: list[FirstUnconsumed],
-        *,
-        sees_all: bool,
+        retries: int,
+        deleted: int,
     ) -> GroupBacklog:
-        context = self._context
-        store = context.store
-        behind = given = 0
+        context, store = self._context, self._context.store
+        backlogs = self._backlogs.of_group(name, offsets)
+        rate = 0.0
         oldest: tuple[int, str, FirstUnconsumed | None] = (0, "", None)
-        for backlog in self._backlogs.of_group(name, store.consumer_offsets(name)):
-            if not (sees_all or context.may(command, of_topic(backlog.topic, USE))):
-                continue
-            behind += backlog.messages
-            given += backlog.unacked
+        for backlog in backlogs:
+            if (flow := context.statistics.group(name, backlog.topic)) is not None:
+                rate += flow.messages.minute(context.clock.monotonic()).per_second
             for first in backlog.waiting:
                 since_ms = self._backlogs.since_ms([first])
                 if since_ms and (not oldest[0] or since_ms < oldest[0]):
@@ -182,92 +193,74 @@ class ConsumerStatusProcessor:
         low, high = (0, 0) if letters is None else store.queue_bounds(letters.topic_id, 0)
         if letters is not None and high > low:
             low = max(low, store.consumer_offset(REPLAY_GROUP, letters.name, 0) or 0)
+        config, online = store.group(name), context.clients.consumer_group(name)
         return GroupBacklog(
             group=name,
-            behind=behind,
+            behind=sum(backlog.messages for backlog in backlogs),
             oldest_ms=oldest[0],
             topic=oldest[1],
             queue_id=oldest[2].queue_id if oldest[2] else 0,
             offset=oldest[2].offset if oldest[2] else 0,
             members=len(context.clients.client_ids(name)),
-            in_hand=given,
+            in_hand=sum(backlog.unacked for backlog in backlogs),
+            retries=retries,
             dead_letters=max(0, high - low),
+            # The counter starts anew with each leader, but an offset below the minimum remains.
+            deleted=max(deleted, sum(backlog.deleted for backlog in backlogs)),
+            rate=rate,
+            lags={backlog.topic: backlog.messages for backlog in backlogs},
+            refusal=self._refusal(command, name),
+            is_disabled=config is not None and not config.consume_enable,
+            is_broadcasting=online is not None
+            and online.message_model == MessageModel.BROADCASTING.value,
         )
 
-    # --- one consumer group -----------------------------------------------------------------
+    def _clients(self, groups: Iterable[str], *, with_producers: bool) -> Iterator[ClientInfo]:
+        registry = self._context.clients
+        listed = [(group, False) for group in groups]
+        listed += [(group, True) for group in registry.producer_groups() if with_producers]
+        for group, is_producer in listed:
+            members = registry.producer_members if is_producer else registry.consumer_members
+            for each in latest(members(group)):
+                yield ClientInfo(
+                    client_id=each.client_id,
+                    group=group,
+                    is_producer=is_producer,
+                    address=each.address,
+                    language=each.language,
+                )
+
+    def _record_denial(self, group: str, need: RequiredPermission) -> None:
+        # Only the audit log names the user, who may belong to another team.
+        topic = need.name if need.kind is Kind.TOPIC else ""
+        text = f"permission denied: the consumer's user needs {need}"
+        if self._context.store.group(group) is not None and (topic or need.name == group):
+            self._context.activity.refused(
+                group, Refusal(self._context.clock.wall_ms(), topic, text)
+            )
+
+    def _refusal(self, command: Command, group: str) -> RefusalInfo | None:
+        found = self._context.activity.refusal(group)
+        if found is None or (
+            found.topic and not self._context.may(command, of_topic(found.topic, USE))
+        ):
+            return None
+        return RefusalInfo(at_ms=found.at_ms, text=found.text)
 
     def _usable(self, command: Command, topics: Iterable[str]) -> list[TopicConfig]:
         context = self._context
-        named = [n for n in topics if context.may(command, of_topic(n, USE))]
-        found = [context.store.topic(name) for name in named]
-        return [topic for topic in found if topic is not None]
+        found = [topic for topic in map(context.store.topic, topics) if topic is not None]
+        return [topic for topic in found if context.may(command, of_topic(topic.name, USE))]
 
-    def _queue(
-        self,
-        group: str,
-        topic: TopicConfig,
-        queue_id: int,
-        offset: int | None,
-        holders: dict[bytes, str],
-    ) -> QueueBacklog:
-        context = self._context
-        low, high = context.store.queue_bounds(topic.topic_id, queue_id)
-        lag = queue_lag(context, group, topic, queue_id, offset)
-        group_queue = GroupQueue(group, topic.name, queue_id)
-        row = queue_row(context.store.rows, queue_key(group, topic.topic_id, queue_id))
-        # An offset reset invalidates the pop cursor; unacked messages are then redelivered.
-        cursor = valid_cursor(row, -1 if offset is None else offset)
-        given = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
-        return QueueBacklog(
-            topic=topic.name,
-            queue_id=queue_id,
-            offset_min=low,
-            offset_max=high,
-            offset=-1 if offset is None else offset,
-            next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, lag.first) or 0,
-            moved_ms=context.activity.moved_ms(group_queue),
-            given=max(given, cursor),
-            is_popped=cursor >= 0,
-            acked=lag.acked,
-            out=self._unacked_runs(group_queue, topic, holders) if cursor >= 0 else [],
-        )
-
-    def _unacked_runs(
-        self, group_queue: GroupQueue, topic: TopicConfig, holders: dict[bytes, str]
-    ) -> list[UnackedRange]:
-        """Return a queue's unacked runs: ranges of messages that were popped together."""
-        rows = self._context.store.rows
-        key = queue_key(group_queue.group, topic.topic_id, group_queue.queue_id)
-        return [
-            shown
-            for until_ms, run in runs_by_time(rows, key, RUNS_SHOWN_MAX)
-            if (shown := self._run(group_queue, key, run, until_ms, holders)) is not None
-        ]
-
-    def _run(
-        self,
-        group_queue: GroupQueue,
-        key: bytes,
-        run: RunKey,
-        until_ms: int,
-        holders: dict[bytes, str],
-    ) -> UnackedRange | None:
-        row = run_row(self._context.store.rows, key, run)
-        if row is None:
-            return None
-        bits = unpack_bits(row.bits)
-        skipped = (bits & -bits).bit_length() - 1
-        holder = holders.get(row.holder, "") if row.holder else ""
-        left_ms = until_ms - self._context.group_clock.now_ms()
-        return UnackedRange(
-            offset=run.start + skipped,
-            count=bits.bit_count(),
-            bits=f"{bits >> skipped:x}",
-            since_ms=run.pop_ms,
-            until_ms=self._context.clock.wall_ms() + left_ms,
-            deliveries=max(times for times, _ in row.delivery_counts()),
-            client_id=holder or self._context.activity.holder(group_queue, run),
-        )
+    async def _paced(self, items: Iterable[T]) -> AsyncIterator[T]:
+        """Yield the items, and yield to the event loop every `STEP_S` seconds."""
+        clock = self._context.clock
+        began = clock.monotonic()
+        for item in items:
+            yield item
+            if clock.monotonic() - began > STEP_S:
+                await asyncio.sleep(0)
+                began = clock.monotonic()
 
     def _wall_ms(self, monotonic_ms: int) -> int:
         """Convert a monotonic timestamp from the client registry to wall time."""

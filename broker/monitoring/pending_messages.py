@@ -6,9 +6,12 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeVar
 
-from broker.access.permissions import SEE, SEE_ALL, checks, of_topic
+import msgspec
+
+from broker.access.permissions import SEE, SEE_ALL, SUB, checks, of_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
+from broker.messages.copies import RETRY_REASON
 from broker.replicated.transaction_table import HalfRow, kept_message, transactions_before
 from dledger.codes import RequestCode as Code
 from dledger.errors import OffsetOutOfRangeError
@@ -58,32 +61,46 @@ class PendingMessagesProcessor:
         total = store.count()
         sees_all = self._context.may(command, SEE_ALL)
         limit = min(max(1, header.count), SHOWN_MAX)
+        named, key = header.topic.encode(), header.key.encode()
+        topic_total = store.count_of(named) if named else None
         if header.unique_key:
             candidates = store.find(header.unique_key.encode())
             is_whole = True
         else:
-            candidates = store.due(_ALL, count_max=SCAN_COUNT_MAX, bytes_max=SCAN_BYTES_MAX)
-            is_whole = len(candidates) >= total
+            is_filtered = key or not (sees_all or named)
+            candidates = store.due(
+                _ALL,
+                count_max=SCAN_COUNT_MAX if is_filtered else limit,
+                bytes_max=SCAN_BYTES_MAX,
+                topic=named or None,
+            )
+            is_whole = len(candidates) >= (total if topic_total is None else topic_total)
         found: list[TimerInfo] = []
-        named = header.topic.encode()
         for part in _parts(candidates):
             for timer in part:
-                if named not in timer.stored:
+                if key not in timer.stored:
                     continue  # cheap filter that avoids decoding
                 info = _timer(timer)
                 if header.topic not in ("", info.topic):
                     continue
                 if header.unique_key not in ("", info.unique_key):
                     continue
+                if header.key and header.key not in info.keys.split():
+                    continue
                 if self._context.may(command, of_topic(info.topic, SEE)):
+                    if header.with_message and not found:
+                        self._context.require(command, of_topic(info.topic, SUB))
+                        info = msgspec.structs.replace(info, stored=timer.stored)
                     found.append(info)
             if sees_all and len(found) > limit:
                 break
             await asyncio.sleep(0)
+        is_counted = topic_total is not None and not (key or header.unique_key)
         body = TimerList(
             timers=found[:limit],
-            total=total if sees_all else len(found),
-            is_total_exact=sees_all or is_whole,
+            total=total if sees_all else (topic_total or 0) if is_counted else len(found),
+            is_total_exact=sees_all or is_counted or is_whole,
+            topic_total=topic_total,
             is_whole=is_whole and len(found) <= limit,
         )
         connection.reply(command, body=encode_backlog_body(body))
@@ -151,6 +168,7 @@ def _timer(timer: Timer) -> TimerInfo:
         reconsume_times=message.reconsume_times,
         origin_id=named.get(Property.ORIGIN_MESSAGE_ID, ""),
         origin_topic=named.get(Property.RETRY_TOPIC, ""),
+        reason=named.get(RETRY_REASON, ""),
     )
 
 

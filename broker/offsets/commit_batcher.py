@@ -18,6 +18,7 @@ from broker.append.write_gate import WriteGate
 from broker.interfaces import RaftView
 from broker.replicated import commands
 from dledger.errors import DLedgerError, FlowControlError
+from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +73,11 @@ class OffsetCommits:
         """
         queue = group, topic, queue_id
         return self._offsets.get(queue, self._proposed.get(queue, {}).get(queue))
+
+    def latest(self, store: StateStore, group: str, topic: str, queue_id: int) -> int | None:
+        """Return a consumer group's offset in a queue as it will be after the commits in flight."""
+        ahead = self.in_flight(group, topic, queue_id)
+        return store.consumer_offset(group, topic, queue_id) if ahead is None else ahead
 
     def discard_proposed(self, group: str, topic: str, queue_id: int) -> None:
         """Stop tracking a queue's in-flight offset commit, because an offset reset overrides it."""

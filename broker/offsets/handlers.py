@@ -18,6 +18,7 @@ from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -61,6 +62,7 @@ class OffsetProcessor:
         self._commits = commits
         self._reader = reader
         self._resets = resets
+        self._history = HistoryRecorder(context)
 
     @handles(
         Code.QUERY_CONSUMER_OFFSET, at=HandledBy.LEADER, requires=[on_group(SEE), on_topic(SEE)]
@@ -136,12 +138,18 @@ class OffsetProcessor:
                 committed(definite_failure(error, f"group {header.consumer_group}"))
                 return
             queue_ref = group.name, topic.name, header.queue_id
-            if EXT_ONLY in command.ext:
-                ahead = self._commits.in_flight(*queue_ref)
-                known = self._context.store.consumer_offset(*queue_ref) if ahead is None else ahead
-                if known is not None and (command.ext[EXT_ONLY] == ONLY_FIRST or offset <= known):
-                    offset = known  # commit it again, so that it is durable before the response
+            known, only = (
+                self._commits.latest(self._context.store, *queue_ref),
+                command.ext.get(EXT_ONLY),
+            )
+            if only is not None and known is not None and (only == ONLY_FIRST or offset <= known):
+                offset = known  # commit it again, so that it is durable before the response
             try:
+                if known is None and only == ONLY_FIRST:
+                    self._history.starts(group.name, topic, header.queue_id, offset)
+                elif offset != known:
+                    by_member = bool(self._context.clients.client_id_of(group.name, connection.id))
+                    self._record_period(topic, GroupQueue(*queue_ref), known, offset, by_member)
                 self._commits.add(*queue_ref, offset, committed)
             except DLedgerError as rejected:
                 committed(rejected)
@@ -173,18 +181,26 @@ class OffsetProcessor:
         """
         if not self._context.raft.is_serving or self._context.store.group(group) is None:
             return
-        known = self._commits.in_flight(group, topic, queue_id)
-        if known is None:
-            known = self._context.store.consumer_offset(group, topic, queue_id)
+        known = self._commits.latest(self._context.store, group, topic, queue_id)
         if known is not None and offset <= known:
             return
-        if self._is_outdated(group, self._topic(topic), queue_id, offset):
+        config = self._topic(topic)
+        if self._is_outdated(group, config, queue_id, offset):
             return
         try:
+            self._record_period(config, GroupQueue(group, topic, queue_id), known, offset, True)
             self._commits.add(group, topic, queue_id, offset)
         except DLedgerError:
             return
         self._record_activity(group, topic, queue_id, offset)
+
+    def _record_period(
+        self, topic: TopicConfig, queue: GroupQueue, known: int | None, offset: int, by_member: bool
+    ) -> None:
+        """Record in the offset's history what a commit from `known` to `offset` proves."""
+        manner = self._history.manner_of_commit(queue.group, topic, by_member=by_member)
+        first = offset if known is None else None
+        self._history.advances(queue, manner, first=first, flush=self._commits.flush)
 
     def _record_activity(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         queue = GroupQueue(group, topic, queue_id)

@@ -10,18 +10,31 @@ from broker.handler_registry import HandledBy, handles
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
+from broker.replicated.pop_commands import Ack, Acked, AckMessages
+from broker.replicated.pop_table import (
+    pack_bits,
+    queue_key,
+    queue_row,
+    run_of_message,
+    valid_cursor,
+)
 from broker.runtime.bulk_changes import change_each
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
+from broker.topics.history_recorder import HistoryRecorder, is_skip
+from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
+    FlowControlError,
     GroupNotFoundError,
     InvalidParameterError,
     TopicNotFoundError,
 )
 from dledger.message import validate_group
 from dledger.model import MessageQueue, TopicConfig
+from dledger.offset_history import EventKind, OffsetEvent
 from dledger.remoting.admin_headers import CloneGroupOffsetHeader, ResetOffsetHeader
 from dledger.remoting.bodies import encode_offset_table
 from dledger.remoting.commands import Command
@@ -46,6 +59,7 @@ class ResetProcessor:
         self._context = context
         self._catalog = catalog
         self._reader = reader
+        self._history = HistoryRecorder(context)
         self.pending = PendingResets(context.store.rows, self._follow)
 
     @handles(
@@ -59,6 +73,9 @@ class ResetProcessor:
         The target is the first message stored at or after `timestamp` (-1 means the end of the
         queue), or an explicit `offset` for a single queue. Consumers need not be online: they move
         with their next pull at the latest.
+
+        If the request names the operation `skip` or `give-up`, only the message before `offset` is
+        passed, and the group keeps its progress beyond that message.
 
         Raises:
             TopicNotFoundError, GroupNotFoundError: The topic or group does not exist.
@@ -85,7 +102,11 @@ class ResetProcessor:
             (queue_id, self._target(topic, queue_id, header.timestamp_ms, explicit))
             for queue_id in queue_ids
         ]
-        await self._propose(header.group, topic.name, targets)
+        skips = command.ext.get(EXT_OPERATION) in (Operation.SKIP, Operation.GIVE_UP)
+        if skips and explicit:
+            await self._skip(header.group, topic, queue_ids[0], explicit - 1)
+        else:
+            await self._propose(header.group, topic.name, targets)
         name = self._context.config.broker_name
         table = {MessageQueue(topic.name, name, queue_id): offset for queue_id, offset in targets}
         await self._context.raft.apply_barrier()
@@ -120,14 +141,69 @@ class ResetProcessor:
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    async def _propose(self, group: str, topic: str, targets: list[tuple[int, int]]) -> None:
+    async def _skip(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> None:
+        """Pass one message, unless the consumer group is past it already."""
+        context, store = self._context, self._context.store
+        await context.raft.read_barrier()
+        key = queue_key(group, topic.topic_id, queue_id)
+        stored = self._commits.latest(store, group, topic.name, queue_id)
+        cursor = valid_cursor(queue_row(store.rows, key), -1 if stored is None else stored)
+        event = OffsetEvent(EventKind.SKIPPED, context.clock.wall_ms(), offset, offset + 1)
+        if offset < cursor:
+            run = run_of_message(store.rows, key, offset)
+            if run is not None:
+                ack = Ack(group, topic.name, queue_id, run, pack_bits(1 << offset - run.start))
+                await self._acknowledge(ack, event)
+            return
+        at = max(stored or 0, store.queue_bounds(topic.topic_id, queue_id)[0])
+        if at < offset:
+            raise InvalidParameterError(
+                f"consumer group {group} is at offset {at} of {topic.name} queue {queue_id}: "
+                f"the message at {offset} is not the next one"
+            )
+        if at == offset:
+            # Consumers that have yet to follow an earlier reset must still drop what they have.
+            pending = self.pending.target((group, topic.topic_id, queue_id))
+            is_reset = pending is not None and not is_skip(
+                context, group, topic.topic_id, queue_id, pending
+            )
+            await self._propose(
+                group, topic.name, [(queue_id, offset + 1)], None if is_reset else event
+            )
+
+    async def _acknowledge(self, ack: Ack, event: OffsetEvent) -> None:
+        """Acknowledge a popped message on behalf of an operator."""
+        self._context.gate.check()
+        self._history.propose(ack.group, ack.topic, [(ack.queue_id, event)])
+        if await self._context.raft.submit(encode_entry(AckMessages([ack]))) == (Acked.STALE,):
+            raise FlowControlError("the message was delivered again meanwhile; try again")
+
+    async def _propose(
+        self,
+        group: str,
+        topic: str,
+        targets: list[tuple[int, int]],
+        skip: OffsetEvent | None = None,
+    ) -> None:
         self._context.gate.check()
         self._catalog.ensure_group_soon(group)
         self._commits.flush()  # earlier commits must not undo the reset
-        await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets)))
+        events = []
+        for queue_id, offset in targets if self._history.is_enabled else ():
+            events.append((queue_id, skip or self._reset_event(group, topic, queue_id, offset)))
+            self._context.activity.period_ended(GroupQueue(group, topic, queue_id))
+        await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets, events)))
         logger.info(
             "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, targets[:64]
         )
+
+    def _reset_event(self, group: str, name: str, queue_id: int, offset: int) -> OffsetEvent:
+        context, topic = self._context, self._context.store.topic(name)
+        low = pulled = 0
+        if topic is not None:
+            low, _ = context.store.queue_bounds(topic.topic_id, queue_id)
+            pulled = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
+        return OffsetEvent(EventKind.RESET, context.clock.wall_ms(), low, offset, pulled)
 
     def _check_group(self, name: str) -> None:
         validate_group(name)

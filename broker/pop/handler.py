@@ -44,9 +44,11 @@ from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.long_polls import LongPolls, ParkedPull
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
+from broker.topics.history_recorder import HistoryRecorder, filtering
 from dledger.codes import EXT_FORWARDED, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -160,6 +162,7 @@ class PopProcessor:
         self._reader = reader
         self._resets = resets
         self._expired = ExpiredMessages(context, catalog)
+        self._history = HistoryRecorder(context)
         self._redirect = redirect
         limits = context.config.limits
         self._polls = LongPolls(
@@ -268,6 +271,7 @@ class PopProcessor:
             header.attempt_id,
             self._deliveries_max(header.consumer_group),
         )
+        request.filter = header.expression_type, header.expression
         request.signature = (
             header.consumer_group,
             topic.topic_id,
@@ -474,6 +478,7 @@ class PopProcessor:
             storing = self._dead_letter_expired(request, scan, queue_refs, decided)
             self._context.tasks.spawn(storing, "dead-letter-expired")
             return
+        self._record_periods(request, parts)
         command = PopMessages(
             group,
             self._context.clock.wall_ms(),
@@ -502,6 +507,18 @@ class PopProcessor:
         except DLedgerError:
             self._free(queue_refs)
             raise
+
+    def _record_periods(self, request: PopRequest, parts: Iterable[Part]) -> None:
+        """Record in the offset histories where the group starts and which filter it uses."""
+        group, topic = request.criteria.group, request.topic
+        manner = filtering(topic, *request.filter)
+        for part in parts:
+            first = part.begin if part.seen_offset < 0 else None
+            if first is not None:
+                self._history.starts(group, topic, part.queue_id, first)
+            self._history.advances(
+                GroupQueue(group, topic.name, part.queue_id), manner, first=first
+            )
 
     async def _dead_letter_expired(
         self,

@@ -27,6 +27,7 @@ class PopRequest:
         "count_max",
         "criteria",
         "deadline_ms",
+        "filter",
         "from_newest",
         "invisible_ms",
         "is_notification",
@@ -42,6 +43,7 @@ class PopRequest:
         self.topic = topic
         self.queue_id = ANY_QUEUE
         self.criteria = PopCriteria("")
+        self.filter = ("", "")  # the type and text of the filter expression
         self.count_max = 1
         self.invisible_ms = 0
         self.deadline_ms = 0
@@ -92,4 +94,5 @@ def record_receiver(
     for queue_id, choice in found:
         if choice.part is not None:
             queue = GroupQueue(group, request.topic.name, queue_id)
-            context.activity.popped(queue, RunKey(choice.part.start, pop_ms), taker)
+            run = RunKey(choice.part.start, pop_ms)
+            context.activity.popped(queue, run, choice.part.bits, taker)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from broker.context import BrokerContext
+from broker.runtime.consumer_activity import Refusal
+from broker.runtime.quotas import PullQuotaExceededError
 from broker.topics.catalog import Catalog
 from dledger.codes import Permission
 from dledger.errors import (
@@ -60,7 +62,11 @@ def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
     if group is not None:
         if not group.consume_enable:
             raise PermissionDeniedError(f"subscription group no permission, {name}")
-        context.quotas.check_pull(group, context.clock.monotonic())
+        try:
+            context.quotas.check_pull(group, context.clock.monotonic())
+        except PullQuotaExceededError as error:
+            context.activity.refused(name, Refusal(context.clock.wall_ms(), "", str(error)))
+            raise
         return
     validate_group(name)
     if not catalog.may_create_group(name):

@@ -31,6 +31,7 @@ from broker.pull.expired_messages import ExpiredMessages
 from broker.replicated.offset_resets import PendingResets
 from broker.runtime.long_polls import ParkedPull
 from broker.topics.catalog import Catalog
+from broker.topics.history_recorder import is_skip
 from dledger.codes import EXT_UNFINISHED, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -42,6 +43,7 @@ from dledger.errors import (
     TopicNotFoundError,
 )
 from dledger.message import stored_properties
+from dledger.offset_history import SKIP_REMARK
 from dledger.remoting.bodies import SubscriptionData
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import PullMessageHeader
@@ -449,8 +451,9 @@ class PullProcessor:
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
         target = self._resets.target((pull.group, pull.topic_id, pull.queue_id))
         if target is not None and (target != start or pull.has_unfinished):
-            moved = ResponseCode.PULL_OFFSET_MOVED
-            return Outcome(moved, "OFFSET_RESET", target, offset_min, offset_max)
+            skips = is_skip(self._context, pull.group, pull.topic_id, pull.queue_id, target)
+            status = SKIP_REMARK if skips else "OFFSET_RESET"
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, offset_min, offset_max)
         if start >= offset_max or start < offset_min:
             return self._outside(start, offset_min, offset_max)
         pull.count_max, pull.bytes_max = read_limits(

@@ -124,8 +124,8 @@ class QueryProcessor:
         """Search all topics for messages whose key or unique key equals the requested key.
 
         The search stops once it has found `FOUND_MAX` messages, and the response holds at most
-        `FOUND_BYTES_MAX` bytes. Messages that the user may not consume are omitted. FIND_MESSAGES
-        is a dledger extension.
+        `FOUND_BYTES_MAX` bytes or one message. Messages that the user may not consume are omitted.
+        FIND_MESSAGES is a dledger extension.
         """
         key = command.header(FindMessagesHeader).key
         if not 0 < len(key) <= KEY_LENGTH_MAX:
@@ -135,7 +135,7 @@ class QueryProcessor:
         for number, topic in enumerate(list(self._context.store.topics.values())):
             for data in await self._with_key(topic, key):
                 offset = stored_physical_offset(data)
-                if offset in found or size + len(data) > FOUND_BYTES_MAX:
+                if offset in found or (found and size + len(data) > FOUND_BYTES_MAX):
                     continue
                 if self._context.may(command, of_topic(real_topic(data), SUB)):
                     found[offset] = data

@@ -25,8 +25,10 @@ from typing import Annotated, Final
 
 import msgspec
 
+from broker.replicated import history_table
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import queue_key, restart_popping
+from dledger.offset_history import OffsetEvent
 from store.state.feature_tables import OFFSET_RESETS, RowChanges, RowReader
 from store.state.keys import (
     CONSUMER_OFFSET,
@@ -46,8 +48,10 @@ _Offset = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF_FFFF_FFFF)]
 Key = tuple[str, int, int]  # group, topic id, queue id
 
 
-class ResetOffsets(msgspec.Struct, frozen=True, array_like=True):
-    """Command that resets a consumer group's offsets in a topic.
+class ResetOffsets(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Command that resets a consumer group's offsets in a topic, and adds to their histories.
+
+    Either list may be empty. `events` are (queue ID, event) pairs and need `Level.FOURTH_RELEASE`.
 
     Result: the number of offsets stored; 0 if the topic does not exist.
     """
@@ -55,6 +59,7 @@ class ResetOffsets(msgspec.Struct, frozen=True, array_like=True):
     group: _Name
     topic: _Name
     offsets: list[tuple[_QueueId, _Offset]]
+    events: list[tuple[_QueueId, OffsetEvent]] = []
 
 
 class ResetsFollowed(msgspec.Struct, frozen=True, array_like=True):
@@ -76,6 +81,9 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
     topic = batch.topic(command.topic)
     if topic is None:
         return 0
+    if batch.level >= Level.FOURTH_RELEASE:
+        for queue_id, event in command.events:
+            history_table.apply_event(batch, command.group, topic.topic_id, queue_id, event)
     group = command.group.encode()
     for queue_id, offset in command.offsets:
         key = consumer_offset_key(group, topic.topic_id, queue_id)
@@ -107,6 +115,12 @@ def apply_followed(
     return count
 
 
+def is_pending(rows: RowReader, group: str, topic_id: int, queue_id: int) -> bool:
+    """Return whether a consumer group has yet to follow an offset reset in a queue."""
+    key = consumer_offset_key(group.encode(), topic_id, queue_id)
+    return rows.get(OFFSET_RESETS, key) is not None
+
+
 def without_stale_commits(
     batch: WriteBatch, offsets: Sequence[ConsumerOffset]
 ) -> Sequence[ConsumerOffset]:
@@ -130,14 +144,16 @@ def _is_stale(batch: WriteBatch, committed: ConsumerOffset) -> bool:
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Delete a deleted topic's offset resets that consumers have yet to follow."""
+    """Delete the unfinished offset resets and the offset histories of a deleted topic."""
+    history_table.drop_topic(rows, topic_id)
     for key, _ in rows.scan(OFFSET_RESETS, b"", limit=RESETS_MAX):
         if split_consumer_offset_key(key)[1] == topic_id:
             rows.delete(OFFSET_RESETS, key)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Delete the unfinished offset resets of a consumer group that is deleted with its offsets."""
+    """Delete the unfinished offset resets and the offset histories of a deleted consumer group."""
+    history_table.drop_group(rows, group)
     for key, _ in rows.scan(OFFSET_RESETS, group_prefix(group.encode()), limit=RESETS_MAX):
         rows.delete(OFFSET_RESETS, key)
 

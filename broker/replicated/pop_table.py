@@ -170,6 +170,19 @@ def runs_of_queue(rows: RowReader, queue: bytes) -> list[tuple[int, RunRow]]:
     ]
 
 
+def run_of_message(rows: RowReader, queue: bytes, offset: int) -> RunKey | None:
+    """Return the key of the run in which a message is in flight, or None."""
+    first = _run_key(queue, RunKey(max(0, offset - SPAN_MAX), 0))
+    # Each relevant run has at least one message within a range of two spans.
+    for key, raw in rows.scan(POP, b"r" + queue, start=first, limit=2 * SPAN_MAX):
+        start, pop_ms = _RUN.unpack_from(key, len(key) - _RUN.size)
+        if start > offset:
+            break
+        if unpack_bits(_decode_run(raw).bits) >> offset - start & 1:
+            return RunKey(start, pop_ms)
+    return None
+
+
 def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, RunKey]]:
     """Return (visibility time, `RunKey`) pairs for a queue's unacked pops, earliest first."""
     found = []

@@ -1,8 +1,8 @@
 """Recent consumer activity on this replica, for diagnosing unconsumed messages. No I/O.
 
-It records which consumer popped which messages and when each committed offset last changed. The
-data is neither replicated nor stored, so a new leader starts empty. The tables are bounded and
-evict their oldest entries.
+It records which consumer popped which messages, when each committed offset last changed and why a
+consumer group was last refused. The data is neither replicated nor stored, so a new leader starts
+empty. The tables are bounded and evict their oldest entries.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Container, Hashable
 from typing import Final, NamedTuple, TypeVar
 
-from broker.replicated.pop_table import RunKey
+from broker.replicated.pop_table import RunKey, unpack_bits
 
 POPS_MAX: Final = 20_000
 MOVES_MAX: Final = 100_000
+REFUSALS_MAX: Final = 10_000
 
 Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")
@@ -27,24 +28,71 @@ class GroupQueue(NamedTuple):
     queue_id: int
 
 
+class Pop(NamedTuple):
+    """The messages of one pop from one queue, and the consumer that received them."""
+
+    run: RunKey
+    bits: bytes
+    client_id: str
+
+    def holds(self, offset: int) -> bool:
+        """Return whether the message at a queue offset was among them."""
+        return offset >= self.run.start and bool(
+            unpack_bits(self.bits) >> offset - self.run.start & 1
+        )
+
+
+class Refusal(NamedTuple):
+    """A refused request of a consumer. `topic` is empty if the refusal concerns all topics."""
+
+    at_ms: int
+    topic: str
+    text: str
+
+
+class Period(NamedTuple):
+    """The open period of an offset history, as this replica proposed it in `term`.
+
+    Attributes:
+        manner: The values that distinguish it from other periods.
+        changes: The number of periods begun since `counted_ms`.
+    """
+
+    term: int
+    manner: Hashable
+    changes: int
+    counted_ms: int
+
+
 class Activity:
-    """Bounded record of pops and offset changes. Call on the event loop.
+    """Bounded record of pops, offset changes and refusals. Call on the event loop.
 
     Cost: one dict update per non-empty pop.
     """
 
     def __init__(self, *, pops_max: int = POPS_MAX, moves_max: int = MOVES_MAX) -> None:
         self._pops_max, self._moves_max = pops_max, moves_max
-        self._pops: dict[tuple[GroupQueue, RunKey], str] = {}
+        self._pops: dict[tuple[GroupQueue, RunKey], tuple[bytes, str]] = {}
         self._moves: dict[GroupQueue, tuple[int, int]] = {}
+        self._refusals: dict[str, Refusal] = {}
+        self._periods: dict[GroupQueue, Period] = {}
 
-    def popped(self, queue: GroupQueue, run: RunKey, client_id: str) -> None:
+    def popped(self, queue: GroupQueue, run: RunKey, bits: bytes, client_id: str) -> None:
         """Record which consumer received a run (the messages of one pop from one queue)."""
-        _put(self._pops, (queue, run), client_id, self._pops_max)
+        _put(self._pops, (queue, run), (bits, client_id), self._pops_max)
 
-    def holder(self, queue: GroupQueue, run: RunKey) -> str:
-        """Return the consumer that received the messages of a pop, or "" if it is unknown."""
-        return self._pops.get((queue, run), "")
+    def pop_of(self, queue: GroupQueue, run: RunKey) -> Pop | None:
+        """Return the pop that created a run, or None if a lease renewal did or it is unknown."""
+        found = self._pops.get((queue, run))
+        return None if found is None else Pop(run, *found)
+
+    def pops_of(self, group: str) -> dict[GroupQueue, list[Pop]]:
+        """Return a consumer group's pops by queue, newest first. Cost: a scan of all pops."""
+        found: dict[GroupQueue, list[Pop]] = {}
+        for (queue, run), value in reversed(self._pops.items()):
+            if queue.group == group:
+                found.setdefault(queue, []).append(Pop(run, *value))
+        return found
 
     def committed(self, queue: GroupQueue, offset: int, now_ms: int) -> None:
         """Record a committed offset, and the time if the offset changed."""
@@ -57,12 +105,35 @@ class Activity:
         """Return when a consumer group's offset in a queue last changed, or 0 if not seen."""
         return self._moves.get(queue, (0, 0))[1]
 
+    def refused(self, group: str, refusal: Refusal) -> None:
+        """Record that a consumer of a group was refused."""
+        _put(self._refusals, group, refusal, REFUSALS_MAX)
+
+    def refusal(self, group: str) -> Refusal | None:
+        """Return the latest refusal of a consumer group, if any."""
+        return self._refusals.get(group)
+
+    def period(self, queue: GroupQueue) -> Period | None:
+        """Return the period that this replica last proposed for a queue, if it is known."""
+        return self._periods.get(queue)
+
+    def period_began(self, queue: GroupQueue, period: Period) -> None:
+        """Record a proposed period."""
+        _put(self._periods, queue, period, self._moves_max)
+
+    def period_ended(self, queue: GroupQueue) -> None:
+        """Forget a queue's period, so that its next offset change begins a new one."""
+        self._periods.pop(queue, None)
+
     def forget(self, topics: Container[str], groups: Container[str]) -> None:
         """Drop the records of deleted topics and consumer groups."""
         for pop in [pop for pop in self._pops if pop[0].topic in topics or pop[0].group in groups]:
             del self._pops[pop]
-        for queue in [key for key in self._moves if key.topic in topics or key.group in groups]:
-            del self._moves[queue]
+        for table in (self._moves, self._periods):
+            for queue in [key for key in table if key.topic in topics or key.group in groups]:
+                del table[queue]
+        for group in [name for name in self._refusals if name in groups]:
+            del self._refusals[group]
 
 
 def _put(table: dict[Key, Value], key: Key, value: Value, limit: int) -> None:

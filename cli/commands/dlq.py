@@ -282,6 +282,8 @@ async def _replay_queue(
                     progress.refused(letter)
                     continue
             result.replayed.append(letter)
+            if job.message_id is not None and not job.dry_run:
+                await progress.replayed_alone(letter)
             await progress.replayed(letter)
             if len(result.replayed) == job.count:
                 return
@@ -320,6 +322,12 @@ class _Progress:
             self._position = max(self._position, letter.message.queue_offset + 1)
             if self._position - self._committed >= _COMMIT_EVERY:
                 await self.commit()
+
+    async def replayed_alone(self, letter: DeadLetter) -> None:
+        """Move past a dead letter that was replayed by its id, if no earlier one is waiting."""
+        if letter.message.queue_offset == max(self._position, self._queue.offset_min):
+            self._position = letter.message.queue_offset + 1
+            await self.commit()
 
     async def commit(self) -> None:
         """Store the offset if it has moved."""

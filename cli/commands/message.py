@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from cli.diagnosis.reasons import Reasons, moment
+from cli.diagnosis.causes import Reason, moment
 from cli.options import JsonOption, NameserverOption
-from cli.output import print_body, print_json, print_line, print_table
+from cli.output import print_body, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from cli.streams.json_output import message_to_json
 from dledger.errors import NotFoundError, RouteNotFoundError
@@ -145,14 +145,15 @@ def explain(
 ) -> None:
     """Show which replicas store a message and its state in each consumer group."""
 
-    async def operation(admin: AsyncAdmin) -> tuple[Explanation, dict[str, str]]:
-        explained = await admin.inspector().explain(message_id, topic)
-        outcomes: dict[str, str] = {}
-        for view in explained.groups:
-            status = await admin.waiting().standing(view.group)
-            reason = Reasons(status).of_message(explained.message, view)
-            outcomes[view.group] = reason.to_text(moment)
-        return explained, outcomes
+    from cli.diagnosis.outcomes import outcome_of
+
+    async def operation(admin: AsyncAdmin) -> tuple[Explanation, dict[str, Reason]]:
+        message = await admin.message(message_id, topic)
+        explained = await admin.inspector().explain_message(message, groups=())
+        groups = await admin.topic_consumers(message.topic)
+        found = [await outcome_of(admin, message, group) for group in groups]
+        explained = msgspec.structs.replace(explained, groups=[each.view for each in found])
+        return explained, {each.view.group: each.why for each in found}
 
     found, outcomes = run_admin(nameserver, operation)
     if json_output:
@@ -177,10 +178,10 @@ def explain(
         ],
     )
     if not found.groups:
-        print_line("no consumer group consumes the topic")
+        print_line("no consumer group that you may see consumes the topic")
         return
     print_table(
-        ["group", "is at", "passed it", "retries", "dead letters", "what became of it"],
+        ["group", "offset", "passed it", "retries", "dead letters", "outcome"],
         [
             [
                 view.group,
@@ -188,7 +189,7 @@ def explain(
                 view.is_passed,
                 _attempts(view),
                 len(view.dead_letters),
-                outcomes[view.group],
+                outcomes[view.group].to_text(moment),
             ]
             for view in found.groups
         ],
@@ -211,7 +212,7 @@ def _attempts(view: GroupView) -> str:
     return f"{len(times)} (attempts {', '.join(times)})" if times else "0"
 
 
-def _to_json(found: Explanation, outcomes: dict[str, str]) -> dict[str, Any]:
+def _to_json(found: Explanation, outcomes: dict[str, Reason]) -> dict[str, Any]:
     return {
         "message": message_to_json(found.message),
         "log_index": found.index,
@@ -231,7 +232,8 @@ def _to_json(found: Explanation, outcomes: dict[str, str]) -> dict[str, Any]:
                 "group": view.group,
                 "consumer_offset": view.consumer_offset,
                 "passed": view.is_passed,
-                "became": outcomes[view.group],
+                "became": outcomes[view.group].to_text(moment),
+                "outcome": outcomes[view.group].cause.name.lower(),
                 "retries": [message_to_json(copy) for copy in view.retries],
                 "dead_letters": [message_to_json(copy) for copy in view.dead_letters],
             }
@@ -359,16 +361,19 @@ def waiting(
 ) -> None:
     """List delayed messages and open transactions."""
 
-    async def operation(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo]]:
+    async def operation(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo], bool]:
         inquiry = admin.waiting()
         timers = (await inquiry.timers(topic, count_max=count)).found.values()
         half_messages = (await inquiry.halves()).found.values()
         return (
             sorted((t for each in timers for t in each.timers), key=lambda t: t.deliver_ms),
             [half for each in half_messages for half in each.halves if topic in ("", half.topic)],
+            all(each.is_whole for each in timers) and all(each.is_whole for each in half_messages),
         )
 
-    timers, half_messages = run_admin(nameserver, operation)
+    timers, half_messages, is_whole = run_admin(nameserver, operation)
+    if not is_whole or max(len(timers), len(half_messages)) > count:
+        print_notice("the lists are incomplete; narrow them with --topic, or raise --count")
     if json_output:
         print_json(msgspec.to_builtins({"timers": timers, "transactions": half_messages}))
         return

@@ -9,7 +9,7 @@ import typer
 
 from cli.diagnosis.reasons import Reasons, moment
 from cli.options import JsonOption, NameserverOption
-from cli.output import duration, print_json, print_line, print_table
+from cli.output import duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
 from dledger.escaping import escape_line
 
@@ -58,21 +58,28 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
                 }
             )
     timers = [timer for each in standing.retries.found.values() for timer in each.timers]
+    losses = [loss.reason.to_text(moment) for loss in reasons.losses()]
+    if not all(each.is_whole for each in standing.retries.found.values()):
+        print_notice(f"only the first {len(timers):,} scheduled retries are listed")
+    if not all(each.is_whole for each in standing.backlogs.found.values()):
+        print_notice("the group has too many queues; only the first are listed")
     if json_output:
         waiting = [
             {"unique_key": t.unique_key, "failures": t.reconsume_times, "due_ms": t.deliver_ms}
             for t in timers
         ]
-        print_json({"group": group, "queues": rows, "retries": waiting})
+        print_json({"group": group, "queues": rows, "retries": waiting, "not_consumed": losses})
         return
     for timer in timers:
         when = reasons.of_retry(timer).to_text(moment)
         print_line(escape_line(f"{timer.keys or timer.unique_key} {when}"))
+    for text in losses:
+        print_line(escape_line(text))
     if not rows:
         print_line(f"consumer group {group} has no backlog")
         return
     print_table(
-        ["topic", "queue", "waits for", "behind", "state", "cause"],
+        ["topic", "queue", "oldest message", "lag", "state", "cause"],
         [
             [
                 row["topic"],
@@ -106,9 +113,9 @@ def skip(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Make a consumer group skip a message. It must be the next one in its queue."""
+    """Make a consumer group skip a message. It must be the next one in its queue, or leased."""
     _do(nameserver, message_id, topic, lambda i, message: i.skip(group, message))
-    _done(f"{group} goes on behind it", group, message_id, json_output)
+    _done(f"{group} continues after it", group, message_id, json_output)
 
 
 def give_up(

@@ -91,11 +91,13 @@ class Finding:
 
     Attributes:
         check: A key of `CHECKS`.
+        is_unknown: Whether the warning is only that the check lacked data.
     """
 
     check: str
     level: Level
     text: str
+    is_unknown: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,8 +186,8 @@ def diagnose(
         findings += [*_routes(group, members, nameservers), *_level(group, members)]
         findings += _settings(group, members)
     findings += [*_clocks(replicas), *_versions(replicas), *_certificates(replicas)]
-    findings += _subscriptions(differences, subscription_errors)
-    if not replicas:
+    findings += _subscriptions(differences, subscription_errors, is_checked=bool(replicas))
+    if not replicas and any(routes is not None for routes in nameservers.values()):
         text = "no nameserver knows a broker"
         findings.append(Finding(check="brokers", level=Level.PROBLEM, text=text))
     return findings
@@ -196,13 +198,17 @@ def worst(findings: Iterable[Finding]) -> Level:
     return max((finding.level for finding in findings), default=Level.GOOD)
 
 
+def _unknown(check: str, text: str) -> Finding:
+    return Finding(check=check, level=Level.WARNING, text=text, is_unknown=True)
+
+
 def _nameservers(
     nameservers: Mapping[str, Routes | None], auth_errors: Mapping[str, str]
 ) -> Iterable[Finding]:
     for address, routes in nameservers.items():
         if address in auth_errors:
             text = f"{address} denied access: {auth_errors[address]}"
-            yield Finding(check="rights", level=Level.WARNING, text=text)
+            yield _unknown("rights", text)
             continue
         if routes is None:
             level, text = Level.PROBLEM, f"{address} does not answer"
@@ -244,10 +250,10 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     refused = [each for each in members if each.denial]
     for each in refused:
         text = f"{group}: {each.name} was not checked: {each.denial}"
-        yield Finding(check="rights", level=Level.WARNING, text=text)
+        yield _unknown("rights", text)
     if leader is None and refused:
         text = f"{group}: the leader is unknown, since not all replicas could be checked"
-        yield Finding(check="leader", level=Level.WARNING, text=text)
+        yield _unknown("leader", text)
     elif leader is None:
         text = f"{group}: no replica serves as leader; writes fail"
         yield Finding(check="leader", level=Level.PROBLEM, text=text)
@@ -278,7 +284,9 @@ def _learners(leader: Observation | None) -> set[str]:
 
 
 def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
-    answering = [each for each in members if each.table is not None]
+    answering = [each for each in members if "appliedIndex" in (each.table or {})]
+    if not answering:
+        return
     newest = max((each.number("commitIndex") for each in answering), default=0)
     behind = {each.name: newest - each.number("appliedIndex") for each in answering}
     late = {name: count for name, count in behind.items() if count > ENTRIES_BEHIND_MAX}
@@ -286,11 +294,13 @@ def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         text = f"{group}: " + ", ".join(f"{name} is {n} entries behind" for name, n in late.items())
         yield Finding(check="lag", level=Level.WARNING, text=text)
     else:
-        text = f"{group}: replicas are at most {max(behind.values(), default=0)} entries behind"
+        text = f"{group}: replicas are at most {max(behind.values())} entries behind"
+        text += _except(members, answering)
         yield Finding(check="lag", level=Level.GOOD, text=text)
 
 
 def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
+    known = [each for each in members if "commitLogDiskRatio" in (each.table or {})]
     fullest = 0.0
     level, text = Level.GOOD, ""
     for each in members:
@@ -303,8 +313,15 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         if used > DISK_USED_MAX:
             level = Level.WARNING
             text = f"{group}: the disk of {each.name} is {used:.0%} full"
-    text = text or f"{group}: no disk is more than {fullest:.1%} full"
-    yield Finding(check="disk", level=level, text=text)
+    if text or known:
+        text = text or f"{group}: no disk is more than {fullest:.1%} full"
+        yield Finding(check="disk", level=level, text=text + _except(members, known))
+
+
+def _except(members: Sequence[Observation], known: Sequence[Observation]) -> str:
+    """Return the clause that names the replicas for which a check has no data, or ""."""
+    names = [each.name for each in members if each not in known]
+    return f"; unknown for {', '.join(names)}" if names else ""
 
 
 def _routes(
@@ -357,7 +374,8 @@ def _versions(replicas: Sequence[Observation]) -> Iterable[Finding]:
     if len(versions) > 1 or "unknown" in versions:
         shown = "; ".join(f"{v}: {', '.join(names)}" for v, names in sorted(versions.items()))
         verb = "differ" if len(versions.keys() - {"unknown"}) > 1 else "are not all known"
-        yield Finding(check="versions", level=Level.WARNING, text=f"versions {verb}: {shown}")
+        text, is_unknown = f"versions {verb}: {shown}", verb != "differ"
+        yield Finding(check="versions", level=Level.WARNING, text=text, is_unknown=is_unknown)
     elif versions:
         text = f"all replicas run version {next(iter(versions))}"
         yield Finding(check="versions", level=Level.GOOD, text=text)
@@ -380,6 +398,8 @@ def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
 
 def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     """Report the feature level, which shows whether an upgrade is complete."""
+    if not any("groupLevel" in (each.table or {}) for each in members):
+        return
     reached = max(each.number("groupLevel") for each in members)
     known = max(each.number("programLevel") for each in members)
     text = f"{group}: at feature level {reached}"
@@ -402,18 +422,18 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     unread = [each.name for each in members if each.table is not None and not each.settings]
     if values and unread:
         text = f"{group}: settings are unknown for {', '.join(unread)}"
-        yield Finding(check="settings", level=Level.WARNING, text=text)
+        yield _unknown("settings", text)
     elif values and not different:
         text = f"{group}: the replicas agree on all settings that must match"
         yield Finding(check="settings", level=Level.GOOD, text=text)
 
 
 def _subscriptions(
-    differences: Mapping[str, Members], subscription_errors: Sequence[str]
+    differences: Mapping[str, Members], subscription_errors: Sequence[str], *, is_checked: bool
 ) -> Iterable[Finding]:
     for why in subscription_errors:
         text = f"not all consumer groups could be checked: {why}"
-        yield Finding(check="subscriptions", level=Level.WARNING, text=text)
+        yield _unknown("subscriptions", text)
     for group, members in sorted(differences.items()):
         shown = "; ".join(
             f"{client}: {', '.join(f'{topic} {text}' for topic, text in sorted(topics.items()))}"
@@ -421,7 +441,7 @@ def _subscriptions(
         )
         text = f"members of {group} have different subscriptions: {shown}"
         yield Finding(check="subscriptions", level=Level.PROBLEM, text=text)
-    if not differences and not subscription_errors:
+    if not differences and not subscription_errors and is_checked:
         text = "in every consumer group, all members have the same subscriptions"
         yield Finding(check="subscriptions", level=Level.GOOD, text=text)
 

@@ -1,265 +1,245 @@
-"""Explanations of why a message has not been consumed. No I/O.
+"""Explanations of why a message has or has not been consumed. No I/O.
 
-Used by `dledger consumer why`, `dledger message explain` and the web console.
+Used by `dledger consumer why`, `dledger message explain` and the web console. An explanation states
+only what there is evidence for. Otherwise it is "unknown", with the reason.
 """
 
 from __future__ import annotations
 
-import datetime
-import string
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, NamedTuple
 
+from cli.diagnosis.causes import At, Cause, Reason, State, because, moment, plural, times, unknown
+from cli.diagnosis.passed_messages import explain_finished, explain_passed
+from cli.diagnosis.pending_messages import BROADCASTING, Assignee, PendingMessages
 from dledger.client.admin.dead_letters import dead_letter
-from dledger.codes import RETRY_PREFIX
-from dledger.message import trim
-from dledger.model import MessageQueue
+from dledger.message import Property
+from dledger.offset_history import EventKind
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.inspector import GroupView
     from dledger.message import ReceivedMessage
-    from dledger.remoting.bodies.admin import ProcessQueueInfo
-    from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo, UnackedRange
+    from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo
 
-# A message that waits or is processed for longer than this counts as stuck.
-LONG_MS: Final = 60_000
-SILENT_MS: Final = 45_000  # heartbeats come every 30 s
+__all__ = ["At", "Loss", "Reason", "Reasons", "State", "moment"]
 
 
-class State(Enum):
-    """The consumption state of a message."""
-
-    DONE = "done"
-    MOVING = "moving"  # a consumer is processing it
-    WAITING = "waiting"  # until a known time
-    STUCK = "stuck"  # needs intervention
-
-
-class At(int):
-    """A timestamp in ms since the epoch, which the caller formats for display."""
-
-
-@dataclass(frozen=True)
-class Reason:
-    """An explanation of the state of a message, or of a queue's next message.
+class Loss(NamedTuple):
+    """Messages of a topic that a consumer group passed without consuming them.
 
     Attributes:
-        state: The consumption state.
-        text: A format string with placeholders for `fields`.
-        fields: The values to insert: user-supplied strings, numbers and timestamps (`At`).
+        kind: `STARTED`, `RESET`, `SKIPPED` or `DELETED`.
+        messages: Their number, summed over the queues and events.
+        at_ms: The time of the latest event, or 0 if it is unknown.
     """
 
-    state: State
-    text: str
-    fields: Mapping[str, object] = field(default_factory=dict)
+    topic: str
+    kind: str
+    messages: int
+    at_ms: int
 
-    def pieces(self) -> Iterator[tuple[str, object]]:
-        """Yield (literal text, following value or None) pairs in order."""
-        for words, name, _, _ in string.Formatter().parse(self.text):
-            yield words, None if name is None else self.fields[name]
-
-    def to_text(self, moment: Callable[[int], str]) -> str:
-        """Return the explanation as plain text, formatting timestamps with `moment`."""
-        parts = []
-        for words, value in self.pieces():
-            parts.append(words)
-            if value is not None:
-                parts.append(moment(value) if isinstance(value, At) else str(value))
-        return "".join(parts)
-
-
-@dataclass(frozen=True)
-class _Assignee:
-    """The consumer assigned to a queue, and its reported state of that queue."""
-
-    client_id: str
-    info: ProcessQueueInfo
+    @property
+    def reason(self) -> Reason:
+        """The loss in words."""
+        text = {
+            EventKind.DELETED: "retention deleted {count} of {{topic}} unconsumed",
+            EventKind.STARTED: "the group started after {count} of {{topic}}",
+            EventKind.RESET: "offset resets skipped {count} of {{topic}}",
+            EventKind.SKIPPED: "an operator skipped {count} of {{topic}}",
+        }[EventKind(self.kind)]
+        text = text.format(count=plural(self.messages, "message"))
+        fields = {"topic": self.topic, "at": At(self.at_ms)}
+        return Reason(State.PASSED, text + ", last at {at}" * bool(self.at_ms), fields)
 
 
 class Reasons:
-    """An explainer of why one consumer group has not consumed a queue or a message."""
+    """An explainer of the state of one consumer group's queues and messages."""
 
     def __init__(self, status: GroupStanding) -> None:
         self._status = status
-        self._now_ms = max((b.now_ms for b in status.backlogs.found.values()), default=0)
-        self._seen: dict[str, int] = {}
-        for backlog in status.backlogs.found.values():
-            for member in backlog.members:
-                known = self._seen.get(member.client_id, 0)
-                self._seen[member.client_id] = max(known, member.last_seen_ms)
-        self._silent = sorted(name for name, info in status.held.items() if info is None)
-        self._assignees = {
-            queue: _Assignee(client_id, held)
-            for client_id, info in status.held.items()
-            if info is not None
-            for queue, held in info.queues.items()
-            if not held.dropped
-        }
+        self._pending = PendingMessages(status)
 
     @property
     def now_ms(self) -> int:
         """The cluster's wall clock time."""
-        return self._now_ms
+        return self._pending.now_ms
+
+    @property
+    def is_broadcasting(self) -> bool:
+        """Whether the online consumers keep their own offsets, so that the lag is unknown."""
+        return self._pending.is_broadcasting
 
     def owner(self, broker_name: str, queue: QueueBacklog) -> str:
         """Return the id of the client that consumes a queue, or "" if it is unknown."""
-        holder = self._assignees.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
-        if holder is not None:
-            return holder.client_id
+        assignee = self._pending.assignee(broker_name, queue)
+        if assignee is not None:
+            return assignee.client_id
         return queue.out[0].client_id if queue.out else ""
+
+    def head(self, broker_name: str, queue: QueueBacklog) -> int:
+        """Return the offset of a queue's first unfinished message. Commits lag behind it."""
+        assignee = self._pending.assignee(broker_name, queue)
+        if assignee is None or queue.is_moving:
+            return queue.head
+        info = assignee.queue
+        reported = info.commit_offset if info.report is not None else info.cached_min
+        return max(queue.head, reported)
 
     def of_queue(self, broker_name: str, queue: QueueBacklog) -> Reason:
         """Explain why a queue's next message has not been consumed."""
-        at = max(queue.offset, queue.offset_min)
-        if at >= queue.offset_max:
-            return Reason(State.DONE, "nothing waits")
-        run = next((run for run in queue.out if run.holds(at)), None)
-        if run is not None:
-            return self._popped(run)
-        config = self._status.config
-        if config is not None and not config.consume_enable:
-            return Reason(State.STUCK, "this group is not allowed to consume")
-        holder = self._assignees.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
-        if holder is not None:
-            return self._assigned(holder, queue)
-        return self._unowned(queue)
+        if self._pending.is_broadcasting:
+            return BROADCASTING
+        if not queue.lag:
+            return because(Cause.NO_LAG, State.DONE, "no lag")
+        head = self.head(broker_name, queue)
+        if head >= queue.offset_max:
+            text = "{client} is past the last message and has yet to commit its offset"
+            return because(Cause.NO_LAG, State.MOVING, text, client=self.owner(broker_name, queue))
+        return self._pending.explain(broker_name, queue, head)
 
     def of_message(self, message: ReceivedMessage, view: GroupView) -> Reason:
-        """Explain the state of a message in this consumer group."""
-        if view.dead_letters:
-            letter = view.dead_letters[-1]
-            reason = dead_letter(view.group, letter).reason
-            text = "among the dead letters since {at}; "
-            text += (
-                "its consumer said: {reason}" if reason else "it failed too often, or was given up"
-            )
-            return Reason(
-                State.STUCK, text, {"at": At(letter.store_timestamp_ms), "reason": reason}
-            )
-        for parts in self._status.retries.found.values():
-            for timer in parts.timers:
-                if timer.unique_key and timer.unique_key == message.unique_key:
-                    return self.of_retry(timer)
-        if view.retries:
-            return self._retried(view.retries[-1])
-        if view.is_passed:
-            return self._passed(message)
-        queue = self._queue(message.broker_name, message.topic, message.queue_id)
-        if queue is None:
-            return Reason(State.WAITING, "not consumed yet")
-        run = next((run for run in queue.out if run.holds(message.queue_offset)), None)
-        if run is not None:
-            return self._popped(run)
-        if queue.is_popped and message.queue_offset < queue.given:
-            return Reason(State.DONE, "consumed; earlier messages of its queue are not done yet")
-        before = message.queue_offset - max(queue.offset, queue.offset_min)
-        cause = self.of_queue(message.broker_name, queue)
-        if before <= 0:
-            return cause
-        text = "{before} messages are before it in its queue, and the first of them: " + cause.text
-        return Reason(cause.state, text, {**cause.fields, "before": f"{before:,}"})
+        """Explain the state of a message in this consumer group.
+
+        `view` must have been read after the group's status.
+        """
+        if self._pending.is_broadcasting:
+            return BROADCASTING
+        origin = message.properties.get(Property.ORIGIN_MESSAGE_ID)
+        own = {"", origin, message.offset_message_id, message.unique_key}
+        copies = [*view.retries, *view.dead_letters]
+        origins = [copy.properties.get(Property.ORIGIN_MESSAGE_ID, "") for copy in copies]
+        timers = [timer for timer in view.scheduled if timer.origin_id in own]
+        if timers:
+            return self.of_retry(timers[-1])
+        mine = [copy for copy, its in zip(copies, origins, strict=True) if its in own]
+        if mine:
+            return self._of_copy(max(mine, key=lambda copy: copy.physical_offset), view)
+        found = self._without_copies(message, view.unreadable)
+        if found.cause is Cause.ACKNOWLEDGED and (copies or view.scheduled):
+            return unknown("several messages have its unique key, and one of them has failed")
+        return found
 
     def of_retry(self, timer: TimerInfo) -> Reason:
         """Explain why a failed message has not been redelivered yet."""
-        text = f"failed {_times(timer.reconsume_times)}, and comes again at {{due}}"
-        return Reason(State.WAITING, text, {"due": At(timer.deliver_ms)})
-
-    # --- private ------------------------------------------------------------------------------
-
-    def _popped(self, run: UnackedRange) -> Reason:
-        is_long = self._now_ms - run.since_ms > LONG_MS
-        text = "being processed since {since}"
-        fields: dict[str, object] = {"since": At(run.since_ms), "until": At(run.until_ms)}
-        if run.client_id:
-            text += " by {client}"
-            fields["client"] = run.client_id
-        if run.deliveries > 1:
-            text += f", for the {_ordinal(run.deliveries)} time"
-        text += "; given to somebody else at {until} unless it is done by then"
-        return Reason(State.STUCK if is_long else State.MOVING, text, fields)
-
-    def _assigned(self, holder: _Assignee, queue: QueueBacklog) -> Reason:
-        fields: dict[str, object] = {"client": holder.client_id}
-        info = holder.info
-        if not info.cached_count:
-            is_long = self._now_ms - queue.next_ms > LONG_MS
-            text = "{client} has this queue but has not fetched the message"
-            return Reason(State.STUCK if is_long else State.MOVING, text, fields)
-        since_ms = max(info.last_consume_ms, queue.next_ms)
-        fields["since"] = At(since_ms)
-        is_long = self._now_ms - since_ms > LONG_MS
-        return Reason(
-            State.STUCK if is_long else State.MOVING,
-            "being processed since {since} by {client}",
-            fields,
+        text = f"failed {times(timer.reconsume_times)}" + " with {error}" * bool(timer.reason)
+        text += "; next attempt at {due}"
+        return because(
+            Cause.RETRY, State.WAITING, text, error=timer.reason, due=At(timer.deliver_ms)
         )
 
-    def _unowned(self, queue: QueueBacklog) -> Reason:
-        if not self._seen:
-            return Reason(State.STUCK, "no member of the group is online")
-        connections = self._status.connections
-        topics = connections.subscriptions if connections is not None else {}
-        if topics and queue.topic not in topics:
-            return Reason(State.STUCK, "no member that is online subscribes to this topic")
-        if self._silent:
-            client = min(self._silent, key=lambda name: self._seen.get(name, 0))
-            seen_ms = self._seen.get(client, 0)
-            if self._now_ms - seen_ms > SILENT_MS:
-                text = "no member reads this queue; {client} is silent since {seen}"
-                return Reason(State.STUCK, text, {"client": client, "seen": At(seen_ms)})
-            if queue.is_popped or self._now_ms - queue.next_ms <= LONG_MS:
-                return Reason(State.MOVING, "waits for a member to take it")
-            text = "no consumer has received it; {client} is online but does not report its queues"
-            return Reason(State.STUCK, text, {"client": client})
-        text = f"no member owns this queue, though {_members(len(self._seen))} online"
-        return Reason(State.STUCK, text)
+    def losses(self) -> list[Loss]:
+        """Return the recorded ranges that the group passed without consuming them, newest first."""
+        found: dict[tuple[str, str], Loss] = {}
 
-    def _retried(self, copy: ReceivedMessage) -> Reason:
-        times = copy.reconsume_times
-        queue = self._queue(copy.broker_name, RETRY_PREFIX + self._status.name, copy.queue_id)
-        if queue is None or copy.queue_offset < queue.offset:
-            return Reason(State.DONE, f"consumed, after it had failed {_times(times)}")
-        cause = self.of_queue(copy.broker_name, queue)
-        return Reason(cause.state, f"failed {_times(times)}; now {cause.text}", cause.fields)
+        def add(topic: str, kind: str, count: int, at_ms: int) -> None:
+            known = found.get((topic, kind), Loss(topic, kind, 0, 0))
+            if count > 0:
+                found[topic, kind] = Loss(
+                    topic, kind, known.messages + count, max(known.at_ms, at_ms)
+                )
 
-    def _passed(self, message: ReceivedMessage) -> Reason:
-        connections = self._status.connections
-        wanted = connections.subscriptions.get(message.topic) if connections is not None else None
-        if wanted is not None and wanted.expression_type in ("", "TAG"):
-            tags = {trim(part) for part in wanted.expression.split("||")}
-            if "*" not in tags and trim(message.tags) not in tags:
-                text = "left out: the group wants {wanted} only, and its tag is {tag}"
-                fields = {"wanted": wanted.expression, "tag": message.tags or "none"}
-                return Reason(State.DONE, text, fields)
+        for backlog in self._status.backlogs.found.values():
+            for queue in backlog.queues:
+                recorded = queue.offset
+                for event in queue.history:
+                    if not event.is_period and event.kind != EventKind.TRIMMED:
+                        add(queue.topic, event.kind, event.end - event.start, event.at_ms)
+                    if event.kind == EventKind.DELETED:
+                        recorded = max(recorded, event.end)
+                if queue.offset >= 0:
+                    unrecorded = queue.offset_min - max(recorded, queue.offset_origin)
+                    add(queue.topic, EventKind.DELETED, unrecorded, 0)
+        return sorted(found.values(), key=lambda loss: -loss.at_ms)
+
+    def _of_copy(self, copy: ReceivedMessage, view: GroupView) -> Reason:
+        """Explain a message by its newest retry or dead letter."""
+        error = dead_letter(view.group, copy).reason
+        if not any(copy is letter for letter in view.dead_letters):
+            found = self._without_copies(copy, view.unreadable)
+            if view.dead_letters and not copy.reconsume_times:
+                text = "replayed from the dead letters at {replayed}; "
+                return found.after(text, replayed=At(copy.store_timestamp_ms))
+            text = f"retry {copy.reconsume_times:,}" + " after {failure}" * bool(error)
+            return found.after(text + "; ", failure=error)
+        resent = [each for each in view.resent if each.physical_offset > copy.physical_offset]
+        if resent:
+            text = "replayed from the dead letters at {at}, as the new message {id}"
+            at, new_id = At(resent[-1].store_timestamp_ms), resent[-1].offset_message_id
+            return because(Cause.REPLAYED, State.PASSED, text, at=at, id=new_id)
+        text = "moved to the dead letters at {at}"
+        text += ": {error}" if error else "; no error was recorded"
+        at = At(copy.store_timestamp_ms)
+        return because(Cause.DEAD_LETTER, State.STUCK, text, at=at, error=error)
+
+    def _without_copies(self, message: ReceivedMessage, unreadable: str) -> Reason:
+        """Explain a message of which no later retry or dead letter was found."""
+        name, backlogs = message.broker_name, self._status.backlogs
+        backlog = backlogs.found.get(name)
+        if backlog is None:
+            why = backlogs.missing.get(name, "it is unavailable")
+            return unknown("broker group {name} was not asked: {why}", name=name, why=why)
+        queue = backlog.queue(message.topic, message.queue_id)
+        if queue is None:
+            return unknown("the broker reports no progress of the group in its queue")
+        found = self._in_queue(message, queue)
+        if found.cause is not Cause.ACKNOWLEDGED:
+            return found
+        # Consumers also go past a message after sending it back for a retry.
+        config = self._status.config
+        if unreadable:
+            return unknown("it was acknowledged or sent back; cannot check: {why}", why=unreadable)
+        if message.store_timestamp_ms <= backlog.copies_deleted_ms:
+            return unknown("it was acknowledged, or its retry or dead letter has been deleted")
+        if config is not None and config.retry_queue_count <= 0:
+            return unknown("it was acknowledged, or it failed: the group has no retry queue")
+        return found
+
+    def _in_queue(self, message: ReceivedMessage, queue: QueueBacklog) -> Reason:
+        name, offset = message.broker_name, message.queue_offset
+        if offset >= queue.offset_max:
+            return because(Cause.QUEUED, State.MOVING, "it has only just arrived in its queue")
+        is_leased = any(run.holds(offset) for run in queue.out)
+        if offset < queue.offset or (queue.is_popped and offset < queue.given and not is_leased):
+            if queue.is_routed:
+                text = "the broker has routed it to the group's own topic, if a binding matched"
+                return because(Cause.ROUTED, State.PASSED, text)
+            if offset >= queue.head and not queue.is_out_whole and queue.checked != offset:
+                return unknown("it was delivered, but the broker did not list all leases")
+            return explain_passed(message, queue.history, self.now_ms)
+        assignee = self._pending.assignee(name, queue)
+        if assignee is not None and not queue.is_moving and assignee.has_finished(offset):
+            return self._finished(message, queue, assignee)
+        head = self.head(name, queue)
+        if offset <= head or self._pending.is_delivered(name, queue, offset):
+            found = self._pending.explain(name, queue, offset)
+        else:
+            found = self._behind(name, queue, offset, head)
+        if any(e.kind == EventKind.RESET and e.end <= offset < e.start for e in queue.history):
+            return found.after("due again after an offset reset; ")
+        return found
+
+    def _behind(self, broker_name: str, queue: QueueBacklog, offset: int, head: int) -> Reason:
+        """Explain a message that no consumer has, by the first unfinished message of its queue."""
+        own = self._pending.explain(broker_name, queue, offset)
+        if own.cause is not Cause.QUEUED:
+            return own
+        first = self._pending.explain(broker_name, queue, head)
+        text = (
+            f"not delivered yet; the oldest unfinished message of its queue is at offset {head:,}: "
+        )
+        return Reason(first.state, text + first.text, first.fields, Cause.QUEUED)
+
+    def _finished(
+        self, message: ReceivedMessage, queue: QueueBacklog, assignee: Assignee
+    ) -> Reason:
+        """Explain a message that its consumer is done with, while the committed offset is not."""
+        wanted = next((s for s in assignee.consumer.subscriptions if s.topic == queue.topic), None)
         if wanted is None:
-            return Reason(State.DONE, "passed: consumed, or left out by its tag")
-        return Reason(State.DONE, "consumed")
-
-    def _queue(self, broker_name: str, topic: str, queue_id: int) -> QueueBacklog | None:
-        backlog = self._status.backlogs.found.get(broker_name)
-        for queue in backlog.queues if backlog is not None else ():
-            if (queue.topic, queue.queue_id) == (topic, queue_id):
-                return queue
-        return None
-
-
-def moment(timestamp_ms: int) -> str:
-    """Format a timestamp in the local time zone."""
-    at = datetime.datetime.fromtimestamp(timestamp_ms / 1000, datetime.UTC).astimezone()
-    return at.isoformat(sep=" ", timespec="seconds")
-
-
-def _times(count: int) -> str:
-    return "once" if count == 1 else "twice" if count == 2 else f"{count} times"
-
-
-def _ordinal(number: int) -> str:
-    ending = {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th")
-    return f"{number}{'th' if number % 100 in (11, 12, 13) else ending}"
-
-
-def _members(count: int) -> str:
-    return "one is" if count == 1 else f"{count} are"
+            return unknown("{client} is past it, but reports no filter", client=assignee.client_id)
+        is_sql = wanted.expression_type not in ("", "TAG")
+        found = explain_finished(
+            message, wanted.expression, is_sql=is_sql, ttl_ms=queue.ttl_ms, now_ms=self.now_ms
+        )
+        return Reason(
+            found.state, found.text + "; the offset is not committed yet", found.fields, found.cause
+        )

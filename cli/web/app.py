@@ -19,6 +19,7 @@ from cli.web.context import Console
 from cli.web.middleware import SecurityMiddleware
 from cli.web.pages import (
     action,
+    clients,
     delayed_and_half_messages,
     group,
     home,
@@ -63,6 +64,8 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
         Route("/topics", page(topic.topics)),
         Route("/topic", page(topic.topic)),
         Route("/waiting", page(delayed_and_half_messages.waiting)),
+        Route("/delayed", page(delayed_and_half_messages.delayed)),
+        Route("/clients", page(clients.clients)),
         Route("/users", page(users.users)),
         Route("/do/{name}", page(action.do), methods=["GET", "POST"]),
         Route("/search", page(search.search)),

@@ -1,8 +1,8 @@
 """Per-user polling of the cluster's status, shared by all of that user's open pages.
 
 Pages read the result of the latest poll. The interval grows with the duration of a poll, so the
-load on the brokers stays negligible however many pages are open. Without open pages, only the chart
-history is sampled.
+load on the brokers stays negligible however many pages are open. Between polls, a cheap probe
+notices a replica that stops responding. Without open pages, polls are rare and feed the charts.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from cli.diagnosis.cluster_status import TIMEOUT_S, collect_status
-from cli.web.charts import History, Sample
+from cli.web.charts import History
 from cli.web.overview import Overview, make_overview
 from dledger.client.admin.partial_cluster import PartialAdmin
 from dledger.client.config import AdminConfig, SessionConfig
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.errors import (
-    BrokerResponseError,
     ConnectFailedError,
     DLedgerError,
     NotAdmittedError,
@@ -73,7 +72,7 @@ class ClusterPoller:
     Attributes:
         name: The user name, or "" for anonymous access.
         admin: The admin client, for data that is not in the overview.
-        history: The last hour's throughput and latency samples.
+        history: The last hour's samples of the cluster, its topics and its consumer groups.
     """
 
     def __init__(self, cluster: Cluster, credentials: Credentials | None = None) -> None:
@@ -104,6 +103,7 @@ class ClusterPoller:
         self._rechecking = asyncio.Lock()
         self._recheck_at_s = 0.0
         self._is_revoked = False
+        self._consumers: dict[str, tuple[float, list[str]]] = {}  # with the time, by topic
 
     def __repr__(self) -> str:
         return f"<Viewer {self.name or 'nobody'}>"
@@ -210,7 +210,27 @@ class ClusterPoller:
                     await self._polled.wait()
         if self._newest is None:
             raise TimeoutError("timed out waiting for the cluster's status")
+        if not self._polled.is_set():  # the old figures would pass for current ones
+            failure = f"no status within {FIRST_POLL_TIMEOUT_S:g} s"
+            return Overview(at_ms=_now_ms(), failure=failure, is_closed=self._newest.is_closed)
         return self._newest
+
+    @property
+    def missing(self) -> Mapping[str, str]:
+        """The broker groups that the latest poll found unavailable, and that `admin` skips."""
+        return {} if self._newest is None else self._newest.missing
+
+    async def consumers_of(self, topic: str, *, is_refresh: bool) -> list[str]:
+        """Return the consumer groups of a topic.
+
+        A broker scans all groups for this, so automatic refreshes reuse a recent result.
+        """
+        now_s = asyncio.get_running_loop().time()
+        self._consumers = {k: v for k, v in self._consumers.items() if now_s - v[0] < PAUSE_MAX_S}
+        if not is_refresh or topic not in self._consumers:
+            found = await self.admin.topic_consumers(topic)
+            self._consumers[topic] = now_s, found
+        return self._consumers[topic][1]
 
     def invalidate(self) -> None:
         """Invalidate the overview after a change, so that the next page waits for a new poll."""
@@ -221,63 +241,73 @@ class ClusterPoller:
         self._polled_s = float("-inf")
 
     async def _poll_loop(self) -> None:
-        """Poll frequently while pages are open, and otherwise only sample for the charts."""
+        """Poll frequently while pages are open, and otherwise only for the charts."""
         loop = asyncio.get_running_loop()
         while True:
             self._wanted.clear()
             began = loop.time()
-            is_watched = began - self._requested_s < UNWATCHED_S
-            if not is_watched and self._newest is not None and self._newest.is_closed:
+            if not self._is_watched() and self._newest is not None and self._newest.is_closed:
                 return  # access is denied, and each attempt would add to the audit logs
-            try:
-                if is_watched:
-                    self._newest = await self._poll()
-                    self._polled_s = loop.time()
-                    self._polled.set()
-                else:
-                    nameservers, planned = self._cluster.nameservers, self._cluster.planned
-                    examination = await collect_status(self._remoting, nameservers, planned)
-                    self._record_sample(make_overview(_now_ms(), examination, {}, {}))
-            except DLedgerError as error:
-                logger.warning("cannot poll the cluster's status: error=%s", error)
-                await asyncio.sleep(1.0)
-                continue
+            newest = self._newest = await self._poll()
+            self.history.add(newest.at_ms, newest.samples())
+            self._polled_s = loop.time()
+            self._polled.set()
             took_s = loop.time() - began
-            self._pause_s = min(PAUSE_MAX_S, max(POLL_INTERVAL_S, took_s * PAUSE_FACTOR))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._pause_s if is_watched else SAMPLE_EVERY_S):
-                    await self._wanted.wait()
+            # A poll that waited for a timeout was slow, but not expensive.
+            has_waited = took_s >= TIMEOUT_S and bool(newest.problems or newest.missing)
+            factor = 0 if has_waited or newest.failure else PAUSE_FACTOR
+            self._pause_s = min(PAUSE_MAX_S, max(POLL_INTERVAL_S, took_s * factor))
+            await self._pause(newest)
 
-    def _record_sample(self, overview: Overview) -> None:
-        """Add the current throughput and latency to the chart history."""
-        replicas = [replica for rows in overview.brokers.values() for replica in rows]
-        leaders = [replica for replica in replicas if replica.role == "leader"]
-        sends = sum(leader.sends for leader in leaders)
-        taken = sum(leader.sends * leader.latency_ms for leader in leaders)
-        reads = sum(replica.reads for replica in replicas)
-        if leaders:
-            latency_ms = taken / sends if sends else 0.0
-            self.history.add(Sample(overview.at_ms, sends, reads, latency_ms))
+    def _is_watched(self) -> bool:
+        return asyncio.get_running_loop().time() - self._requested_s < UNWATCHED_S
+
+    async def _pause(self, newest: Overview) -> None:
+        """Wait until the next poll is due, pages are opened, or a replica stops responding."""
+        loop = asyncio.get_running_loop()
+        pause_s = self._pause_s if self._is_watched() else max(self._pause_s, SAMPLE_EVERY_S)
+        due_s = loop.time() + pause_s
+        addresses = [row.address for rows in newest.brokers.values() for row in rows if row.is_well]
+        while (left_s := due_s - loop.time()) > 0:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(left_s, POLL_INTERVAL_S)):
+                    await self._wanted.wait()
+                    return
+            if left_s > POLL_INTERVAL_S and self._is_watched():
+                code = Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER
+                probes = (self._request_any([address], code) for address in addresses)
+                results = await asyncio.gather(*probes, return_exceptions=True)
+                if any(isinstance(result, BaseException) for result in results):
+                    return
 
     async def _poll(self) -> Overview:
         nameservers, planned = self._cluster.nameservers, self._cluster.planned
-        (backlogs, missing, denial), examination = await asyncio.gather(
-            self._backlogs(), collect_status(self._remoting, nameservers, planned)
-        )
-        overview = make_overview(_now_ms(), examination, backlogs, missing, denial)
-        self._record_sample(overview)
-        return overview
+        try:
+            (backlogs, missing, error), examination = await asyncio.gather(
+                self._backlogs(), collect_status(self._remoting, nameservers, planned)
+            )
+        except DLedgerError as failure:
+            logger.warning("cannot poll the cluster's status: error=%s", failure)
+            is_closed = self._newest is None or self._newest.is_closed
+            return Overview(at_ms=_now_ms(), failure=str(failure), is_closed=is_closed)
+        text = "" if error is None else getattr(error, "remark", "") or str(error)
+        if isinstance(error, NotPermittedError | NotAdmittedError):
+            return make_overview(_now_ms(), examination, backlogs, missing, denial=text)
+        if error is None and not backlogs:
+            text = "no broker is registered with the nameservers"
+        return make_overview(_now_ms(), examination, backlogs, missing, failure=text)
 
-    async def _backlogs(self) -> tuple[Mapping[str, Backlogs], Mapping[str, str], str]:
-        """Return (backlogs by broker group, errors by broker group, overall error or "")."""
+    async def _backlogs(
+        self,
+    ) -> tuple[Mapping[str, Backlogs], Mapping[str, str], DLedgerError | None]:
+        """Return the backlogs and the errors by broker group, and the error if all failed."""
+        missing: Mapping[str, str] = {}
         try:
             missing = await self.admin.find_unavailable()
             parts = await self.admin.waiting().backlogs()
-        except BrokerResponseError as error:
-            return {}, {}, error.remark
         except DLedgerError as error:
-            return {}, {}, str(error)
-        return parts.found, {**missing, **parts.missing}, ""
+            return {}, missing, error
+        return parts.found, {**missing, **parts.missing}, None
 
 
 def _now_ms() -> int:

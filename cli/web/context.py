@@ -15,7 +15,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from cli.web import formatting
+from cli.diagnosis.causes import plural
+from cli.web import bodies, formatting
 from cli.web.cluster_poller import Cluster, ClusterPoller
 from cli.web.sessions import Session, Sessions
 from dledger.errors import (
@@ -80,6 +81,7 @@ class Console:
         )
         for name in ("age", "count", "size", "moment", "reason", "state"):
             self._templates.filters[name] = getattr(formatting, name)
+        self._templates.filters.update(plural=plural, excerpt=bodies.excerpt)
         self._templates.globals["link"] = formatting.link
 
     async def start(self) -> None:
@@ -212,9 +214,10 @@ class Console:
         session: Session | None,
         *,
         status: int = 200,
+        missing: Mapping[str, str] | None = None,
         **values: Any,
     ) -> Response:
-        """Render a template as an HTML response."""
+        """Render a template. `missing` are the errors of broker groups whose data it lacks."""
         flash = ""
         if session is not None and REFRESH not in request.headers:
             flash, session.flash = session.flash, ""
@@ -224,9 +227,11 @@ class Console:
             query=request.query_params.get("q", ""),
             user="" if session is None else session.viewer.name,
             token="" if session is None else session.token,
+            missing={**({} if session is None else session.viewer.missing), **(missing or {})},
             **values,
         )
-        return HTMLResponse(text, status_code=status)
+        # A message can contain a lone surrogate, which UTF-8 cannot encode.
+        return HTMLResponse(text.encode(errors="backslashreplace"), status_code=status)
 
     def _to_log_in(self, request: Request) -> Response:
         if REFRESH in request.headers:

@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 import datetime
-import json
-from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlencode
 
 from markupsafe import Markup, escape
 
-from cli.diagnosis.reasons import At, Reason, State
+from cli.diagnosis.causes import At, Reason, State
 from cli.output import duration
 from dledger.errors import InvalidParameterError
 
-HEX_ROW: Final = 16
-_SIZES: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
+_SIZES: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 # Each state has a shape, so that it is not indicated by colour alone.
-MARKS: Final = {State.DONE: "✓", State.MOVING: "▸", State.WAITING: "◷", State.STUCK: "■"}
-WORDS: Final = {
-    State.DONE: "done",
-    State.MOVING: "moving",
-    State.WAITING: "waiting",
-    State.STUCK: "stuck",
+MARKS: Final = {
+    State.DONE: "✓",
+    State.PASSED: "↷",
+    State.MOVING: "▸",
+    State.WAITING: "◷",
+    State.UNKNOWN: "?",
+    State.STUCK: "■",
 }
 
 
@@ -31,8 +29,10 @@ def age(milliseconds: float) -> str:
     return duration(milliseconds / 1000) or ""
 
 
-def count(number: float) -> str:
-    """Format a number with thousands separators."""
+def count(number: float | None) -> str:
+    """Format a number with thousands separators, or an unknown one as a dash."""
+    if number is None:
+        return "-"
     number = round(number, 1)
     return f"{number:,.0f}" if number >= 10 or number == int(number) else f"{number:,.1f}"
 
@@ -41,7 +41,7 @@ def size(number: float) -> str:
     """Format a byte count in binary units."""
     for unit in _SIZES:
         if number < 1024 or unit == _SIZES[-1]:
-            return f"{number:.0f} {unit}" if unit == "bytes" else f"{number:.1f} {unit}"
+            return f"{number:.0f} {unit}" if unit == "B" else f"{number:.1f} {unit}"
         number /= 1024
     return ""
 
@@ -86,42 +86,13 @@ def reason(why: Reason) -> Markup:
     return Markup("").join(parts)
 
 
-def state(of: State, word: str = "") -> Markup:
-    """Format a state as a badge with a shape and a label, by default the state's name."""
+def state(of: State, word: str) -> Markup:
+    """Format a state as a badge with a shape and a label."""
     text = Markup('<span class="state {}"><i aria-hidden="true">{}</i>{}</span>')
-    return text.format(WORDS[of], MARKS[of], word or WORDS[of])
+    return text.format(of.value, MARKS[of], word)
 
 
-def link(path: str, **fields: object) -> str:
+def link(path: str, /, **fields: object) -> str:
     """Build a console URL, omitting query parameters that are None or empty."""
     given = {name: value for name, value in fields.items() if value not in (None, "")}
     return f"{path}?{urlencode(given)}" if given else path
-
-
-def body_views(body: bytes) -> Mapping[str, str]:
-    """Return the applicable renderings of a message body: JSON, text and hex."""
-    views: dict[str, str] = {}
-    try:
-        text = body.decode()
-    except UnicodeDecodeError:
-        text = ""
-    if text:
-        try:
-            parsed = json.loads(text)
-        except (ValueError, RecursionError):
-            parsed = None
-        if isinstance(parsed, (dict, list)):
-            views["JSON"] = json.dumps(parsed, ensure_ascii=False, indent=2)
-        views["Text"] = text
-    views["Hex"] = hex_dump(body)
-    return views
-
-
-def hex_dump(body: bytes) -> str:
-    """Format bytes as a hex dump with an ASCII column."""
-    lines = []
-    for start in range(0, len(body), HEX_ROW):
-        part = body[start : start + HEX_ROW]
-        shown = "".join(chr(byte) if 0x20 <= byte < 0x7F else "." for byte in part)
-        lines.append(f"{start:08x}  {part.hex(' '):<47}  {shown}")
-    return "\n".join(lines)

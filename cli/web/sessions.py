@@ -4,17 +4,29 @@ from __future__ import annotations
 
 import hmac
 import secrets
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from cli.web.cluster_poller import ClusterPoller
 
 IDLE_S: Final = 8 * 3600.0
 SESSIONS_MAX: Final = 1000
-DONE_MAX: Final = 200
+PREVIEWS_MAX: Final = 200
+
+
+class Previewed(NamedTuple):
+    """What a user was shown before confirming an action.
+
+    Attributes:
+        request: A hash of the action's name and values.
+        basis, pinned: As in `Preview`.
+    """
+
+    request: bytes
+    basis: Sequence[str]
+    pinned: Mapping[str, str]
 
 
 @dataclass(kw_only=True)
@@ -25,7 +37,7 @@ class Session:
         id: The unguessable value of the session cookie.
         token: The CSRF token that every form includes.
         viewer: The user's connection to the cluster.
-        done: Ids of the forms already submitted, to prevent double submission.
+        previews: The previews that can still be confirmed, each once, by form id.
         flash: The last action's result message, shown on the next page.
         used_s: Monotonic time of the last user activity.
     """
@@ -33,9 +45,17 @@ class Session:
     id: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     token: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     viewer: ClusterPoller
-    done: deque[str] = field(default_factory=lambda: deque(maxlen=DONE_MAX))
+    previews: dict[str, Previewed] = field(default_factory=dict, repr=False)
     flash: str = ""
     used_s: float = 0.0
+
+    def remember(self, previewed: Previewed) -> str:
+        """Store a preview, and return the id of its form."""
+        if len(self.previews) >= PREVIEWS_MAX:
+            del self.previews[next(iter(self.previews))]
+        form_id = secrets.token_urlsafe(12)
+        self.previews[form_id] = previewed
+        return form_id
 
     def is_token(self, text: str) -> bool:
         """Return whether `text` is this session's CSRF token."""

@@ -87,9 +87,17 @@ class SubscriptionDifferencesHeader(Struct, kw_only=True):
 
 
 class BacklogHeader(Struct, kw_only=True):
-    """Header of GET_BACKLOG (dledger extension), which reports a consumer group's progress."""
+    """Header of GET_BACKLOG (dledger extension), which reports a consumer group's progress.
+
+    Attributes:
+        group: The consumer group.
+        topic, queue_id, offset: A message whose queue and lease the response must include.
+    """
 
     group: str
+    topic: str = ""
+    queue_id: Int32 = field(name="queueId", default=0)
+    offset: Int64 = 0
 
 
 class DeleteDeadLettersHeader(Struct, kw_only=True, rename="camel"):
@@ -107,11 +115,15 @@ class ListTimersHeader(Struct, kw_only=True):
         topic: Destination topic. Empty selects all topics that the user may see.
         unique_key: If set, list only copies of this message.
         count: Maximum number of results.
+        key: If set, list only messages with this key.
+        with_message: Include the first message itself. Needs Sub on its topic.
     """
 
     topic: str = ""
     unique_key: str = field(name="uniqueKey", default="")
     count: Int32 = 100
+    key: str = ""
+    with_message: bool = field(name="withMessage", default=False)
 
 
 class FindMessagesHeader(Struct, kw_only=True):

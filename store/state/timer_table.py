@@ -258,6 +258,11 @@ class TimerReader:
             orphans = sum(tables.row(topic).orphan_count for _, topic in tables.topics(0))
             return int(transaction.stat(self._environment.databases[TIMERS])["entries"]) - orphans
 
+    def count_of(self, topic: bytes) -> int:
+        """Return the number of undelivered delayed messages of one target topic."""
+        with self._environment.read() as transaction:
+            return _Tables(self._environment, transaction).row(topic).timer_count
+
     def used_bytes(self) -> int:
         """Return the disk space that the timers use, including orphans, in constant time."""
         with self._environment.read() as transaction:

@@ -1,7 +1,6 @@
 """Measurement of the clicks from the console's start page to the reason a message is stuck."""
 
 import time
-from types import MappingProxyType
 from typing import NamedTuple
 
 from tests.support.stuck_messages import CAUSES
@@ -13,18 +12,6 @@ WORDS = """cell => {
     copy.querySelectorAll("a, .state").forEach(part => part.remove());
     return copy.textContent;
 }"""
-# Links to follow, by message key. The path goes through the consumer group, or through the topic if
-# the group no longer tracks the message.
-WAYS = MappingProxyType(
-    {
-        "invoice-7": ("billing",),
-        "parcel-3": ("warehouse",),
-        "shipment-8": ("packing",),
-        "mail-5": ("mailer", "mail-5"),
-        "payment-2": ("refunds", "payment-2"),
-        "order-us": ("Topics", "orders", "order-us"),
-    }
-)
 
 
 class Walk(NamedTuple):
@@ -40,7 +27,7 @@ class Walk(NamedTuple):
 
 def by_links(page, key):
     """Find the reason by following links."""
-    return _walk(page, key, [page.get_by_role("link", name=n, exact=True) for n in WAYS[key]])
+    return _walk(page, key, [page.get_by_role("link", name=n, exact=True) for n in CAUSES[key][0]])
 
 
 def by_key(page, key):

@@ -34,6 +34,8 @@ PAGES = MappingProxyType(
         "/topics": {"filter": "topic"},
         "/topic": {"name": "topic"},
         "/waiting": {},
+        "/delayed": {"topic": "topic", "id": "delayed"},
+        "/clients": {},
         "/users": {},
         "/search": {"q": "text"},
         "/login": {"next": "text"},
@@ -55,18 +57,21 @@ def addresses(names):
         fields = {each: names[each] for each in action.given}
         if key == "delete-topic":
             fields["name"] = names["topic"]
+        elif key == "cancel":
+            fields["id"] = names["delayed"]
         elif key == "quota":
             del fields["group"]  # a quota applies to a topic or a group, not both
         found.append(link(f"/do/{key}", **fields))
     return found
 
 
-def resource_names(topic, group, message_id, text=None, user="ann"):
+def resource_names(topic, group, message_id, text=None, user="ann", delayed=None):
     """Return the resource names to put in page URLs."""
     return {
         "topic": topic,
         "group": group,
         "id": message_id,
+        "delayed": delayed or message_id,
         "text": text or topic,
         "name": user,
         "resource": f"Topic:{topic}",
@@ -80,6 +85,7 @@ def filled(cluster, topic, group, text):
     with Producer("p", nameserver=cluster.nameserver) as producer:
         message = Message(topic, text.encode(), keys=["key"], properties={text: text})
         sent = [producer.send(message) for _ in range(2)]
+        delayed = producer.send(message, delay=86_400)
     with PushConsumer(
         group,
         subscriptions={topic: "*"},
@@ -87,7 +93,7 @@ def filled(cluster, topic, group, text):
         consume_from=ConsumeFrom.EARLIEST,
     ) as consumer:
         assert consumer.poll(60.0) is not None
-    return resource_names(topic, group, sent[1].offset_message_id, text)
+    return resource_names(topic, group, sent[1].offset_message_id, text, delayed=delayed.message_id)
 
 
 def walk(page, names, allowed=(), patient=False):

@@ -9,8 +9,8 @@ from typing import Final
 from cli.web.actions.acl import REVOKE, ROLE, RULE
 from cli.web.actions.base import Action
 from cli.web.actions.groups import DELETE_GROUP, REPLAY, RESET
-from cli.web.actions.messages import GIVE_UP, RETRY, SEND, SKIP
-from cli.web.actions.topics import CREATE_TOPIC, DELETE_TOPIC, QUOTA, RETENTION
+from cli.web.actions.messages import CANCEL, GIVE_UP, RETRY, SEND, SKIP
+from cli.web.actions.topics import CREATE_TOPIC, DELETE_TOPIC, QUOTA, RETENTION, SETTINGS
 from cli.web.actions.users import CREATE_USER, DELETE_USER, SWITCH_USER
 
 ACTIONS: Final[Mapping[str, Action]] = MappingProxyType(
@@ -21,9 +21,11 @@ ACTIONS: Final[Mapping[str, Action]] = MappingProxyType(
         "retry": RETRY,
         "skip": SKIP,
         "give-up": GIVE_UP,
+        "cancel": CANCEL,
         "send": SEND,
         "create-topic": CREATE_TOPIC,
         "delete-topic": DELETE_TOPIC,
+        "settings": SETTINGS,
         "quota": QUOTA,
         "retention": RETENTION,
         "create-user": CREATE_USER,

@@ -120,11 +120,11 @@ def _given(rules: Sequence[Rule]) -> list[UserRule]:
 
 
 RULE: Final = Action(
-    title="What {name} may do",
+    title="Set a rule for {name}",
     verb="Set the rule",
     given=("name",),
     inputs=(
-        Field(name="resource", label="With what", hint="Topic:orders, Group:shop-*, Cluster:*, *"),
+        Field(name="resource", label="Resource", hint="Topic:orders, Group:shop-*, Cluster:*, *"),
         ACTIONS,
         Field(
             name="means",
@@ -147,13 +147,13 @@ RULE: Final = Action(
     back=to_users,
 )
 ROLE: Final = Action(
-    title="Give {name} a task",
-    verb="Give the rights",
+    title="Grant a role to {name}",
+    verb="Grant the role",
     given=("name",),
     inputs=(
         Field(
             name="role",
-            label="Task",
+            label="Role",
             choices=tuple((name, f"{name}: {role.task}") for name, role in ROLES.items()),
         ),
         Field(
@@ -168,8 +168,8 @@ ROLE: Final = Action(
     back=to_users,
 )
 REVOKE: Final = Action(
-    title="Take a rule from {name}",
-    verb="Take it away",
+    title="Revoke a rule of {name}",
+    verb="Revoke",
     given=("name", "resource"),
     preview=_preview_revoke,
     apply=_revoke,

@@ -49,11 +49,21 @@ class Preview:
         effects: The sentences to display.
         command: The equivalent command line, or "" if there is none.
         confirm: A name that the user must type to confirm an irreversible action.
+        basis: The facts that must be unchanged when the user confirms. By default these are the
+            effects; an action whose effects include changing counts names its own.
+        pinned: Values that `Action.apply` gets as they were when this preview was shown.
     """
 
     effects: Sequence[str]
     command: str
     confirm: str = ""
+    basis: Sequence[str] | None = None
+    pinned: Values = field(default_factory=dict)
+
+    @property
+    def facts(self) -> Sequence[str]:
+        """The facts that must be unchanged when the user confirms."""
+        return list(self.effects if self.basis is None else self.basis)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,6 +89,18 @@ class Action:
     back: Callable[[Values], str]
     inputs: Sequence[Field] = field(default=())
     defaults: Callable[[AsyncAdmin, Values], Awaitable[Values]] | None = None
+
+    def values_of(self, fields: Values) -> dict[str, str]:
+        """Return the values of the action's own fields. Those that are absent are empty."""
+        names = [*self.given, *(each.name for each in self.inputs)]
+        for each in self.inputs:
+            if each.kind == "checks":
+                names += [f"{each.name}.{value}" for value, _ in each.choices]
+        values = {name: fields.get(name, "") for name in names}
+        for each in self.inputs:
+            if each.choices and values[each.name] not in dict(each.choices):
+                values[each.name] = ""
+        return values
 
     def missing(self, values: Values) -> list[Field]:
         """Return the required fields that are still empty."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+import json
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.commands.dlq import ReplayJob, replay_letters
+from cli.diagnosis.causes import plural
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import moment_ms
 from dledger.errors import InvalidParameterError
-from dledger.model import ConsumeFrom
+from dledger.model import ConsumeFrom, MessageQueue
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -19,10 +21,20 @@ REPLAYED_A_SECOND: Final = 100.0
 REPLAYED_MAX: Final = 1000
 
 _TARGETS: Final = (
-    ("latest", "After the newest message: skip everything"),
-    ("earliest", "To the oldest message: everything again"),
-    ("time", "To the first message stored since a time"),
+    ("", "Choose…"),
+    ("earliest", "Earliest: deliver all retained messages again"),
+    ("time", "A time: the first message stored since then"),
+    ("latest", "Latest: skip all unconsumed messages"),
 )
+
+
+class _Move(NamedTuple):
+    """The previewed reset of one queue. `at` is None if the group has no offset there."""
+
+    broker_name: str
+    queue_id: int
+    at: int | None
+    to: int
 
 
 def _target(values: Values) -> ConsumeFrom | int:
@@ -36,44 +48,72 @@ def _target(values: Values) -> ConsumeFrom | int:
 
 async def _preview_reset(admin: AsyncAdmin, values: Values) -> Preview:
     group, topic, target = values["group"], values["topic"], _target(values)
-    progress = {each.queue: each for each in await admin.consumer_progress(group, topic)}
+    backlogs = (await admin.waiting().backlog(group)).found
+    moves = []
     skipped = repeated = 0
     for bounds in await admin.bounds(topic):
+        _, name, queue_id = queue = bounds.queue
         ends = {ConsumeFrom.EARLIEST: bounds.offset_min, ConsumeFrom.LATEST: bounds.offset_max}
-        if isinstance(target, ConsumeFrom):
-            to = ends[target]
-        else:
-            to = await admin.offset_at(bounds.queue, target)
-        known = progress.get(bounds.queue)
-        at = bounds.offset_min if known is None else max(known.consumer_offset, bounds.offset_min)
-        skipped += max(0, to - at)
-        repeated += max(0, at - to)
+        to = (
+            ends[target]
+            if isinstance(target, ConsumeFrom)
+            else await admin.offset_at(queue, target)
+        )
+        committed = await admin.committed(group, queue)
+        at = max(committed or 0, bounds.offset_min)
+        progress = backlogs[name].queue(topic, queue_id) if name in backlogs else None
+        acked = 0 if progress is None else progress.acked  # by pops, above the offset
+        moves.append(_Move(name, queue_id, None if committed is None else at, to))
+        skipped += max(0, to - at - (acked if to == bounds.offset_max else 0))
+        repeated += max(0, at - to) + (acked if to <= at else 0)
     effects = [
-        f"{group} never gets {skipped:,} messages of {topic} that it has not consumed."
+        f"{group} skips {plural(skipped, 'unconsumed message')} of {topic}."
         if skipped
         else f"No message of {topic} is skipped.",
-        f"It gets {repeated:,} messages again that it has consumed."
+        f"It gets {plural(repeated, 'message')} again, and any that it processes meanwhile."
         if repeated
-        else "No message comes again.",
-        "Members that are online follow at once.",
+        else "Only messages whose offset is not committed yet can be delivered again.",
+        "Messages that arrive after this preview are not skipped.",
     ]
     to_text = f"{target}ms" if isinstance(target, int) else values["to"]
-    command = command_line("consumer reset", group=group, topic=topic, to=to_text)
-    return Preview(effects=effects, command=command)
+    return Preview(
+        effects=effects,
+        command=command_line("consumer reset", group=group, topic=topic, to=to_text),
+        basis=[f"{move.broker_name} {move.queue_id}" for move in moves],
+        pinned={"moves": json.dumps(moves)},
+    )
 
 
 async def _reset(admin: AsyncAdmin, values: Values) -> str:
-    moved = await admin.reset_offsets(values["group"], values["topic"], _target(values))
-    return f"{values['group']} was moved in {len(moved)} queues of {values['topic']}"
+    """Move the group to the previewed offsets.
+
+    Raises:
+        InvalidParameterError: That would now skip more than the preview said.
+    """
+    group, topic = values["group"], values["topic"]
+    lowest = {each.queue: each.offset_min for each in await admin.bounds(topic)}
+    targets = {}
+    for move in map(_Move._make, json.loads(values["moves"])):
+        queue = MessageQueue(topic, move.broker_name, move.queue_id)
+        at, low = await admin.committed(group, queue), lowest.get(queue, 0)
+        if move.at is not None and max(at or 0, low) < min(move.at, move.to):
+            raise InvalidParameterError(
+                f"nothing was done: {group} was moved back since the preview; check the new preview"
+            )
+        has_passed = move.at is not None and at is not None and move.at < move.to <= at
+        if not has_passed:  # moving it back would deliver messages again
+            targets[queue] = max(move.to, low)
+    await asyncio.gather(*(admin.move_offset(group, *target) for target in targets.items()))
+    return f"The offsets of {group} were reset in {plural(len(targets), 'queue')} of {topic}"
 
 
 RESET: Final = Action(
-    title="Move {group} in {topic}",
-    verb="Move the group",
+    title="Reset the offsets of {group} in {topic}",
+    verb="Reset offsets",
     given=("group", "topic"),
     inputs=(
-        Field(name="to", label="Where to", choices=_TARGETS),
-        Field(name="at", label="Since", kind="datetime-local", is_optional=True),
+        Field(name="to", label="Reset to", choices=_TARGETS),
+        Field(name="at", label="Time", kind="datetime-local", is_optional=True),
     ),
     preview=_preview_reset,
     apply=_reset,
@@ -95,10 +135,11 @@ async def _preview_delete(admin: AsyncAdmin, values: Values) -> Preview:
     ]
     if online and online.connections:
         count = len(online.connections)
-        who = "One member is" if count == 1 else f"{count} members are"
-        effects.insert(0, f"{who} online, and will recreate the group: stop them first.")
+        effects.insert(
+            0, f"{plural(count, 'online consumer')} will recreate the group unless stopped."
+        )
     command = command_line("consumer delete", group=group, yes=True)
-    return Preview(effects=effects, command=command, confirm=group)
+    return Preview(effects=effects, command=command, confirm=group, basis=[str(bool(online))])
 
 
 async def _delete(admin: AsyncAdmin, values: Values) -> str:
@@ -124,7 +165,7 @@ def _job(values: Values, *, is_dry: bool) -> ReplayJob:
         group=values["group"],
         target=values["to"],
         rate=REPLAYED_A_SECOND,
-        count=REPLAYED_MAX,
+        count=int(values.get("count", REPLAYED_MAX)),
         message_id=values.get("id") or None,
         everything=False,
         dry_run=is_dry,
@@ -138,20 +179,24 @@ async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
     who = f"{group} gets" if to == "group" else f"All groups that consume {', '.join(topics)} get"
     one = values.get("id", "")
     command = command_line(
-        "dlq replay", group, to=to, id=one, count="" if one else str(REPLAYED_MAX)
+        "dlq replay", group, to=to, id=one, count="" if one else str(len(letters))
     )
-    effects = [f"{who} {len(letters):,} messages again." if letters else "There is none to replay."]
+    if not letters:
+        raise InvalidParameterError(f"{group} has no dead letter that was not replayed yet")
+    effects = [f"{who} {plural(len(letters), 'message')} again."]
     if len(letters) == REPLAYED_MAX:
-        effects.append("There are more: the oldest go first.")
-    effects.append("They also stay among the dead letters.")
-    return Preview(effects=effects, command=command)
+        effects.append("There may be more: the oldest go first.")
+    effects.append("Replayed messages also stay in the dead-letter topic.")
+    # Dead letters that arrive after the preview are not replayed.
+    basis, pinned = [letters[0].message.offset_message_id], {"count": str(len(letters))}
+    return Preview(effects=effects, command=command, basis=basis, pinned=pinned)
 
 
 async def _replay(admin: AsyncAdmin, values: Values) -> str:
     result = await replay_letters(admin, _job(values, is_dry=False))
-    text = f"{len(result.replayed):,} dead letters of {values['group']} were sent again"
+    text = f"Replayed {plural(len(result.replayed), 'dead letter')} of {values['group']}"
     if result.refused:
-        text += f"; {len(result.refused):,} were refused and stay: {result.refused[0][1]}"
+        text += f"; {len(result.refused):,} refused: {result.refused[0][1]}"
     return text
 
 

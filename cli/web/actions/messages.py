@@ -2,28 +2,95 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from cli.diagnosis.causes import moment, plural
+from cli.diagnosis.pending_messages import PendingMessages
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import link
+from dledger.codes import RETRY_PREFIX
 from dledger.errors import InvalidParameterError
-from dledger.message import RESERVED_PROPERTIES, Message
+from dledger.message import RESERVED_PROPERTIES, Message, ReceivedMessage
+from dledger.remoting.bodies.admin import PROP_ORDERED
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
 
-def _of_message(verb: str, effects: Sequence[str]) -> Callable[..., Awaitable[Preview]]:
-    async def preview(admin: AsyncAdmin, values: Values) -> Preview:
-        message = await admin.message(values["id"])
-        shown = " ".join(message.keys) or message.message_id
-        texts = [text.format(group=values["group"], message=shown) for text in effects]
-        command = command_line(f"message {verb}", message.offset_message_id, group=values["group"])
-        return Preview(effects=texts, command=command)
+async def _preview(
+    admin: AsyncAdmin, values: Values, verb: str, *effects: str
+) -> tuple[ReceivedMessage, Preview]:
+    message = await admin.message(values["id"])
+    shown = " ".join(message.keys) or message.message_id
+    texts = [text.format(group=values["group"], message=shown) for text in effects]
+    command = command_line(f"message {verb}", message.offset_message_id, group=values["group"])
+    return message, Preview(effects=texts, command=command)
 
-    return preview
+
+async def _preview_retry(admin: AsyncAdmin, values: Values) -> Preview:
+    message, preview = await _preview(
+        admin,
+        values,
+        "retry",
+        "{group} gets {message} now, and a scheduled retry of it is cancelled.",
+        "Other groups and other messages are not affected.",
+    )
+    timers = await admin.waiting().timers(
+        RETRY_PREFIX + values["group"], unique_key=message.unique_key
+    )
+    if any(each.timers for each in timers.found.values()):
+        return preview
+    return replace(
+        preview, effects=["No retry is scheduled: this delivers another copy.", *preview.effects]
+    )
+
+
+async def _preview_passing(admin: AsyncAdmin, values: Values, verb: str, *effects: str) -> Preview:
+    """Preview an action that moves the group past a message, with its effect on later messages.
+
+    Raises:
+        InvalidParameterError: The group cannot skip the message, or is past it.
+    """
+    group = values["group"]
+    message, preview = await _preview(admin, values, verb, *effects)
+    if not await admin.interventions().is_skippable(group, message):
+        raise InvalidParameterError(f"{group} is already past this message")
+    status = await admin.waiting().standing(group, message)
+    backlog = status.backlogs.found.get(message.broker_name)
+    queue = None if backlog is None else backlog.queue(message.topic, message.queue_id)
+    assignee = (
+        None if queue is None else PendingMessages(status).assignee(message.broker_name, queue)
+    )
+    later = "Later messages whose offset is not committed may be delivered again."
+    if queue is not None and queue.history:  # the broker group can skip single messages
+        if assignee is not None and assignee.consumer.properties.get(PROP_ORDERED) == "true":
+            later = "Consumption is ordered: the queue continues once a running handler returns."
+        elif queue.is_popped or (assignee is not None and assignee.queue.report is not None):
+            later = "Later messages that are finished are not delivered again."
+    return replace(preview, effects=[*preview.effects, later])
+
+
+async def _preview_skip(admin: AsyncAdmin, values: Values) -> Preview:
+    return await _preview_passing(
+        admin,
+        values,
+        "skip",
+        "{group} continues after {message} and does not get it again.",
+        "A handler that is processing it is not interrupted.",
+        "The message stays in its topic, and other groups are not affected.",
+    )
+
+
+async def _preview_give_up(admin: AsyncAdmin, values: Values) -> Preview:
+    return await _preview_passing(
+        admin,
+        values,
+        "give-up",
+        "A copy of {message} goes to the dead letters of {group}, to be replayed later.",
+        "{group} continues with the next message.",
+    )
 
 
 async def _retry(admin: AsyncAdmin, values: Values) -> str:
@@ -46,13 +113,7 @@ RETRY: Final = Action(
     title="Retry a message now",
     verb="Retry now",
     given=("group", "id"),
-    preview=_of_message(
-        "retry",
-        (
-            "{group} gets {message} at once, and not at the time for which it was due.",
-            "Other groups and other messages are not touched.",
-        ),
-    ),
+    preview=_preview_retry,
     apply=_retry,
     back=to_group,
 )
@@ -60,14 +121,7 @@ SKIP: Final = Action(
     title="Skip a message",
     verb="Skip it",
     given=("group", "id"),
-    preview=_of_message(
-        "skip",
-        (
-            "{group} continues after {message} and does not get it again.",
-            "A member that works on it now may still finish it.",
-            "The message stays in its topic, for other groups too.",
-        ),
-    ),
+    preview=_preview_skip,
     apply=_skip,
     back=to_group,
 )
@@ -75,15 +129,37 @@ GIVE_UP: Final = Action(
     title="Move a message to the dead letters",
     verb="Move it",
     given=("group", "id"),
-    preview=_of_message(
-        "give-up",
-        (
-            "A copy of {message} goes to the dead letters of {group}, to be replayed later.",
-            "{group} continues with the next message.",
-        ),
-    ),
+    preview=_preview_give_up,
     apply=_give_up,
     back=to_group,
+)
+
+
+async def _preview_cancel(admin: AsyncAdmin, values: Values) -> Preview:
+    topic = values["topic"]
+    if topic.startswith(RETRY_PREFIX):
+        raise InvalidParameterError("a retry cannot be cancelled, since its message would be lost")
+    timer, _ = await admin.waiting().delayed(topic, values["id"])
+    effects = [
+        f"{timer.keys or timer.unique_key} is not delivered to {topic}.",
+        f"It was due at {moment(timer.deliver_ms)}.",
+        "It is deleted, and cannot be restored.",
+    ]
+    return Preview(effects=effects, command="")
+
+
+async def _cancel(admin: AsyncAdmin, values: Values) -> str:
+    await admin.interventions().cancel(values["topic"], values["id"])
+    return "The delayed message was cancelled"
+
+
+CANCEL: Final = Action(
+    title="Cancel a delayed message",
+    verb="Cancel the message",
+    given=("topic", "id"),
+    preview=_preview_cancel,
+    apply=_cancel,
+    back=lambda _values: "/waiting",
 )
 
 
@@ -114,8 +190,10 @@ async def _message(admin: AsyncAdmin, values: Values) -> Message:
     body = values["body"].replace("\r\n", "\n").encode()
     kept: dict[str, str] = {}
     if values.get("id"):
-        found = (await admin.message(values["id"])).properties
-        kept = {name: text for name, text in found.items() if name not in RESERVED_PROPERTIES}
+        found = await admin.message(values["id"])
+        kept = {k: text for k, text in found.properties.items() if k not in RESERVED_PROPERTIES}
+        if body == found.body.replace(b"\r\n", b"\n").replace(b"\r", b"\n"):
+            body = found.body  # not edited, so keep its own line breaks
     keys, tag = values.get("key", "").split(), values.get("tag", "")
     return Message(values["topic"], body, tags=tag, keys=keys, properties=kept)
 
@@ -124,8 +202,8 @@ async def _preview_send(admin: AsyncAdmin, values: Values) -> Preview:
     message = await _message(admin, values)
     groups = await admin.topic_consumers(message.topic)
     effects = [
-        f"A new message of {len(message.body):,} bytes goes to {message.topic}.",
-        f"These groups get it: {', '.join(groups)}." if groups else "No group consumes the topic.",
+        f"A new message of {plural(len(message.body), 'byte')} goes to {message.topic}.",
+        f"Groups of the topic: {', '.join(groups)}." if groups else "No group consumes the topic.",
     ]
     command = command_line(
         "produce",
@@ -151,7 +229,7 @@ SEND: Final = Action(
     given=("id",),
     inputs=(
         Field(name="topic", label="Topic"),
-        Field(name="key", label="Keys, with blanks between", is_optional=True),
+        Field(name="key", label="Keys, separated by spaces", is_optional=True),
         Field(name="tag", label="Tag", is_optional=True),
         Field(name="body", label="Body", kind="area"),
     ),

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.runtime.quotas import BYTES, MESSAGES
+from cli.diagnosis.causes import plural
 from cli.retention_options import option_values, parse_retention
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
@@ -19,26 +20,70 @@ if TYPE_CHECKING:
 async def _preview_create_topic(admin: AsyncAdmin, values: Values) -> Preview:
     name, queues = values["name"], parse_count(values["queues"], "queues")
     brokers = sorted((await admin.cluster()).brokers)
-    effects = [f"{name} gets {queues} queues in each of {', '.join(brokers)}."]
+    effects = [f"{name} gets {plural(queues, 'queue')} in each of {', '.join(brokers)}."]
     if name in await admin.topics():
-        effects = [f"{name} exists. It has {queues} queues in each broker group afterwards."]
+        effects = [
+            f"{name} exists. It has {plural(queues, 'queue')} in each broker group afterwards."
+        ]
     return Preview(effects=effects, command=command_line("topic create", name, queues=str(queues)))
 
 
 async def _create_topic(admin: AsyncAdmin, values: Values) -> str:
     await admin.create_topic(values["name"], queue_count=parse_count(values["queues"], "queues"))
-    return f"Topic {values['name']} is there"
+    return f"Topic {values['name']} was created"
+
+
+_PERMISSIONS: Final = {
+    "6": "Read and write",
+    "4": "Read only: sends are refused",
+    "2": "Write only: consumers are refused",
+}
+
+
+async def _current_settings(admin: AsyncAdmin, values: Values) -> Values:
+    config = next(iter((await admin.topic(values["topic"])).values()))
+    return {"queues": str(config.write_queue_count), "permission": str(config.permission & 6)}
+
+
+async def _preview_settings(admin: AsyncAdmin, values: Values) -> Preview:
+    name, queues = values["topic"], parse_count(values["queues"], "queues")
+    configs, effects = await admin.topic(name), []
+    for broker_name, config in sorted(configs.items()):
+        if config.write_queue_count != queues:
+            effects.append(f"Queues in {broker_name}: {config.write_queue_count} → {queues}.")
+    if effects:
+        effects.append("Keys move to other queues, so their order is not kept across the change.")
+    if any(config.write_queue_count > queues for config in configs.values()):
+        effects.append("Removed queues stay readable until all groups have consumed them.")
+    effects.append(f"{_PERMISSIONS[values['permission']]}.")
+    permission = {"6": "rw", "4": "r", "2": "w"}[values["permission"]]
+    command = command_line("topic update", name, queues=str(queues), permission=permission)
+    return Preview(effects=effects, command=command)
+
+
+async def _set_settings(admin: AsyncAdmin, values: Values) -> str:
+    name = values["topic"]
+    await admin.create_topic(
+        name,
+        queue_count=parse_count(values["queues"], "queues"),
+        permission=int(values["permission"]),
+        broker_names=sorted(await admin.topic(name)),
+    )
+    return f"The settings of {name} were changed"
 
 
 async def _preview_delete_topic(admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
     bounds, groups = await asyncio.gather(admin.bounds(name), admin.topic_consumers(name))
     count = sum(each.offset_max - each.offset_min for each in bounds)
-    effects = [f"{count:,} messages are deleted, everywhere and for good."]
+    effects = [f"All its messages are deleted for good: {count:,} at present."]
     if groups:
         effects.append(f"These groups consume it: {', '.join(groups)}.")
     return Preview(
-        effects=effects, command=command_line("topic delete", name, yes=True), confirm=name
+        effects=effects,
+        command=command_line("topic delete", name, yes=True),
+        confirm=name,
+        basis=[*groups, "not empty" if count else "empty"],
     )
 
 
@@ -153,6 +198,19 @@ CREATE_TOPIC: Final = Action(
     preview=_preview_create_topic,
     apply=_create_topic,
     back=lambda values: link("/topic", name=values["name"]),
+)
+SETTINGS: Final = Action(
+    title="Settings of {topic}",
+    verb="Save the settings",
+    given=("topic",),
+    inputs=(
+        Field(name="queues", label="Queues in each broker group", kind="number"),
+        Field(name="permission", label="Permission", choices=tuple(_PERMISSIONS.items())),
+    ),
+    defaults=_current_settings,
+    preview=_preview_settings,
+    apply=_set_settings,
+    back=lambda values: link("/topic", name=values["topic"]),
 )
 DELETE_TOPIC: Final = Action(
     title="Delete topic {name}",

@@ -89,8 +89,8 @@ CREATE_USER: Final = Action(
     back=to_users,
 )
 SWITCH_USER: Final = Action(
-    title="Switch user {name} on or off",
-    verb="Do it",
+    title="Enable or disable user {name}",
+    verb="Confirm",
     given=("name", "on"),
     preview=_preview_switch_user,
     apply=_switch_user,

@@ -1,50 +1,49 @@
-"""The action page, which previews a change and applies it after confirmation."""
+"""The action page, which previews a change and applies exactly what was previewed."""
 
 from __future__ import annotations
 
-import secrets
+import hashlib
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from cli.web.actions import ACTIONS
+from cli.web.actions.base import Preview, Values
 from cli.web.context import Console, form
-from cli.web.sessions import Session
+from cli.web.sessions import Previewed, Session
 from dledger.errors import DLedgerError, InvalidParameterError, NotFoundError
 
 
 async def do(console: Console, request: Request, session: Session) -> Response:
     """Render, preview or apply the action named in the URL."""
-    action = ACTIONS.get(request.path_params["name"])
+    name = request.path_params["name"]
+    action = ACTIONS.get(name)
     if action is None:
         raise NotFoundError("there is no such action")
-    admin = session.viewer.admin
-    is_done = request.method == "POST" and "preview" not in (fields := await form(request))
-    values = dict(request.query_params if request.method == "GET" else fields)
-    named = {name: values.get(name, "") for name in action.given}
-    values = {**values, **named}
+    admin, is_post = session.viewer.admin, request.method == "POST"
+    fields = await form(request) if is_post else request.query_params
+    values = action.values_of(fields)
     preview, failure = None, ""
     try:
-        if action.defaults is not None and request.method == "GET":
-            values = {
-                **await action.defaults(admin, values),
-                **{k: v for k, v in values.items() if v},
-            }
-        if not action.missing(values) and (request.method == "POST" or not action.inputs):
+        if action.defaults is not None and not is_post:
+            given = {key: value for key, value in values.items() if value}
+            values = action.values_of({**await action.defaults(admin, values), **given})
+        if (empty := action.missing(values)) and is_post:
+            raise InvalidParameterError(f"fill in: {', '.join(each.label for each in empty)}")
+        if is_post or not action.inputs:
             preview = await action.preview(admin, values)
-        if is_done and preview is not None:
-            if preview.confirm and values.get("confirm") != preview.confirm:
-                raise InvalidParameterError(f"type {preview.confirm} to confirm")
-            if values.get("form", "") in session.done:
-                raise InvalidParameterError(
-                    "this form was already submitted; check the result before trying again"
-                )
-            session.done.append(values.get("form", ""))
-            session.flash = await action.apply(admin, values)
+        if preview is not None and is_post and "preview" not in fields:
+            previewed = session.previews.pop(fields.get("form", ""), None)
+            pinned = _check(previewed, _hash(name, values), preview, fields.get("confirm", ""))
+            session.flash = await action.apply(admin, {**values, **pinned})
             session.viewer.invalidate()
             return RedirectResponse(action.back(values), status_code=303)
     except DLedgerError as error:
         failure = getattr(error, "remark", "") or str(error)
+    form_id = ""
+    if preview is not None:
+        form_id = session.remember(Previewed(_hash(name, values), preview.facts, preview.pinned))
+    named = {key: values[key] for key in action.given}
     return console.render(
         "do.html",
         request,
@@ -55,5 +54,32 @@ async def do(console: Console, request: Request, session: Session) -> Response:
         preview=preview,
         failure=failure,
         given=named,
-        form_id=secrets.token_urlsafe(12),
+        form_id=form_id,
     )
+
+
+def _check(previewed: Previewed | None, request: bytes, now: Preview, confirm: str) -> Values:
+    """Return the pinned values of a preview that still describes the submitted action.
+
+    Raises:
+        InvalidParameterError: It does not, or the confirmation is wrong.
+    """
+    if previewed is None:
+        raise InvalidParameterError(
+            "this form was already submitted or was never previewed; check the preview below"
+        )
+    if previewed.request != request:
+        raise InvalidParameterError(
+            "nothing was done: the form was changed after the preview; check the new preview"
+        )
+    if previewed.basis != now.facts:
+        raise InvalidParameterError(
+            "nothing was done: the effect has changed since the preview; check the new preview"
+        )
+    if now.confirm and confirm != now.confirm:
+        raise InvalidParameterError(f"type {now.confirm} to confirm")
+    return previewed.pinned
+
+
+def _hash(name: str, values: Values) -> bytes:
+    return hashlib.sha256(ascii((name, sorted(values.items()))).encode()).digest()

@@ -4,26 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cli.diagnosis.reasons import Reason, Reasons, State
+from cli.diagnosis.causes import Reason, State
+from cli.diagnosis.reasons import Reasons
+from cli.web.charts import charts
 from cli.web.context import Console
+from cli.web.listing import Listing
+from cli.web.pages.delayed_and_half_messages import timer_listing
 from cli.web.sessions import Session
 from dledger.codes import RETRY_PREFIX
-from dledger.errors import DLedgerError, GroupNotFoundError
+from dledger.errors import BrokerResponseError, GroupNotFoundError
+from dledger.remoting.bodies.admin import PROP_LAST_ERROR, PROP_PAUSED
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.client import AsyncAdmin
-    from dledger.client.admin.dead_letters import DeadLetter
-    from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo
+    from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue
+    from dledger.remoting.bodies.backlogs import QueueBacklog
 
-LETTERS_SHOWN: Final = 20
+LETTERS_SHOWN: Final = 10
 TOPICS_SHOWN: Final = 10
-_ORDER: Final = (State.STUCK, State.WAITING, State.MOVING, State.DONE)
+_ORDER: Final = {state: rank for rank, state in enumerate(State)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,109 +38,163 @@ class QueueRow:
 
     Attributes:
         why: The reason that the next message has not been consumed.
-        at: The offset of the next message.
-        behind: The lag in messages.
-        is_retry: Whether the queue belongs to a retry topic.
+        head: The offset of that message.
     """
 
     broker_name: str
     queue: QueueBacklog
     why: Reason
     owner: str
-    at: int
-    behind: int
-    is_retry: bool
+    head: int
+
+    @property
+    def place(self) -> tuple[str, str, int]:
+        """The topic, broker group and queue id."""
+        return self.queue.topic, self.broker_name, self.queue.queue_id
+
+
+class MemberRow(NamedTuple):
+    """An online consumer. `queues` is None if it does not report them."""
+
+    id: str
+    address: str
+    language: str
+    seen_ms: int
+    queues: int | None
+    is_paused: bool
+    last_error: str
+
+
+class Letters(NamedTuple):
+    """A consumer group's newest dead letters, each with whether it was replayed.
+
+    Attributes:
+        total: The number of all dead letters, or None if it is unknown.
+        error: The reason if they could not be read.
+    """
+
+    newest: list[tuple[DeadLetter, bool]]
+    total: int | None
+    error: str = ""
 
 
 async def group(console: Console, request: Request, session: Session) -> Response:
     """Render a consumer group."""
     name = request.query_params.get("name", "")
     admin = session.viewer.admin
-    group_status, (letters, letter_count) = await asyncio.gather(
-        admin.waiting().standing(name), newest_dead_letters(admin, name)
+    status, letters, overview = await asyncio.gather(
+        admin.waiting().standing(name), newest_dead_letters(admin, name), session.viewer.overview()
     )
-    reasons = Reasons(group_status)
-    rows = queue_rows(group_status, reasons)
-    if group_status.config is None and not rows and not group_status.held:
-        raise GroupNotFoundError(f"there is no consumer group {name}")
-    retries: list[TimerInfo] = [
-        t for each in group_status.retries.found.values() for t in each.timers
-    ]
-    waiting = [row for row in rows if row.behind]
-    oldest = min((row for row in waiting if row.queue.next_ms), key=_age, default=None)
+    reasons = Reasons(status)
+    rows = queue_rows(status, reasons)
+    if status.config is None and not rows and not status.held:
+        raise GroupNotFoundError(f"no available broker has consumer group {name}")
+    path, query = request.url.path, request.query_params
+    retries, backlogs = status.retries.found.values(), status.backlogs.found.values()
+    waiting = [row for row in rows if row.queue.lag]
     return console.render(
         "group.html",
         request,
         session,
+        missing={**status.retries.missing, **status.backlogs.missing},
         name=name,
-        group_status=group_status,
         now_ms=reasons.now_ms,
-        waiting=waiting,
-        others=[row for row in rows if not row.behind],
-        behind=sum(row.behind for row in rows),
-        oldest=oldest,
-        retries=sorted(retries, key=lambda timer: timer.deliver_ms),
-        topics=sorted({row.queue.topic for row in rows if not row.is_retry})[:TOPICS_SHOWN],
+        is_broadcasting=reasons.is_broadcasting,
+        waiting=_queue_listing(request, waiting, "lag-"),
+        others=_queue_listing(request, [row for row in rows if not row.queue.lag], "queue-"),
+        is_whole=all(backlog.is_whole for backlog in backlogs),
+        lag=sum(row.queue.lag for row in rows),
+        in_flight=sum(row.queue.in_flight for row in rows),
+        oldest_ms=min(filter(None, (row.queue.next_ms for row in waiting)), default=0),
+        losses=reasons.losses(),
+        expired=sum(backlog.expired for backlog in backlogs),
+        retries=timer_listing(request, retries),
+        retry_count=sum(each.topic_total or len(each.timers) for each in retries),
+        topics=sorted({row.queue.topic for row in rows} - {RETRY_PREFIX + name})[:TOPICS_SHOWN],
         letters=letters,
-        letter_count=letter_count,
-        members=_members(group_status),
-        connections=group_status.connections,
+        members=Listing(
+            _members(status),
+            path,
+            query,
+            text=lambda member: f"{member.id} {member.address} {member.last_error}",
+            columns={column: attrgetter(column) for column in ("id", "address", "seen_ms")},
+            prefix="member-",
+        ),
+        connections=status.connections,
+        charts=charts(session.viewer.history.of(("group", name)), overview.at_ms),
     )
 
 
-async def newest_dead_letters(admin: AsyncAdmin, name: str) -> tuple[list[DeadLetter], int]:
-    """Return a consumer group's latest dead letters, newest first, and their total number."""
-    found: list[DeadLetter] = []
-    count = 0
+async def newest_dead_letters(admin: AsyncAdmin, name: str) -> Letters:
+    """Return a consumer group's latest dead letters, newest first."""
+    found: list[tuple[DeadLetter, DeadLetterQueue]] = []
     try:
-        for queue in await admin.dead_letters().queues(name):
-            count += queue.count
+        queues = await admin.dead_letters().queues(name)
+        for queue in queues:
             start = max(0, queue.offset_max - LETTERS_SHOWN)
-            found += [letter async for letter in admin.dead_letters().read(queue, start)]
-    except DLedgerError:
-        return [], count  # the user may lack permission to read the dead letters
-    found.sort(key=lambda letter: -letter.message.store_timestamp_ms)
-    return found[:LETTERS_SHOWN], count
+            found += [(letter, queue) async for letter in admin.dead_letters().read(queue, start)]
+        found.sort(key=lambda pair: -pair[0].message.store_timestamp_ms)
+        newest = [(each, await _is_replayed(admin, each, of)) for each, of in found[:LETTERS_SHOWN]]
+    except BrokerResponseError as error:
+        return Letters([], None, error.remark)
+    return Letters(newest, sum(queue.count for queue in queues))
 
 
-def queue_rows(group_status: GroupStanding, reasons: Reasons) -> list[QueueRow]:
-    """Return a consumer group's queues, with the stuck queues first."""
-    rows = []
-    for broker_name, backlog in group_status.backlogs.found.items():
-        for queue in backlog.queues:
-            at = max(queue.offset, queue.offset_min)
-            rows.append(
-                QueueRow(
-                    broker_name=broker_name,
-                    queue=queue,
-                    why=reasons.of_queue(broker_name, queue),
-                    owner=reasons.owner(broker_name, queue),
-                    at=at,
-                    behind=queue.lag,
-                    is_retry=queue.topic.startswith(RETRY_PREFIX),
-                )
-            )
-    return sorted(rows, key=lambda r: (_ORDER.index(r.why.state), _age(r), r.queue.queue_id))
+async def _is_replayed(admin: AsyncAdmin, letter: DeadLetter, queue: DeadLetterQueue) -> bool:
+    """Return whether a dead letter is below the replay offset or has a later retry copy."""
+    message = letter.message
+    if message.queue_offset < (queue.replayed or 0):
+        return True
+    if not message.unique_key:
+        return False
+    copies = await admin.inspector().copies(RETRY_PREFIX + letter.group, message)
+    return any(copy.physical_offset > message.physical_offset for copy in copies)
 
 
-def _age(row: QueueRow) -> int:
-    return row.queue.next_ms
+def queue_rows(status: GroupStanding, reasons: Reasons) -> list[QueueRow]:
+    """Return a consumer group's queues, the most urgent first."""
+    rows = [
+        QueueRow(
+            broker_name=broker_name,
+            queue=queue,
+            why=reasons.of_queue(broker_name, queue),
+            owner=reasons.owner(broker_name, queue),
+            head=reasons.head(broker_name, queue),
+        )
+        for broker_name, backlog in status.backlogs.found.items()
+        for queue in backlog.queues
+    ]
+    return sorted(rows, key=lambda row: (_ORDER[row.why.state], row.queue.next_ms, row.place))
 
 
-def _members(group_status: GroupStanding) -> list[dict[str, object]]:
-    """Return the online members and the number of assigned queues that each reports."""
-    members: dict[str, dict[str, object]] = {}
-    seen_ms: dict[str, int] = {}
-    for backlog in group_status.backlogs.found.values():
-        for member in backlog.members:
-            held = group_status.held.get(member.client_id)
-            if member.last_seen_ms > seen_ms.get(member.client_id, -1):
-                seen_ms[member.client_id] = member.last_seen_ms
-                members[member.client_id] = {
-                    "id": member.client_id,
-                    "address": member.address,
-                    "language": member.language,
-                    "seen_ms": member.last_seen_ms,
-                    "queues": None if held is None else len(held.queues),
-                }
-    return [members[name] for name in sorted(members)]
+def _queue_listing(request: Request, rows: list[QueueRow], prefix: str) -> Listing[QueueRow]:
+    return Listing(
+        rows,
+        request.url.path,
+        request.query_params,
+        text=lambda row: f"{row.queue.topic} {row.broker_name} {row.owner} {row.why.cause.value}",
+        columns={
+            "queue": attrgetter("place"),
+            "lag": attrgetter("queue.lag"),
+            "age": lambda row: -row.queue.next_ms,
+        },
+        prefix=prefix,
+    )
+
+
+def _members(status: GroupStanding) -> list[MemberRow]:
+    members = [member for each in status.backlogs.found.values() for member in each.members]
+    rows = {}
+    for member in sorted(members, key=attrgetter("last_seen_ms")):
+        report = status.held.get(member.client_id)
+        properties = {} if report is None else report.properties
+        rows[member.client_id] = MemberRow(
+            id=member.client_id,
+            address=member.address,
+            language=member.language,
+            seen_ms=member.last_seen_ms,
+            queues=None if report is None else len(report.queues),
+            is_paused=properties.get(PROP_PAUSED) == "true",
+            last_error=properties.get(PROP_LAST_ERROR, ""),
+        )
+    return [rows[name] for name in sorted(rows)]

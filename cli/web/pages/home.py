@@ -1,7 +1,9 @@
-"""The start page and the consumer group list."""
+"""The overview page and the consumer group list."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final
 
 from starlette.requests import Request
@@ -9,36 +11,62 @@ from starlette.responses import Response
 
 from cli.web.charts import charts
 from cli.web.context import Console
+from cli.web.listing import PAGE_SIZE, Listing
+from cli.web.overview import CLUSTER, GroupRow
 from cli.web.sessions import Session
 
 SHOWN: Final = 20
-SHOWN_MAX: Final = 500
+TOPICS_SHOWN: Final = 10
+_COLUMNS: Final = (
+    "name",
+    "lag",
+    "age_ms",
+    "in_flight",
+    "rate",
+    "members",
+    "retries",
+    "dead_letters",
+)
 
 
 async def start(console: Console, request: Request, session: Session) -> Response:
-    """Render the health findings, the most delayed consumer groups and the replicas."""
+    """Render the cluster's health, the most delayed consumer groups and the replicas."""
     overview = await session.viewer.overview()
     return console.render(
         "start.html",
         request,
         session,
         overview=overview,
-        groups=overview.groups[:SHOWN],
-        charts=charts(session.viewer.history.since(overview.at_ms), overview.at_ms),
+        groups=group_listing(request, overview.groups, size=SHOWN),
+        unconsumed=Listing(
+            overview.unconsumed,
+            request.url.path,
+            request.query_params,
+            text=lambda topic: topic.name,
+            columns={name: attrgetter(name) for name in ("name", "messages", "age_ms")},
+            prefix="topic-",
+            size=TOPICS_SHOWN,
+        ),
+        charts=charts(session.viewer.history.of(CLUSTER), overview.at_ms),
     )
 
 
 async def groups(console: Console, request: Request, session: Session) -> Response:
-    """Render the consumer group list, optionally filtered by a substring."""
+    """Render the consumer group list."""
     overview = await session.viewer.overview()
-    text = request.query_params.get("filter", "")
-    found = [row for row in overview.groups if text.lower() in row.name.lower()]
-    return console.render(
-        "groups.html",
-        request,
-        session,
-        overview=overview,
-        groups=found[:SHOWN_MAX],
-        total=len(found),
-        filter=text,
+    listing = group_listing(request, overview.groups)
+    return console.render("groups.html", request, session, overview=overview, groups=listing)
+
+
+def group_listing(
+    request: Request, rows: Iterable[GroupRow], *, size: int = PAGE_SIZE
+) -> Listing[GroupRow]:
+    """Return the requested page of a list of consumer groups."""
+    return Listing(
+        rows,
+        request.url.path,
+        request.query_params,
+        text=lambda row: f"{row.name} {row.status.label}",
+        columns={name: attrgetter(name) for name in _COLUMNS},
+        size=size,
     )

@@ -4,57 +4,68 @@ from __future__ import annotations
 
 import asyncio
 import re
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cli.diagnosis.reasons import Reason, Reasons
-from cli.web.context import Console
-from cli.web.formatting import body_views
+from broker.system_topics import is_system_group
+from cli.diagnosis.outcomes import outcome_of
+from cli.diagnosis.passed_messages import is_copy
+from cli.web import bodies
+from cli.web.context import REFRESH, Console
+from cli.web.listing import Listing
 from cli.web.sessions import Session
+from dledger.client.admin.dead_letters import dead_letter
 from dledger.errors import InvalidParameterError, NotFoundError
 from dledger.message import RESERVED_PROPERTIES
 from dledger.model import MessageQueue
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
-    from dledger.client.admin.inspector import GroupView
     from dledger.message import ReceivedMessage
 
-BODY_SHOWN_MAX: Final = 64 * 1024
-GROUPS_MAX: Final = 20
-
-
-@dataclass(frozen=True, kw_only=True)
-class MessageState:
-    """The state of a message in one consumer group."""
-
-    view: GroupView
-    why: Reason
+GROUPS_SHOWN: Final = 20
 
 
 async def message(console: Console, request: Request, session: Session) -> Response:
     """Render the message identified by an id, or by queue and offset."""
     admin = session.viewer.admin
     found = await find(admin, request)
-    explanation = await admin.inspector().explain_message(found)
-    views = explanation.groups[:GROUPS_MAX]
-    fates = await asyncio.gather(*(_message_state(admin, found, view) for view in views))
+    names = await session.viewer.consumers_of(found.topic, is_refresh=REFRESH in request.headers)
+    groups = Listing(
+        [name for name in names if not is_system_group(name)],
+        request.url.path,
+        request.query_params,
+        text=str,
+        columns={"name": str},
+        size=GROUPS_SHOWN,
+    )
+    explanation = await admin.inspector().explain_message(found, groups=())
+    outcomes = await asyncio.gather(*(outcome_of(admin, found, name) for name in groups.rows))
     return console.render(
         "message.html",
         request,
         session,
-        message=found,
         explanation=explanation,
-        fates=fates,
-        bodies=body_views(found.body[:BODY_SHOWN_MAX]),
-        is_cut=len(found.body) > BODY_SHOWN_MAX,
-        own={k: v for k, v in found.properties.items() if k not in RESERVED_PROPERTIES},
-        others={k: v for k, v in found.properties.items() if k in RESERVED_PROPERTIES},
+        groups=groups,
+        outcomes=outcomes,
+        failure=dead_letter("", found) if is_copy(found) else None,
         position=_position(found),
+        **content_of(found),
     )
+
+
+def content_of(found: ReceivedMessage) -> dict[str, Any]:
+    """Return the template values that show a message's body and properties."""
+    return {
+        "message": found,
+        "task": bodies.task_of(found),
+        "bodies": bodies.body_views(found.body),
+        "shown_bytes": {"Text": bodies.TEXT_BYTES_MAX, "Hex": bodies.HEX_BYTES_MAX},
+        "own": {k: v for k, v in found.properties.items() if k not in RESERVED_PROPERTIES},
+        "others": {k: v for k, v in found.properties.items() if k in RESERVED_PROPERTIES},
+    }
 
 
 async def body(console: Console, request: Request, session: Session) -> Response:
@@ -77,7 +88,12 @@ async def find(admin: AsyncAdmin, request: Request) -> ReceivedMessage:
     """
     fields = request.query_params
     if "id" in fields:
-        return await admin.message(fields["id"], fields.get("topic") or None)
+        try:
+            return await admin.message(fields["id"], fields.get("topic") or None)
+        except NotFoundError:
+            if "copy" not in fields:
+                raise
+            return await admin.message(fields["copy"])  # a dead letter outlives its original
     queue_id, offset = fields.get("queue", ""), fields.get("offset", "")
     if not (queue_id.isdecimal() and offset.isdecimal() and len(queue_id + offset) < 30):
         raise InvalidParameterError("specify a message by its id, or by queue and offset")
@@ -90,13 +106,6 @@ async def find(admin: AsyncAdmin, request: Request) -> ReceivedMessage:
         )
         raise NotFoundError(text)
     return found
-
-
-async def _message_state(
-    admin: AsyncAdmin, found: ReceivedMessage, view: GroupView
-) -> MessageState:
-    status = await admin.waiting().standing(view.group)
-    return MessageState(view=view, why=Reasons(status).of_message(found, view))
 
 
 def _position(found: ReceivedMessage) -> dict[str, object]:

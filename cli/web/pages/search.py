@@ -3,111 +3,135 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from broker.pull.message_lookup import FOUND_MAX, KEY_LENGTH_MAX
+from cli.diagnosis.passed_messages import is_copy
 from cli.web.context import Console
 from cli.web.formatting import link
-from cli.web.pages.topic import internal_topics
+from cli.web.pages.topic import topic_rows
 from cli.web.sessions import Session
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger.errors import DLedgerError
+from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError, NotFoundError
 
 if TYPE_CHECKING:
+    from dledger.client.admin.backlogs import Parts
     from dledger.client.admin.client import AsyncAdmin
     from dledger.message import ReceivedMessage
-    from dledger.remoting.bodies.backlogs import TimerInfo
+    from dledger.remoting.bodies.backlogs import HalfInfo, TimerInfo
 
 SHOWN_MAX: Final = 50
-TEXT_MAX: Final = 4096
-TIMERS_MAX: Final = 1000  # delayed messages scanned for a key, per broker group
+
+T = TypeVar("T")
 
 
 async def search(console: Console, request: Request, session: Session) -> Response:
-    """Search consumer groups and topics by name, and messages by id or key."""
-    text = request.query_params.get("q", "").strip()[:TEXT_MAX]
+    """Search groups and topics by name; messages, timers and transactions by id or key."""
+    text = request.query_params.get("q", "").strip()[:KEY_LENGTH_MAX]
     if not text:
         return RedirectResponse("/", status_code=303)
     admin = session.viewer.admin
-    overview, topics, is_internal, messages, timers = await asyncio.gather(
-        session.viewer.overview(),
-        _topics(admin),
-        internal_topics(admin),
-        _messages(admin, text),
-        _timers(admin, text),
+    lookup = _Lookup(admin, text)
+    overview, messages, timers, halves = await asyncio.gather(
+        session.viewer.overview(), lookup.messages(), lookup.timers(), lookup.halves()
     )
+    if unlisted := overview.failure or overview.denial:
+        lookup.gaps.append(f"Names were not searched: {unlisted}")
     # Skip redelivery timers: the failed message's own page shows them.
     known = {message.unique_key for message in messages}
-    timers = [timer for timer in timers if timer.unique_key not in known]
-    names = [row.name for row in overview.groups]
-    if text in names and text not in topics:
-        return RedirectResponse(link("/group", name=text), status_code=303)
-    if text in topics and text not in names:
-        return RedirectResponse(link("/topic", name=text), status_code=303)
-    found_groups = [name for name in names if text.lower() in name.lower()]
-    found_topics = [n for n in topics if text.lower() in n.lower() and not is_internal(n)]
-    if len(messages) == 1 and not (found_groups or found_topics or timers):
-        [one] = messages
-        target = link("/message", id=one.offset_message_id)
-        return RedirectResponse(target, status_code=303)
+    timers = [
+        timer for timer in timers if not (timer.reconsume_times and timer.unique_key in known)
+    ]
+    rows = await topic_rows(admin, overview)
+    groups = [row.name for row in overview.groups if text.casefold() in row.name.casefold()]
+    topics = [
+        r.name
+        for r in rows
+        if text == r.name or (text.casefold() in r.name.casefold() and not r.is_internal)
+    ]
+    if (text in groups) != (text in topics):
+        return RedirectResponse(link("/group" if text in groups else "/topic", name=text), 303)
+    if len(messages) == 1 and not (groups or topics or timers or halves):
+        return RedirectResponse(link("/message", id=messages[0].offset_message_id), 303)
     return console.render(
         "search.html",
         request,
         session,
+        missing=lookup.missing,
         text=text,
-        groups=found_groups[:SHOWN_MAX],
-        topics=found_topics[:SHOWN_MAX],
+        groups=groups,
+        topics=topics,
+        shown_max=SHOWN_MAX,
         messages=messages,
         timers=timers,
+        halves=halves,
+        gaps=lookup.gaps,
     )
 
 
-async def _topics(admin: AsyncAdmin) -> list[str]:
-    try:
-        return await admin.topics()
-    except DLedgerError:
-        return []
+class _Lookup:
+    """A search for an id or key. Its methods raise if the cluster does not respond.
 
-
-async def _messages(admin: AsyncAdmin, text: str) -> list[ReceivedMessage]:
-    """Return the messages whose id or key is `text`, newest first."""
-    try:
-        parts = await admin.waiting().find(text)
-        found = [message for messages in parts.found.values() for message in messages]
-    except DLedgerError:
-        found = []
-    if not found:
-        try:
-            found = [await admin.message(text)]
-        except (DLedgerError, ValueError):
-            found = []
-    # Omit retry and dead-letter copies if the original was found: its page lists them.
-    first = {message.unique_key for message in found if not _is_copy(message)} - {""}
-    found = [m for m in found if not (_is_copy(m) and m.unique_key in first)]
-    return sorted(found, key=lambda message: -message.store_timestamp_ms)
-
-
-def _is_copy(message: ReceivedMessage) -> bool:
-    return message.topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
-
-
-async def _timers(admin: AsyncAdmin, text: str) -> list[TimerInfo]:
-    """Return the delayed messages whose id or key is `text`.
-
-    Brokers index delayed messages only by id. A search by key therefore covers only the messages
-    with the earliest delivery times.
+    Attributes:
+        gaps: What was refused or cut short, so that an empty result proves nothing.
+        missing: The error of each broker group that did not respond.
     """
-    waiting = admin.waiting()
-    try:
-        by_id, due = await asyncio.gather(
-            waiting.timers(unique_key=text), waiting.timers(count_max=TIMERS_MAX)
-        )
-    except DLedgerError:
-        return []
-    found = [timer for each in by_id.found.values() for timer in each.timers]
-    if found:
-        return found
-    timers = [timer for each in due.found.values() for timer in each.timers]
-    return [timer for timer in timers if text in timer.keys.split()][:SHOWN_MAX]
+
+    def __init__(self, admin: AsyncAdmin, text: str) -> None:
+        self._admin = admin
+        self._text = text
+        self.gaps: list[str] = []
+        self.missing: dict[str, str] = {}
+
+    async def messages(self) -> list[ReceivedMessage]:
+        """Return the stored messages, newest first."""
+        parts = await self._ask("Messages", self._admin.waiting().find(self._text))
+        if any(len(part) >= FOUND_MAX for part in parts):
+            self.gaps.append(f"The search stopped after {FOUND_MAX} messages; there may be more.")
+        found = [message for part in parts for message in part] or await self._by_offset_id()
+        # Omit retry and dead-letter copies if the original was found: its page lists them.
+        first = {message.unique_key for message in found if not is_copy(message)} - {""}
+        found = [m for m in found if not (is_copy(m) and m.unique_key in first)]
+        return sorted(found, key=lambda message: -message.store_timestamp_ms)
+
+    async def timers(self) -> list[TimerInfo]:
+        """Return the delayed messages. Brokers index them by id, but must scan for a key."""
+        waiting, what = self._admin.waiting(), "Delayed messages"
+        parts = await self._ask(what, waiting.timers(unique_key=self._text))
+        if parts and not any(part.timers for part in parts):
+            parts = await self._ask(what, waiting.timers(key=self._text, count_max=SHOWN_MAX))
+            if not all(part.is_whole for part in parts):
+                self.gaps.append(
+                    "Only the delayed messages that are due first were searched by key. "
+                    "A search by id covers all."
+                )
+        return [timer for part in parts for timer in part.timers]
+
+    async def halves(self) -> list[HalfInfo]:
+        """Return the open transactions."""
+        parts = await self._ask("Open transactions", self._admin.waiting().halves())
+        if not all(part.is_whole for part in parts):
+            self.gaps.append("Only the oldest open transactions were searched.")
+        halves = (half for part in parts for half in part.halves)
+        return [half for half in halves if self._text in (half.unique_key, *half.keys.split())]
+
+    async def _by_offset_id(self) -> list[ReceivedMessage]:
+        try:
+            return [await self._admin.message(self._text)]
+        except (NotFoundError, InvalidParameterError, ValueError):
+            return []
+        except DLedgerError as error:
+            self.gaps.append(f"The id was not looked up: {getattr(error, 'remark', error)}")
+            return []
+
+    async def _ask(self, what: str, query: Awaitable[Parts[T]]) -> list[T]:
+        try:
+            parts = await query
+        except BrokerResponseError as error:
+            self.gaps.append(f"{what} were not searched: {error.remark}")
+            return []
+        self.missing.update(parts.missing)
+        return list(parts.found.values())

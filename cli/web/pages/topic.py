@@ -3,136 +3,167 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 
+from broker.filters.tags import SubscriptionParseError
+from broker.runtime.quotas import BYTES, MESSAGES
 from broker.system_topics import is_system_topic
 from cli.retention_options import describe_policy
+from cli.web import browsing
+from cli.web.browsing import Filter, Found
+from cli.web.charts import charts
 from cli.web.context import Console
-from cli.web.formatting import moment_ms
+from cli.web.formatting import link, moment_ms
+from cli.web.listing import Listing
+from cli.web.overview import Overview, TopicRow
+from cli.web.pages.home import group_listing
 from cli.web.sessions import Session
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger.errors import DLedgerError
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
+from dledger.errors import BrokerResponseError, InvalidParameterError
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.results import QueueBounds
-    from dledger.message import ReceivedMessage
-    from dledger.remoting.bodies.backlogs import TimerInfo
 
-SHOWN_MAX: Final = 500
-MESSAGES_SHOWN: Final = 30
-QUEUES_READ_MAX: Final = 32
-
-T = TypeVar("T")
+KEY_MATCHES_MAX: Final = 64
+_COLUMNS: Final = ("name", "queues", "messages", "size_bytes", "rate", "lag")
+_FILTERS: Final = ("tag", "key", "sql", "text")
 
 
 async def topics(console: Console, request: Request, session: Session) -> Response:
-    """Render the topic list, optionally filtered by a substring."""
-    text = request.query_params.get("filter", "")
+    """Render the topic list."""
+    overview = await session.viewer.overview()
     shows_all = request.query_params.get("all") == "1"
-    found: dict[str, int] = {}
-    admin = session.viewer.admin
-    described, is_internal = await asyncio.gather(admin.describe_topics(), internal_topics(admin))
-    for topic in described:
-        if text.lower() in topic.name.lower() and (shows_all or not is_internal(topic.name)):
-            found[topic.name] = found.get(topic.name, 0) + topic.read_queue_count
-    names = sorted(found)
-    return console.render(
-        "topics.html",
-        request,
-        session,
-        topics=[(name, found[name]) for name in names[:SHOWN_MAX]],
-        total=len(names),
-        filter=text,
-        shows_all=shows_all,
+    rows = await topic_rows(session.viewer.admin, overview)
+    listing = Listing(
+        (row for row in rows if shows_all or not row.is_internal),
+        request.url.path,
+        request.query_params,
+        text=attrgetter("name"),
+        columns={name: attrgetter(name) for name in _COLUMNS},
     )
+    return console.render(
+        "topics.html", request, session, overview=overview, topics=listing, shows_all=shows_all
+    )
+
+
+async def topic_rows(admin: AsyncAdmin, overview: Overview) -> list[TopicRow]:
+    """Return the topics. From older brokers, only their names and queue counts are known."""
+    if overview.topics is not None or overview.failure:
+        return list((overview.topics or {}).values())
+    brokers = (await admin.cluster()).brokers
+    rows: dict[str, TopicRow] = {}
+    for each in await admin.describe_topics():
+        cluster = brokers[each.broker_name].cluster if each.broker_name in brokers else ""
+        is_internal = each.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)) or is_system_topic(
+            each.name, cluster_name=cluster, broker_name=each.broker_name
+        )
+        row = rows.get(each.name, TopicRow(name=each.name, is_internal=is_internal))
+        rows[each.name] = replace(row, queues=row.queues + each.read_queue_count)
+    return list(rows.values())
 
 
 async def topic(console: Console, request: Request, session: Session) -> Response:
-    """Render a topic's queues, consumer groups, delayed messages and stored messages."""
-    name = request.query_params.get("name", "")
-    since = request.query_params.get("since", "")
-    admin = session.viewer.admin
-    bounds, consumers, timers, policies, overview = await asyncio.gather(
-        admin.bounds(name),
-        _or_nothing(admin.topic_consumers(name)),
-        _timers(admin, name),
-        _or_nothing(_policies(admin, name)),
-        session.viewer.overview(),
+    """Render a topic's messages, consumer groups, settings and queues."""
+    query, admin = request.query_params, session.viewer.admin
+    name = query.get("name", "")
+    bounds, settings, overview = await asyncio.gather(
+        admin.bounds(name), _settings(admin, name), session.viewer.overview()
     )
-    messages = await _messages(admin, bounds, moment_ms(since))
-    rows = {row.name: row for row in overview.groups}
+    wanted = Filter(**{field: query.get(field, "").strip() for field in _FILTERS})
+    found, failure = Found([]), ""
+    try:
+        found = await _messages(admin, name, bounds, wanted, query)
+    except BrokerResponseError as error:
+        failure = error.remark
+    except (InvalidParameterError, SubscriptionParseError) as error:
+        failure = str(error)
+    row = (overview.topics or {}).get(name)
+    lags = {} if row is None else row.lags
+    kept = {field: query.get(field, "") for field in (*_FILTERS, "since")}
+    is_tail = query.get("tail") == "1"
     return console.render(
         "topic.html",
         request,
         session,
         name=name,
-        bounds=bounds,
+        row=row,
+        overview=overview,
+        queues=Listing(
+            bounds,
+            request.url.path,
+            query,
+            text=lambda each: f"{each.queue.broker_name} {each.queue.queue_id}",
+            columns={"queue": attrgetter("queue"), "count": lambda b: b.offset_max - b.offset_min},
+            prefix="queue-",
+        ),
         held=sum(each.offset_max - each.offset_min for each in bounds),
-        groups=[rows[each] for each in consumers if each in rows],
-        timers=timers,
-        policies=policies,
-        messages=messages,
-        since=since,
+        groups=group_listing(request, (group for group in overview.groups if group.name in lags)),
+        settings=settings,
+        found=found,
+        failure=failure,
+        kept=kept,
+        is_filtered=bool(wanted),
+        is_capped=bool(wanted.key) and found.scanned >= KEY_MATCHES_MAX and not found.cursor,
+        is_tail=is_tail,
+        is_first=not query.get("cursor"),
+        is_live=is_tail or not (any(kept.values()) or query.get("cursor")),
+        tail_link=link("/topic", name=name, **{**kept, "since": ""}, tail="" if is_tail else "1"),
+        charts=charts(session.viewer.history.of(("topic", name)), overview.at_ms),
     )
 
 
 async def _messages(
-    admin: AsyncAdmin, bounds: list[QueueBounds], since_ms: int | None
-) -> list[ReceivedMessage]:
-    """Return a topic's newest messages, or the first messages stored from `since_ms` on."""
-
-    async def read(each: QueueBounds) -> list[ReceivedMessage]:
-        start = each.offset_max - MESSAGES_SHOWN
-        if since_ms is not None:
-            start = await admin.offset_at(each.queue, since_ms)
-        start = max(start, each.offset_min)
-        if start >= each.offset_max:
-            return []
-        return await admin.waiting().messages_from(each.queue, start, MESSAGES_SHOWN)
-
-    parts = await asyncio.gather(*(_or_nothing(read(each)) for each in bounds[:QUEUES_READ_MAX]))
-    found = sorted((m for part in parts for m in part), key=lambda m: m.store_timestamp_ms)
-    return found[:MESSAGES_SHOWN] if since_ms is not None else found[: -MESSAGES_SHOWN - 1 : -1]
-
-
-async def _policies(admin: AsyncAdmin, name: str) -> list[str]:
-    """Describe a topic's retention policies; there are several if its broker groups differ."""
-    return sorted(set(map(describe_policy, (await admin.retention().get(name)).values())))
-
-
-async def _timers(admin: AsyncAdmin, name: str) -> list[TimerInfo]:
-    try:
-        parts = await admin.waiting().timers(name)
-    except DLedgerError:
-        return []
-    found = [timer for each in parts.found.values() for timer in each.timers]
-    return sorted(found, key=lambda timer: timer.deliver_ms)
-
-
-async def _or_nothing(request: Awaitable[list[T]]) -> list[T]:
-    try:
-        return await request
-    except DLedgerError:
-        return []
-
-
-async def internal_topics(admin: AsyncAdmin) -> Callable[[str], bool]:
-    """Return a predicate that matches system, retry and dead-letter topics."""
-    try:
-        targets = {(name, data.cluster) for name, data in (await admin.cluster()).brokers.items()}
-    except DLedgerError:
-        targets = set()
-    targets.add(("", ""))
-
-    def is_internal(topic: str) -> bool:
-        return topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)) or any(
-            is_system_topic(topic, cluster_name=cluster, broker_name=name)
-            for name, cluster in targets
+    admin: AsyncAdmin,
+    name: str,
+    bounds: Sequence[QueueBounds],
+    wanted: Filter,
+    query: Mapping[str, str],
+) -> Found:
+    since_ms, cursor = moment_ms(query.get("since", "")), query.get("cursor", "")
+    if wanted.key and not cursor:  # the key index finds messages beyond any scan limit
+        found = await admin.messages_by_key(
+            name, wanted.key, count_max=KEY_MATCHES_MAX, begin_ms=since_ms or 0
         )
+        if found:
+            shown = [message for message in found if wanted.accepts(message)]
+            return Found(shown[::-1] if since_ms is None else shown, len(found))
+    count_max = browsing.TAIL_COUNT_MAX if query.get("tail") else browsing.SCAN_COUNT_MAX
+    return await browsing.scan(
+        admin, bounds, wanted, since_ms=since_ms, cursor=cursor, count_max=count_max
+    )
 
-    return is_internal
+
+async def _settings(admin: AsyncAdmin, name: str) -> dict[str, str]:
+    """Describe a topic's settings. One has several values if its broker groups differ."""
+    try:
+        configs, policies = await asyncio.gather(admin.topic(name), admin.retention().get(name))
+    except BrokerResponseError as error:
+        return {"Unknown": error.remark}
+    found = {
+        "Queues": [f"{config.write_queue_count} in {group}" for group, config in configs.items()],
+        "Permission": [_permission(config.permission) for config in configs.values()],
+        "Retention": [describe_policy(policy) for policy in policies.values()],
+        "Quota": [_quota(config.attributes) for config in configs.values()],
+    }
+    return {label: " / ".join(sorted(set(values))) for label, values in found.items()}
+
+
+def _permission(bits: int) -> str:
+    names = [
+        name for name, bit in (("read", Permission.READ), ("write", Permission.WRITE)) if bits & bit
+    ]
+    return " and ".join(names) or "none"
+
+
+def _quota(attributes: Mapping[str, str]) -> str:
+    units = ((MESSAGES, "msg/s"), (BYTES, "B/s"))
+    return (
+        ", ".join(f"{attributes[key]} {unit}" for key, unit in units if key in attributes) or "none"
+    )

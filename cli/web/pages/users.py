@@ -6,6 +6,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cli.web.context import Console
+from cli.web.listing import Listing
 from cli.web.sessions import Session
 from dledger.errors import BrokerResponseError
 
@@ -17,4 +18,11 @@ async def users(console: Console, request: Request, session: Session) -> Respons
         found = await session.viewer.admin.users().list()
     except BrokerResponseError as error:
         found, denial = [], error.remark
-    return console.render("users.html", request, session, users=found, denial=denial)
+    listing = Listing(
+        found,
+        request.url.path,
+        request.query_params,
+        text=lambda user: " ".join([user.name, *(rule.resource for rule in user.rules)]),
+        columns={"name": lambda user: user.name},
+    )
+    return console.render("users.html", request, session, users=listing, denial=denial)

@@ -1,6 +1,7 @@
-// Refreshes pages, and writes times as their reader has them. Everything works without it.
+// Refreshes pages, and shows times in the reader's zone. Everything works without it.
 
 const EVERY_MS = 5000;
+const TIMEOUT_MS = 15000;
 const live = document.getElementById("live");
 const said = document.getElementById("said");
 
@@ -25,6 +26,7 @@ function follow(old, fresh) {
     old.replaceWith(fresh);
     return;
   }
+  if (old.nodeName === "FORM") return; // keep what the reader has typed
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== fresh.data) old.data = fresh.data;
     return;
@@ -54,35 +56,53 @@ function follow(old, fresh) {
   }
 }
 
-function isBusy() {
-  const field = document.activeElement;
-  return Boolean(field?.closest("main form")) || document.querySelector("dialog[open]") !== null;
+let loadedAt = new Date();
+
+// Shows whether the page is current. `failure` says why it is not.
+function showState(failure = "") {
+  const isOn = live.ariaPressed === "true";
+  const isDown = Boolean(failure || document.querySelector("main [data-down]"));
+  live.querySelector("span").textContent = !isOn ? "Paused" : isDown ? "Offline" : "Live";
+  live.classList.toggle("down", isDown);
+  document.body.classList.toggle("stale", Boolean(failure));
+  const clock = loadedAt.toLocaleTimeString([], { hour12: false });
+  const text = failure && `${failure}. This page shows the state at ${clock}.`;
+  if (said.textContent !== text) said.textContent = text;
 }
 
 async function refresh() {
-  if (document.hidden || live.ariaPressed !== "true" || isBusy()) return;
+  if (document.hidden || live.ariaPressed !== "true") return;
+  let answer, page;
   try {
-    const answer = await fetch(location.href, { headers: { "x-refresh": "1" } });
-    if (answer.headers.has("x-log-in")) {
-      location.reload();
-      return;
-    }
-    if (!answer.ok) return;
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
+    answer = await fetch(location.href, { headers: { "x-refresh": "1" }, signal });
+    page = new DOMParser().parseFromString(await answer.text(), "text/html");
+  } catch {
+    showState("The console does not answer");
+    return;
+  }
+  if (answer.headers.has("x-log-in")) {
+    location.reload();
+  } else if (!answer.ok) {
+    showState(page.getElementById("verdict")?.textContent ?? `Error ${answer.status}`);
+  } else {
     const verdict = document.getElementById("verdict")?.textContent;
     const main = page.getElementById("main");
     localise(main);
     follow(document.getElementById("main"), main);
+    loadedAt = new Date();
+    showState();
     const news = document.getElementById("verdict")?.textContent;
-    said.textContent = news && news !== verdict ? news : "";
-    document.body.classList.remove("stale");
-  } catch {
-    if (!document.body.classList.contains("stale")) {
-      document.body.classList.add("stale");
-      said.textContent = "The console does not answer: this is how it was.";
-    }
+    if (news !== verdict) said.textContent = news; // for screen readers
   }
 }
+
+// --- actions ---------------------------------------------------------------------------------
+
+// A preview describes the values that it was made for. The server checks that as well.
+document.querySelector("form.action")?.addEventListener("input", ({ target }) => {
+  if (target.name !== "confirm") document.querySelector(".effects")?.remove();
+});
 
 // --- times to fill in ------------------------------------------------------------------------
 
@@ -103,15 +123,17 @@ for (const field of document.querySelectorAll("input[data-utc]")) {
 localise(document);
 if (live) {
   live.hidden = false;
+  showState();
+  const everyMs = Number(document.querySelector("[data-every-ms]")?.dataset.everyMs ?? EVERY_MS);
   live.addEventListener("click", () => {
     const isOn = live.ariaPressed !== "true";
     live.ariaPressed = String(isOn);
-    live.lastChild.data = isOn ? "Live" : "Paused";
+    if (!document.body.classList.contains("stale")) showState();
     if (isOn) refresh();
   });
   (async () => {
     for (;;) {
-      await new Promise((done) => setTimeout(done, EVERY_MS));
+      await new Promise((done) => setTimeout(done, everyMs));
       await refresh();
     }
   })();

@@ -18,7 +18,7 @@ from dledger.client.consumer.decompression import decode_messages
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.pull_requests import Puller
 from dledger.codes import REPLAY_GROUP, RETRY_PREFIX, RequestCode
-from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.errors import BrokerResponseError, DLedgerError, NotFoundError
 from dledger.message import ReceivedMessage, inflate
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.admin_headers import (
@@ -33,6 +33,7 @@ from dledger.remoting.bodies.backlogs import (
     Backlog,
     Backlogs,
     HalfList,
+    TimerInfo,
     TimerList,
     decode_backlog,
     decode_backlogs,
@@ -103,26 +104,60 @@ class Waiting:
         """Return the lag of every consumer group that the authenticated user may see."""
         return await self._query_all(RequestCode.GET_BACKLOGS, None, decode_backlogs)
 
-    async def backlog(self, group: str) -> Parts[Backlog]:
-        """Return a consumer group's offsets and lag in each queue."""
+    async def backlog(self, group: str, message: ReceivedMessage | None = None) -> Parts[Backlog]:
+        """Return a consumer group's offsets and lag in each queue, and the lease of `message`."""
         header = BacklogHeader(group=group)
+        if message is not None:
+            header.topic, header.queue_id = message.topic, message.queue_id
+            header.offset = message.queue_offset
         return await self._query_all(RequestCode.GET_BACKLOG, to_ext(header), decode_backlog)
 
     async def timers(
-        self, topic: str = "", *, unique_key: str = "", count_max: int = 100
+        self, topic: str = "", *, unique_key: str = "", key: str = "", count_max: int = 100
     ) -> Parts[TimerList]:
-        """Return the delayed messages that are not due yet, earliest delivery time first."""
-        header = ListTimersHeader(topic=topic, unique_key=unique_key, count=count_max)
-        return await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
+        """Return the delayed messages that are not due yet, earliest delivery time first.
+
+        A search by `key` covers only the messages that are due first; see `TimerList.is_whole`.
+        """
+        header = ListTimersHeader(topic=topic, unique_key=unique_key, key=key, count=count_max)
+
+        def decode(body: bytes) -> TimerList:
+            found = decode_timers(body)  # older brokers ignore the key
+            timers = [timer for timer in found.timers if not key or key in timer.keys.split()]
+            return msgspec.structs.replace(found, timers=timers)
+
+        return await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode)
+
+    async def delayed(self, topic: str, unique_key: str) -> tuple[TimerInfo, ReceivedMessage]:
+        """Return a delayed message that is not due yet, with its timer.
+
+        Raises:
+            NotFoundError: No such message is waiting. Nothing took effect.
+        """
+        header = ListTimersHeader(topic=topic, unique_key=unique_key, count=1, with_message=True)
+        parts = await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
+        for name, each in parts.found.items():
+            for timer in each.timers if unique_key else ():
+                if not timer.stored:  # an older broker, whose log may still have the message
+                    return timer, await self._admin.message(timer.offset_message_id)
+                return timer, decode_messages(timer.stored, name)[0]
+        unasked = f" in the broker groups that respond ({', '.join(parts.found)})"
+        raise NotFoundError(
+            f"no delayed message {unique_key} is waiting for {topic}{unasked * bool(parts.missing)}"
+            "; it may have been delivered or cancelled"
+        )
 
     async def halves(self) -> Parts[HalfList]:
         """Return the uncommitted ("half") messages of open transactions, oldest first."""
         return await self._query_all(RequestCode.LIST_HALVES, None, decode_half_list)
 
-    async def standing(self, group: str) -> GroupStanding:
-        """Return a consumer group's status, including the state reported by its members."""
+    async def standing(self, group: str, message: ReceivedMessage | None = None) -> GroupStanding:
+        """Return a consumer group's status, including the state reported by its members.
+
+        The status includes the queue and the lease of `message`, if one is given.
+        """
         backlogs, retries, connections = await asyncio.gather(
-            self.backlog(group),
+            self.backlog(group, message),
             self.timers(RETRY_PREFIX + group, count_max=RETRIES_MAX),
             self._or_none(self._admin.consumer_connections(group)),
         )

@@ -31,10 +31,13 @@ from dledger.clock import Clock, SystemClock
 from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
+    ConnectFailedError,
+    ConnectionLostError,
     DLedgerError,
     InvalidParameterError,
     NotFoundError,
     NotPermittedError,
+    RequestTimeoutError,
     RouteNotFoundError,
     TopicNotFoundError,
 )
@@ -632,6 +635,7 @@ class AsyncAdmin(AsyncLifetime):
         embedded = f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
         header = ViewMessageHeader(physical_offset=offset)
         error_to_raise: NotPermittedError | None = None
+        failures: list[DLedgerError] = []  # one for each replica that did not respond
         groups = list((await self._session.cluster_info()).brokers.values())
         own = [data for data in groups if embedded in data.addresses.values()]
         for data in own or groups:
@@ -647,6 +651,9 @@ class AsyncAdmin(AsyncLifetime):
                 except NotPermittedError as error:
                     error_to_raise = error
                     continue
+                except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
+                    failures.append(error)
+                    continue
                 except DLedgerError:
                     continue
                 if message.offset_message_id == message_id.upper():
@@ -654,6 +661,8 @@ class AsyncAdmin(AsyncLifetime):
                     return message
         if error_to_raise is not None:
             raise error_to_raise
+        if failures and len(failures) == sum(len(data.addresses) for data in own or groups):
+            raise failures[-1]  # the message may well exist
         return None
 
     # --- cluster and replicas -------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -11,25 +11,27 @@ import msgspec
 from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
+from dledger.client.consumer.decompression import decode_messages
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     DLedgerError,
     GroupNotFoundError,
     InvalidParameterError,
-    RouteNotFoundError,
 )
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig
 from dledger.remoting.admin_headers import LocateMessageHeader, LocateMessageResponse, topic_header
 from dledger.remoting.bodies import encode_group_config
-from dledger.remoting.headers import to_ext
+from dledger.remoting.bodies.backlogs import TimerInfo
+from dledger.remoting.headers import QueryMessageHeader, to_ext
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
 _COPIES_MAX = 64
 _LOCATE_TIMEOUT_S = 2.0
+_NO_COPIES = (ResponseCode.QUERY_NOT_FOUND, ResponseCode.TOPIC_NOT_EXIST)
 
 
 class ReplicaCopy(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +62,9 @@ class GroupView(msgspec.Struct, frozen=True, kw_only=True):
             it back for redelivery or filtered it out.
         retries: Copies of the message in the group's retry topic, oldest first.
         dead_letters: Copies of the message in the group's dead-letter topic.
+        scheduled: Redeliveries of the message that are not due yet.
+        resent: Later copies in the message's own topic. Looked up only if it has dead letters.
+        unreadable: The error if the copies could not be looked up, so that some may be missing.
     """
 
     group: str
@@ -67,6 +72,9 @@ class GroupView(msgspec.Struct, frozen=True, kw_only=True):
     is_passed: bool
     retries: list[ReceivedMessage] = []
     dead_letters: list[ReceivedMessage] = []
+    scheduled: list[TimerInfo] = []
+    resent: list[ReceivedMessage] = []
+    unreadable: str = ""
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,24 +117,79 @@ class Inspector:
         """
         return await self.explain_message(await self._admin.message(message_id, topic))
 
-    async def explain_message(self, message: ReceivedMessage) -> Explanation:
-        """Return the replication and delivery state of a message read from its queue."""
+    async def explain_message(
+        self, message: ReceivedMessage, groups: Sequence[str] | None = None
+    ) -> Explanation:
+        """Return the replication and delivery state of a message read from its queue.
+
+        `groups` are the consumer groups to describe; by default all that consume the topic.
+        """
         info = await self._session.cluster_info()
         data = info.brokers.get(message.broker_name)
         addresses = sorted(data.addresses.values()) if data is not None else []
         results = await asyncio.gather(*(self._locate(each, message) for each in addresses))
         locations = [location for _, location in results if location is not None]
-        groups = [
-            await self._group(name, message)
-            for name in await self._admin.topic_consumers(message.topic)
-        ]
+        if groups is None:
+            groups = await self._admin.topic_consumers(message.topic)
+        views = [await self._group(name, message) for name in groups]
         return Explanation(
             message=message,
             index=locations[0].index if locations else None,
             term=locations[0].term if locations else None,
             replicas=[copy for copy, _ in results],
-            groups=[view for view in groups if view is not None],
+            groups=[view for view in views if view is not None],
         )
+
+    async def view(self, group: str, message: ReceivedMessage, offset: int) -> GroupView:
+        """Return the delivery state of a message in a consumer group that is at `offset`.
+
+        Read the offset first. The copies are looked up in the order in which a failed message moves
+        through them, so none that was made before the offset passed the message is missed.
+        """
+        view = GroupView(
+            group=group, consumer_offset=offset, is_passed=offset > message.queue_offset
+        )
+        if not message.unique_key:
+            return msgspec.structs.replace(view, unreadable="the message has no unique key")
+        retry_topic = RETRY_PREFIX + group
+        try:
+            timers = await self._admin.waiting().timers(retry_topic, unique_key=message.unique_key)
+            retries = await self.copies(retry_topic, message)
+            letters = await self.copies(DEAD_LETTER_PREFIX + group, message)
+            resent = await self.copies(message.topic, message) if letters else []
+        except BrokerResponseError as error:
+            return msgspec.structs.replace(view, unreadable=error.remark)
+        return msgspec.structs.replace(
+            view,
+            scheduled=[timer for each in timers.found.values() for timer in each.timers],
+            retries=retries,
+            dead_letters=letters,
+            resent=[copy for copy in resent if copy.physical_offset > message.physical_offset],
+            unreadable=timers.missing.get(message.broker_name, ""),
+        )
+
+    async def copies(self, topic: str, message: ReceivedMessage) -> list[ReceivedMessage]:
+        """Return the newest messages of a topic that have a message's unique key, oldest first.
+
+        Only the message's own broker group is asked. Nameservers may not know the topic yet.
+        """
+        header = QueryMessageHeader(
+            topic=topic,
+            key=message.unique_key,
+            count_max=_COPIES_MAX,
+            begin_timestamp_ms=0,
+            end_timestamp_ms=2**63 - 1,
+            is_unique_key=True,
+        )
+        name = message.broker_name
+        try:
+            response = await self._session.call_leader(name, RequestCode.QUERY_MESSAGE, header)
+        except BrokerResponseError as error:
+            if error.code in _NO_COPIES:
+                return []
+            raise
+        found = [m for m in decode_messages(response.body, name) if m.unique_key == header.key]
+        return sorted(found, key=lambda copy: copy.physical_offset)
 
     async def group(self, name: str) -> GroupConfig:
         """Return the settings of a consumer group.
@@ -224,22 +287,4 @@ class Inspector:
         progress = await self._admin.consumer_progress(name, message.topic)
         location = (message.broker_name, message.queue_id)
         offsets = [p.consumer_offset for p in progress if (p.queue[1], p.queue[2]) == location]
-        if not offsets:
-            return None
-        return GroupView(
-            group=name,
-            consumer_offset=offsets[0],
-            is_passed=offsets[0] > message.queue_offset,
-            retries=await self._copies(RETRY_PREFIX + name, message),
-            dead_letters=await self._copies(DEAD_LETTER_PREFIX + name, message),
-        )
-
-    async def _copies(self, topic: str, message: ReceivedMessage) -> list[ReceivedMessage]:
-        if not message.unique_key:
-            return []
-        try:
-            return await self._admin.messages_by_key(
-                topic, message.unique_key, unique=True, count_max=_COPIES_MAX
-            )
-        except (RouteNotFoundError, BrokerResponseError):
-            return []  # the topic does not exist until a message fails
+        return await self.view(name, message, offsets[0]) if offsets else None

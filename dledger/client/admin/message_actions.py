@@ -1,8 +1,8 @@
 """Operator actions on a message that a consumer group fails to consume.
 
 No action loses a message, but two can cause duplicates. A manual retry can race with the scheduled
-redelivery. Moving a group past a message can redeliver the messages that the group finishes at the
-same time.
+redelivery. After a skip, dledger's consumers keep their progress beyond the skipped message, but
+RocketMQ's push consumers fetch the later messages again.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from dledger.access.audit import Operation
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import RETRY_PREFIX, RequestCode
+from dledger.codes import RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     InvalidParameterError,
@@ -37,6 +37,7 @@ from dledger.remoting.headers import (
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.offset_resets import OffsetResets
+    from dledger.remoting.bodies.backlogs import QueueBacklog
 
 _SENDER = "TOOLS_PRODUCER"
 _DEAD = -1  # the delay level that requests dead-lettering
@@ -60,52 +61,79 @@ class Interventions:
             On return, a majority has committed the message to the group's retry topic.
         """
         await self._send_back(Operation.RETRY, group, message, delay_ms=0)
-        for parts in (await self._admin.waiting().timers(RETRY_PREFIX + group)).found.items():
-            broker_name, waiting = parts
+        timers = await self._admin.waiting().timers(
+            RETRY_PREFIX + group, unique_key=message.unique_key
+        )
+        for broker_name, waiting in timers.found.items():
             for timer in waiting.timers:
                 if timer.unique_key and timer.unique_key == message.unique_key:
                     handle = RecallHandle(
                         timer.topic, broker_name, timer.deliver_ms, timer.unique_key
                     )
-                    await self._recall(handle)
+                    try:
+                        await self._recall(handle)
+                    except (NotFoundError, BrokerResponseError) as error:
+                        if not error.definite:
+                            raise  # the message may be delivered twice, so report the error
 
     async def skip(self, group: str, message: ReceivedMessage) -> None:
-        """Move a consumer group past a message, which must be the next in its queue.
+        """Move a consumer group past a message. Do nothing if the group is already past it.
 
-        Do nothing if the group is already past the message.
+        The message must be the next in its queue or, if the group pops, in flight.
 
         Raises:
             InvalidParameterError: Earlier messages would be skipped as well. Nothing took effect.
         """
-        queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
-        at = await self._admin.committed(group, queue)
-        if at is not None and at > message.queue_offset:
-            return
-        if at != message.queue_offset:
-            text = (
-                f"consumer group {group} is at offset {at} of {message.topic} queue "
-                f"{message.queue_id}: the message "
-            )
-            raise InvalidParameterError(text + f"at {message.queue_offset} is not the next one")
-        await self._move_past(Operation.SKIP, group, queue, message)
+        if await self.is_skippable(group, message):
+            await self._move_past(Operation.SKIP, group, message)
+
+    async def is_skippable(self, group: str, message: ReceivedMessage) -> bool:
+        """Return True if `skip` would pass a message, and False if the group is already past it.
+
+        Raises:
+            InvalidParameterError: Earlier messages would be skipped as well.
+        """
+        offset = message.queue_offset
+        at = await self._admin.committed(
+            group, MessageQueue(message.topic, message.broker_name, message.queue_id)
+        )
+        if at is not None and at >= offset:
+            return at == offset
+        queue = await self._progress(group, message)
+        if queue is not None and queue.first is not None:  # older brokers can only reset
+            if queue.is_popped and offset < queue.given:
+                return any(run.holds(offset) for run in queue.out)
+            if at is not None and queue.head == offset:
+                return True
+        where = "has no offset in" if at is None else f"is at offset {at} of"
+        raise InvalidParameterError(
+            f"consumer group {group} {where} {message.topic} queue {message.queue_id}: the "
+            f"message at {offset} is not the next one"
+        )
 
     async def give_up(self, group: str, message: ReceivedMessage) -> None:
-        """Dead-letter a message and move the consumer group past it.
+        """Dead-letter a message and move the consumer group past it, as `skip` does.
 
         Raises:
             InvalidParameterError: The message is not the next in its queue. Nothing took effect.
         """
-        queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
-        at = await self._admin.committed(group, queue)
-        if at != message.queue_offset:
-            text = (
-                f"consumer group {group} is at offset {at}, not at "
-                f"{message.queue_offset}: only the next message of a "
+        if not await self.is_skippable(group, message):
+            raise InvalidParameterError(
+                f"consumer group {group} is already past the message at {message.queue_offset}: "
+                "only the next message of a queue can be given up"
             )
-            raise InvalidParameterError(text + "queue can be given up")
         reason = "given up by hand"
         await self._send_back(Operation.GIVE_UP, group, message, delay_level=_DEAD, reason=reason)
-        await self._move_past(Operation.GIVE_UP, group, queue, message)
+        await self._move_past(Operation.GIVE_UP, group, message)
+
+    async def cancel(self, topic: str, unique_key: str) -> None:
+        """Cancel a delayed message.
+
+        Raises:
+            NotFoundError: The message is no longer waiting. Nothing took effect.
+        """
+        timer, message = await self._admin.waiting().delayed(topic, unique_key)
+        await self._recall(RecallHandle(topic, message.broker_name, timer.deliver_ms, unique_key))
 
     async def send(self, message: Message, *, original_id: str = "") -> None:
         """Send a message. After an error with an unknown outcome, it may have been stored.
@@ -130,9 +158,18 @@ class Interventions:
         audit = (Operation.RESEND if original_id else Operation.SEND).fields(original_id)
         await self._session.call_leader(names[0], code, {**to_ext(header), **audit}, message.body)
 
-    async def _move_past(
-        self, operation: Operation, group: str, queue: MessageQueue, message: ReceivedMessage
-    ) -> None:
+    async def _progress(self, group: str, message: ReceivedMessage) -> QueueBacklog | None:
+        try:
+            parts = await self._admin.waiting().backlog(group, message)
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
+            return None
+        backlog = parts.found.get(message.broker_name)
+        return None if backlog is None else backlog.queue(message.topic, message.queue_id)
+
+    async def _move_past(self, operation: Operation, group: str, message: ReceivedMessage) -> None:
+        queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
         audit = operation.fields(message.offset_message_id)
         await self._resets.reset(group, queue.topic, 0, queue, message.queue_offset + 1, audit)
 
@@ -165,8 +202,4 @@ class Interventions:
             topic=handle.topic,
             recall_handle=handle.encode(),
         )
-        try:
-            await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, header)
-        except (NotFoundError, BrokerResponseError) as error:
-            if not error.definite:
-                raise  # the message may be delivered twice, so report the error
+        await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, header)

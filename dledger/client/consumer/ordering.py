@@ -244,6 +244,11 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
             self.pop(window, None)
             self._outside.discard(window)
 
+    def waiting(self) -> list[D]:
+        """Return the buffered deliveries of all queues."""
+        with self._lock:
+            return [delivery for deliveries in self.values() for delivery in deliveries]
+
     def has_unacked(self, queue: MessageQueue) -> bool:
         """Return whether a message of `queue` is being processed, even after a rebalance."""
         return queue in self._unacked

@@ -18,6 +18,7 @@ from dledger.errors import (
 )
 from dledger.message import ReceivedMessage, decode_stored_batch
 from dledger.model import MessageQueue, PullStatus
+from dledger.offset_history import SKIP_REMARK
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import PullMessageHeader, PullMessageResponse, to_ext
@@ -30,6 +31,10 @@ _STATUS = {
 }
 _FLAGS = int(PullFlag.SUSPEND | PullFlag.SUBSCRIPTION)
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
+
+
+class SkipResult(PullResult, frozen=True):
+    """The result of a pull after an operator skipped the message before `next_offset`."""
 
 
 class Puller:
@@ -137,7 +142,8 @@ class Puller:
                     f"pull of {queue} at offset {offset} returned messages but did "
                     f"not advance: next offset {bounds.next_begin_offset}"
                 )
-        return PullResult(
+        is_skip = status is PullStatus.OFFSET_ILLEGAL and response.remark == SKIP_REMARK
+        return (SkipResult if is_skip else PullResult)(
             status,
             messages,
             bounds.next_begin_offset,

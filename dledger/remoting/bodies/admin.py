@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct, field
@@ -17,6 +17,12 @@ from dledger.remoting.bodies.queue_stats import (
     encode_by_queue,
     encode_consume_stats,
 )
+
+# Keys in `RunningInfo.properties`. All but the first are dledger extensions.
+PROP_ORDERED: Final = "PROP_CONSUMEORDERLY"
+PROP_PAUSED: Final = "DL_PAUSED"
+PROP_LAST_ERROR: Final = "DL_LAST_ERROR"  # of a handler
+PROP_REBALANCE_ERROR: Final = "DL_REBALANCE_ERROR"
 
 
 class StatisticsWindow(Struct, kw_only=True):
@@ -55,6 +61,42 @@ class ProducerInfo(Struct, kw_only=True):
     last_seen_ms: int = field(name="lastUpdateTimestamp", default=0)
 
 
+class Failure(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The latest failure of a message that its consumer redelivers locally.
+
+    Attributes:
+        offset: The message's queue offset.
+        count: The number of failures.
+        reason: The exception or the reason given to `nack`.
+        retry_in_ms: The time until the next attempt; 0 if it is due or has begun.
+    """
+
+    offset: int
+    count: int
+    reason: str = ""
+    retry_in_ms: int = 0
+
+
+class QueueReport(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The state of each prefetched message of a queue (dledger extension).
+
+    Attributes:
+        next_offset: Where the next pull starts. Earlier messages that are not listed are finished.
+        waiting: Ranges (start, stop) of messages that the application has not taken yet.
+        in_progress: Ranges of messages that the application has taken and not finished.
+        failures: The failures of unfinished messages.
+        oldest_for_ms: For how long, at least, the first message has been in progress.
+        pull_error: The error of the last pull, if it failed.
+    """
+
+    next_offset: int
+    waiting: list[tuple[int, int]] = []
+    in_progress: list[tuple[int, int]] = []
+    failures: list[Failure] = []
+    oldest_for_ms: int = 0
+    pull_error: str = ""
+
+
 class ProcessQueueInfo(Struct, kw_only=True):
     """State of a consumer's process queue (its local buffer for one queue)."""
 
@@ -72,6 +114,7 @@ class ProcessQueueInfo(Struct, kw_only=True):
     transaction_count: int = field(name="transactionMsgCount", default=0)
     unlock_attempts: int = field(name="tryUnlockTimes", default=0)
     last_lock_ms: int = field(name="lastLockTimestamp", default=0)
+    report: QueueReport | None = field(name="dlReport", default=None)
 
 
 class ConsumeStatus(Struct, kw_only=True):

@@ -8,7 +8,15 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
+from dledger.offset_history import OffsetEvent
 from dledger.remoting.bodies.codec import decode_json
+
+
+class RefusalInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
+    """The latest request of a group's consumers that a quota or a permission refused."""
+
+    at_ms: int
+    text: str
 
 
 class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -21,8 +29,15 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         topic, queue_id, offset: Location of that message.
         members: Number of connected members.
         in_hand: Number of delivered but unacked messages.
-        retries: Number of failed messages awaiting redelivery, counted among those due soonest.
-        dead_letters: Number of dead letters that have not been replayed.
+        retries: Number of failed messages awaiting redelivery.
+        dead_letters: Number of dead letters above the replay offset.
+        deleted: Number of messages that retention deleted before they were consumed, as far as
+            this replica knows.
+        rate: Messages that this replica delivered per second, over the last minute.
+        lags: The lag in each topic.
+        refusal: The latest refusal, if any.
+        is_disabled: Whether consumption is switched off for the group.
+        is_broadcasting: Whether the members keep their own offsets, so that the lag is unknown.
     """
 
     group: str
@@ -35,6 +50,47 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     in_hand: int = 0
     retries: int = 0
     dead_letters: int = 0
+    deleted: int = 0
+    rate: float = 0.0
+    lags: dict[str, int] = {}
+    refusal: RefusalInfo | None = None
+    is_disabled: bool = False
+    is_broadcasting: bool = False
+
+
+class TopicBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
+    """The contents and traffic of a topic in one broker group.
+
+    Attributes:
+        topic: Name of the topic.
+        queues, messages: Number of readable queues, and of the messages in them.
+        size_bytes: Stored size, estimated from the newest messages of each queue.
+        rate: Messages stored per second, over the last minute.
+        is_internal: Whether it is a system, retry or dead-letter topic.
+        is_consumed: Whether any consumer group subscribes to it or has offsets in it.
+        is_kept: Whether messages are kept until consumed, as in a task queue.
+        oldest_ms: Store time of the oldest message. Set only if the topic is not consumed.
+    """
+
+    topic: str
+    queues: int = 0
+    messages: int = 0
+    size_bytes: int = 0
+    rate: float = 0.0
+    is_internal: bool = False
+    is_consumed: bool = False
+    is_kept: bool = False
+    oldest_ms: int = 0
+
+
+class ClientInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
+    """A connected client's membership in a producer or consumer group."""
+
+    client_id: str
+    group: str
+    is_producer: bool = False
+    address: str = ""
+    language: str = ""
 
 
 class Backlogs(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -44,11 +100,17 @@ class Backlogs(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=
         now_ms: The leader's wall-clock time.
         groups: Sorted by name.
         timers: Number of pending delayed messages in all topics.
+        topics: The topics that the user may use, or None from an older broker.
+        clients: The clients of the groups; producers only with Get permission on the cluster.
+        has_more_clients: Whether `clients` was truncated.
     """
 
     now_ms: int
     groups: list[GroupBacklog] = []
     timers: int = 0
+    topics: list[TopicBacklog] | None = None
+    clients: list[ClientInfo] = []
+    has_more_clients: bool = False
 
 
 class UnackedRange(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -62,6 +124,7 @@ class UnackedRange(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         until_ms: Time at which the messages become visible again.
         deliveries: Delivery count.
         client_id: The consumer, or empty if the leader does not know it.
+        is_renewed: Whether `since_ms` may be the time of a lease renewal instead of the pop.
     """
 
     offset: int
@@ -71,6 +134,7 @@ class UnackedRange(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     until_ms: int = 0
     deliveries: int = 1
     client_id: str = ""
+    is_renewed: bool = False
 
     def holds(self, offset: int) -> bool:
         """Return whether the message at a queue offset is included."""
@@ -87,10 +151,20 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         next_ms: Store time of the first unconsumed message.
         moved_ms: When this leader last saw the offset advance.
         given: Offset up to which messages have been delivered.
-        is_popped: Whether the group uses pop. If so, every message below `given` that is not in
-            `out` has been acked.
-        out: Unacked popped messages, in the order in which they become visible.
+        is_popped: Whether the group uses pop. If so, a message below `given` is in flight or done.
+        out: Unacked popped messages. The first unconsumed message and the one that the request
+            named are always included.
+        is_out_whole: Whether `out` has all unacked messages. Older brokers do not say.
         acked: Number of acknowledged messages above `offset`.
+        first: Offset of the first unconsumed message, or None from an older broker.
+        in_flight: Number of messages that were delivered and are not acknowledged.
+        is_readable: Whether the topic's permission allows reading.
+        is_routed: Whether the broker routes the messages to the group's own topic.
+        is_moving: Whether the consumers have yet to follow an offset reset.
+        checked: The offset that the request named, if it is in this queue.
+        offset_origin: The queue's first offset when the topic was created.
+        ttl_ms: The topic's time to live, or 0.
+        history: The history of `offset`, oldest event first.
     """
 
     topic: str
@@ -104,6 +178,21 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     is_popped: bool = False
     out: list[UnackedRange] = []
     acked: int = 0
+    is_out_whole: bool = False
+    first: int | None = None
+    in_flight: int = 0
+    is_readable: bool = True
+    is_routed: bool = False
+    is_moving: bool = False
+    checked: int | None = None
+    offset_origin: int = 0
+    ttl_ms: int = 0
+    history: list[OffsetEvent] = []
+
+    @property
+    def head(self) -> int:
+        """Offset of the first message that the group has not consumed."""
+        return max(self.offset, self.offset_min) if self.first is None else self.first
 
     @property
     def lag(self) -> int:
@@ -121,11 +210,28 @@ class MemberInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_default
 
 
 class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """Progress of a consumer group, as known to the leader of one broker group."""
+    """Progress of a consumer group, as known to the leader of one broker group.
+
+    Attributes:
+        now_ms: The leader's wall-clock time.
+        members, queues: The online members, and the queues of the group's topics.
+        is_whole: Whether `queues` has all queues.
+        refusal: The latest refusal, if any.
+        copies_deleted_ms: Retries or dead letters stored up to this time may have been deleted.
+        expired: Number of messages that this replica skipped because of their time to live.
+    """
 
     now_ms: int
     members: list[MemberInfo] = []
     queues: list[QueueBacklog] = []
+    is_whole: bool = True
+    refusal: RefusalInfo | None = None
+    copies_deleted_ms: int = 0
+    expired: int = 0
+
+    def queue(self, topic: str, queue_id: int) -> QueueBacklog | None:
+        """Return the progress in one queue, or None if it is not listed."""
+        return next((q for q in self.queues if (q.topic, q.queue_id) == (topic, queue_id)), None)
 
 
 class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -141,6 +247,8 @@ class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
         reconsume_times: Number of failed deliveries.
         origin_id: For a redelivery, the offset message id of the message that failed.
         origin_topic: Topic of the message that failed.
+        reason: The consumer's reason for the last failure.
+        stored: The whole message in stored format, if it was requested.
     """
 
     topic: str
@@ -155,6 +263,8 @@ class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
     reconsume_times: int = 0
     origin_id: str = ""
     origin_topic: str = ""
+    reason: str = ""
+    stored: bytes = b""
 
 
 class TimerList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -166,12 +276,14 @@ class TimerList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
             Otherwise the number of matching timers that the user may see.
         is_total_exact: False if `total` is a lower bound, because the scan reached its limit.
         is_whole: Whether `timers` contains all matches.
+        topic_total: Number of timers of the requested topic, or None if it is not known.
     """
 
     timers: list[TimerInfo] = []
     total: int = 0
     is_total_exact: bool = True
     is_whole: bool = True
+    topic_total: int | None = None
 
 
 class HalfInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):

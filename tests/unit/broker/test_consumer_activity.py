@@ -8,9 +8,11 @@ QUEUE = GroupQueue("g", "t", 0)
 
 def test_the_client_that_popped_a_run_is_recorded():
     activity = Activity()
-    activity.popped(QUEUE, RunKey(5, 100), "client")
-    assert activity.holder(QUEUE, RunKey(5, 100)) == "client"
-    assert activity.holder(QUEUE, RunKey(5, 101)) == ""
+    activity.popped(QUEUE, RunKey(5, 100), b"\5", "client")
+    pop = activity.pop_of(QUEUE, RunKey(5, 100))
+    assert pop.client_id == "client"
+    assert [offset for offset in range(10) if pop.holds(offset)] == [5, 7]
+    assert activity.pop_of(QUEUE, RunKey(5, 101)) is None
 
 
 def test_only_a_changed_offset_counts_as_progress():
@@ -25,6 +27,5 @@ def test_only_a_changed_offset_counts_as_progress():
 def test_the_oldest_record_is_evicted_first():
     activity = Activity(pops_max=2, moves_max=2)
     for start in range(3):
-        activity.popped(QUEUE, RunKey(start, 1), f"client-{start}")
-    holders = [activity.holder(QUEUE, RunKey(start, 1)) for start in range(3)]
-    assert holders == ["", "client-1", "client-2"]
+        activity.popped(QUEUE, RunKey(start, 1), b"\1", f"client-{start}")
+    assert [pop.client_id for pop in activity.pops_of("g")[QUEUE]] == ["client-2", "client-1"]

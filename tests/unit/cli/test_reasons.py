@@ -1,18 +1,22 @@
-"""Tests of the explanations of why a queue or message has not been consumed."""
+"""Tests of the explanations of why a queue or message has or has not been consumed."""
 
 import pytest
+from msgspec.structs import replace
 
-from cli.diagnosis.reasons import At, Reasons, State
+from cli.diagnosis.causes import At, Cause, State
+from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.backlogs import GroupStanding, Parts
 from dledger.client.admin.inspector import GroupView
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig, MessageQueue
+from dledger.offset_history import EVENTS_MAX, EventKind, OffsetEvent, appended, passages
 from dledger.remoting.bodies import ConnectionInfo, ConnectionList, SubscriptionData
-from dledger.remoting.bodies.admin import ProcessQueueInfo, RunningInfo
+from dledger.remoting.bodies.admin import Failure, ProcessQueueInfo, QueueReport, RunningInfo
 from dledger.remoting.bodies.backlogs import (
     Backlog,
     MemberInfo,
     QueueBacklog,
+    RefusalInfo,
     TimerInfo,
     TimerList,
     UnackedRange,
@@ -20,186 +24,221 @@ from dledger.remoting.bodies.backlogs import (
 
 NOW = 10_000_000
 LONG_AGO = NOW - 600_000
-PLACE = MessageQueue("t", "b", 0)
 WAITS = QueueBacklog(topic="t", queue_id=0, offset_max=10, offset=4, next_ms=LONG_AGO)
+LEASE = UnackedRange(
+    offset=4, count=2, bits="5", since_ms=LONG_AGO, until_ms=NOW + 5, client_id="c"
+)
+POPPED = replace(WAITS, given=8, is_popped=True, out=[LEASE])
+CONSUMED = OffsetEvent(EventKind.CONSUMED, 1, detail="*")
 
 
-def consumer_status(
-    queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topic="t", timers=()
+def status(
+    queue=WAITS, held=None, *, seen_ms=NOW, config=None, topic="t", model="CLUSTERING", **more
 ):
-    """Return the status of a consumer group with one queue.
-
-    `held` maps each member to its running info, or to None if it does not respond.
-    """
-    held = {} if held is None else held
+    """Return the status of a group with one queue. `held` has each member's report, or None."""
+    held = held or {}
     members = [MemberInfo(client_id=name, last_seen_ms=seen_ms) for name in held]
-    wanted = {topic: SubscriptionData(topic=topic, expression=tags)}
-    online = [ConnectionInfo(client_id=name) for name in held]
+    connections = ConnectionList(
+        connections=[ConnectionInfo(client_id=name) for name in held],
+        subscriptions={topic: SubscriptionData(topic=topic, expression="*")},
+        message_model=model,
+    )
     return GroupStanding(
         name="g",
-        backlogs=Parts({"b": Backlog(now_ms=NOW, members=members, queues=[queue])}),
+        backlogs=Parts({"b": Backlog(now_ms=NOW, members=members, queues=[queue], **more)}),
         config=config,
-        connections=ConnectionList(connections=online, subscriptions=wanted) if held else None,
+        connections=connections if held else None,
         held=held,
-        retries=Parts({"b": TimerList(timers=list(timers))}),
+        retries=Parts({"b": TimerList()}),
     )
 
 
-def assigned_info(count, *, last_ms=0):
-    """Return the running info of a member that is assigned the queue."""
-    info = ProcessQueueInfo(cached_count=count, last_consume_ms=last_ms)
-    return RunningInfo(queues={PLACE: info})
+def member(properties=None, **report):
+    """Return the report of one of our consumers, which has fetched up to offset 8."""
+    info = ProcessQueueInfo(commit_offset=4, report=QueueReport(**{"next_offset": 8, **report}))
+    return {
+        "c": RunningInfo(
+            properties=properties or {},
+            subscriptions=[SubscriptionData(topic="t", expression="*")],
+            queues={MessageQueue("t", "b", 0): info},
+        )
+    }
 
 
-def popped(**changes):
-    run = UnackedRange(
-        offset=4, count=2, bits="5", since_ms=LONG_AGO, until_ms=NOW + 5, client_id="c"
-    )
-    return QueueBacklog(
-        topic="t",
-        queue_id=0,
-        offset_max=10,
-        offset=4,
-        next_ms=LONG_AGO,
-        given=8,
-        is_popped=True,
-        out=[run],
-        **changes,
-    )
+def foreign_member(count):
+    """Return the report of a RocketMQ consumer that has `count` unfinished messages."""
+    info = ProcessQueueInfo(cached_count=count, cached_min=4, cached_max=7, last_consume_ms=NOW)
+    return {"c": RunningInfo(queues={MessageQueue("t", "b", 0): info})}
 
 
-FORBIDDEN = GroupConfig(name="g", consume_enable=False)
-CASES = [
-    pytest.param(
-        consumer_status(QueueBacklog(topic="t", queue_id=0, offset_max=4, offset=4)),
-        (State.DONE, "nothing waits"),
-        id="nothing",
+QUOTA = RefusalInfo(at_ms=NOW - 5, text="quota")
+FAILURE = Failure(offset=4, count=9, reason="boom", retry_in_ms=5)
+QUEUES = {
+    "no lag": (status(replace(WAITS, offset=10)), State.DONE, "no lag"),
+    "offline": (status(), State.STUCK, "no consumer of the group is online"),
+    "hung": (
+        status(held=member(in_progress=[(4, 5)], oldest_for_ms=300_000)),
+        State.STUCK,
+        "has taken it and not finished it, since <9700000> or earlier",
     ),
-    pytest.param(consumer_status(), (State.STUCK, "no member of the group is online"), id="nobody"),
-    pytest.param(
-        consumer_status(held={"c": assigned_info(3, last_ms=NOW - 1000)}),
-        (State.MOVING, "being processed since <9999000> by c"),
-        id="at work",
+    "paused": (
+        status(held=member({"DL_PAUSED": "true"}, waiting=[(4, 8)])),
+        State.STUCK,
+        "is paused",
     ),
-    pytest.param(
-        consumer_status(held={"c": assigned_info(3)}),
-        (State.STUCK, "being processed since <9400000> by c"),
-        id="at work for long",
-    ),
-    pytest.param(
-        consumer_status(held={"c": assigned_info(0)}),
-        (State.STUCK, "c has this queue but has not fetched the message"),
-        id="not fetched",
-    ),
-    pytest.param(
-        consumer_status(held={"c": RunningInfo()}),
-        (State.STUCK, "no member owns this queue, though one is online"),
-        id="unowned",
-    ),
-    pytest.param(
-        consumer_status(held={"c": None}, seen_ms=NOW - 90_000),
-        (State.STUCK, "no member reads this queue; c is silent since <9910000>"),
-        id="silent",
-    ),
-    pytest.param(
-        consumer_status(held={"c": RunningInfo()}, topic="other"),
-        (State.STUCK, "no member that is online subscribes to this topic"),
-        id="other topic",
-    ),
-    pytest.param(
-        consumer_status(held={"c": assigned_info(1)}, config=FORBIDDEN),
-        (State.STUCK, "this group is not allowed to consume"),
-        id="forbidden",
-    ),
-    pytest.param(
-        consumer_status(popped(), held={"c": None}),
-        (
-            State.STUCK,
-            (
-                "being processed since <9400000> by c; "
-                "given to somebody else at <10000005> unless it is done by then"
-            ),
+    "not polling": (status(held=member(waiting=[(4, 8)])), State.STUCK, "has not taken it yet"),
+    "ordered": (
+        status(
+            held=member({"PROP_CONSUMEORDERLY": "true"}, in_progress=[(4, 5)], failures=[FAILURE])
         ),
-        id="popped",
+        State.STUCK,
+        "failed 9 times in c with boom; next attempt at <10000005>; consumption is ordered",
     ),
-]
+    "denied": (
+        status(held=member(next_offset=4, pull_error="no")),
+        State.STUCK,
+        "pull of c failed: no",
+    ),
+    "quota": (status(held=foreign_member(0), refusal=QUOTA), State.STUCK, "at <9999995>: quota"),
+    "old refusal": (
+        status(held=foreign_member(0), refusal=replace(QUOTA, at_ms=LONG_AGO)),
+        State.STUCK,
+        "has not fetched",
+    ),
+    "foreign": (status(held=foreign_member(3)), State.STUCK, "does not report why"),
+    "unassigned": (status(held={"c": RunningInfo()}), State.STUCK, "none is assigned this queue"),
+    "no report": (status(held={"c": None}), State.UNKNOWN, "does not report which messages"),
+    "silent": (status(held={"c": None}, seen_ms=NOW - 90_000), State.STUCK, "no heartbeat since"),
+    "other topic": (status(held={"c": RunningInfo()}, topic="u"), State.STUCK, "subscribes to t"),
+    "disabled": (
+        status(config=GroupConfig(name="g", consume_enable=False)),
+        State.STUCK,
+        "disabled",
+    ),
+    "write only": (status(replace(WAITS, is_readable=False)), State.STUCK, "forbids reading"),
+    "broadcast": (status(held={"c": None}, model="BROADCASTING"), State.UNKNOWN, "broadcasts"),
+    "leased": (status(POPPED, {"c": None}), State.STUCK, "delivered to c at <9400000> and not"),
+    "lease ended": (
+        status(replace(POPPED, out=[replace(LEASE, until_ms=NOW - 5)])),
+        State.STUCK,
+        "its lease ended at <9999995>; no consumer of the group is online",
+    ),
+}
 
 
 def moment(value):
     return f"<{int(value)}>"
 
 
-@pytest.mark.parametrize(("group", "expected"), CASES)
-def test_the_state_of_a_queue_is_explained(group, expected):
+@pytest.mark.parametrize("name", QUEUES)
+def test_the_state_of_a_queue_is_explained(name):
+    group, state, text = QUEUES[name]
     reason = Reasons(group).of_queue("b", group.backlogs.found["b"].queues[0])
-    assert (reason.state, reason.to_text(moment)) == expected
+    assert reason.state is state
+    assert text in reason.to_text(moment)
 
 
-def message(offset=4, **properties):
+def message(offset=2, topic="t", physical_offset=1, **properties):
     return ReceivedMessage(
-        topic="t",
+        topic=topic,
         body=b"",
         broker_name="b",
-        queue_id=0,
         queue_offset=offset,
-        physical_offset=1,
+        physical_offset=physical_offset,
+        store_host="127.0.0.1:1",
         properties={"UNIQ_KEY": "A", **properties},
         store_timestamp_ms=5,
-        reconsume_times=3,
     )
 
 
-def view(*, passed=False, retries=(), letters=()):
-    return GroupView(
-        group="g",
-        consumer_offset=4,
-        is_passed=passed,
-        retries=list(retries),
-        dead_letters=list(letters),
-    )
+def explain(group, asked=None, **copies):
+    view = GroupView(group="g", consumer_offset=4, is_passed=True, **copies)
+    return Reasons(group).of_message(asked or message(), view)
 
 
-def test_the_outcome_of_a_message_is_explained():
-    timer = TimerInfo(topic="%RETRY%g", deliver_ms=7, unique_key="A", reconsume_times=7)
+def passed(*history, **more):
+    return status(replace(WAITS, history=list(history)), **more)
 
-    def text(group, seen, asked=None):
-        return Reasons(group).of_message(asked or message(), seen).to_text(moment)
 
-    assert text(consumer_status(held={"c": assigned_info(0)}), view(passed=True)) == "consumed"
-    assert text(consumer_status(), view(passed=True)) == "passed: consumed, or left out by its tag"
-    assert text(consumer_status(timers=[timer]), view(passed=True)) == (
-        "failed 7 times, and comes again at <7>"
-    )
-    assert text(consumer_status(), view(letters=[message()])) == (
-        "among the dead letters since <5>; it failed too often, or was given up"
-    )
-    assert text(
-        consumer_status(held={"c": assigned_info(0)}, tags="a || b"), view(passed=True)
-    ) == ("left out: the group wants a || b only, and its tag is none")
-    assert text(consumer_status(), view(), message(6)) == (
-        "2 messages are before it in its queue, and the first of them: "
-        "no member of the group is online"
-    )
-    assert text(consumer_status(popped()), view(), message(5)) == (
-        "consumed; earlier messages of its queue are not done yet"
-    )
-    assert text(consumer_status(popped()), view(), message(6)).startswith("being processed since")
+RESET = OffsetEvent(EventKind.RESET, 1, 1, 4)
+HISTORIES = {
+    "no record": ((), Cause.UNKNOWN),
+    "consumed": ((CONSUMED,), Cause.ACKNOWLEDGED),
+    "recorded later": ((replace(CONSUMED, start=3),), Cause.UNKNOWN),
+    "started": (
+        (OffsetEvent(EventKind.STARTED, 1, 0, 3), replace(CONSUMED, start=3)),
+        Cause.BEFORE_START,
+    ),
+    "tag": ((replace(CONSUMED, detail="a || b"),), Cause.FILTERED),
+    "sql": ((replace(CONSUMED, detail="x > 1", is_sql=True),), Cause.FILTERED),
+    "filter changed later": (
+        (CONSUMED, replace(CONSUMED, start=3, detail="a")),
+        Cause.ACKNOWLEDGED,
+    ),
+    "filter changed in flight": (
+        (CONSUMED, replace(CONSUMED, delivered=3, detail="a")),
+        Cause.UNKNOWN,
+    ),
+    "reset": ((CONSUMED, RESET), Cause.RESET),
+    "reset back and forth": ((CONSUMED, replace(RESET, start=4, end=1), RESET), Cause.ACKNOWLEDGED),
+    "skipped": ((CONSUMED, OffsetEvent(EventKind.SKIPPED, 1, 2, 3)), Cause.SKIPPED),
+    "time to live": ((replace(CONSUMED, ttl_ms=10),), Cause.UNKNOWN),
+    "by hand": ((OffsetEvent(EventKind.UNTRACKED, 1),), Cause.UNKNOWN),
+    "newer kind": ((OffsetEvent("teleported", 1),), Cause.UNKNOWN),
+}
+
+
+@pytest.mark.parametrize("name", HISTORIES)
+def test_a_passed_message_is_explained_by_the_history(name):
+    history, cause = HISTORIES[name]
+    assert explain(passed(*history)).cause is cause
+
+
+def test_an_acknowledgement_needs_proof_that_no_copy_exists():
+    assert explain(passed(CONSUMED), unreadable="denied").cause is Cause.UNKNOWN
+    assert explain(passed(CONSUMED, copies_deleted_ms=5)).cause is Cause.UNKNOWN
+    assert explain(passed(CONSUMED, copies_deleted_ms=4)).cause is Cause.ACKNOWLEDGED
+    other = message(topic="%DLQ%g", ORIGIN_MESSAGE_ID="another")
+    assert explain(passed(CONSUMED), dead_letters=[other]).cause is Cause.UNKNOWN
+
+
+def test_a_failed_message_shows_its_error():
+    timer = TimerInfo(topic="%RETRY%g", deliver_ms=7, reconsume_times=7, reason="down")
+    text = explain(passed(CONSUMED), scheduled=[timer]).to_text(moment)
+    assert text == "failed 7 times with down; next attempt at <7>"
+    letter = message(topic="%DLQ%g", DL_RETRY_REASON="expired")
+    text = explain(passed(CONSUMED), dead_letters=[letter]).to_text(moment)
+    assert text == "moved to the dead letters at <5>: expired"
+    replayed = explain(passed(), dead_letters=[letter], resent=[message(9, physical_offset=2)])
+    assert replayed.cause is Cause.REPLAYED
+
+
+def test_messages_above_the_committed_offset_have_their_own_states():
+    group = status(held=member(in_progress=[(4, 5)], waiting=[(7, 8)]))
+    causes = [explain(group, message(offset)).cause for offset in (4, 5, 7)]
+    assert causes == [Cause.IN_FLIGHT, Cause.ACKNOWLEDGED, Cause.QUEUED]
+    assert explain(status(held=foreign_member(3)), message(5)).cause is Cause.UNKNOWN
+    popped = replace(POPPED, history=[CONSUMED])
+    assert explain(status(popped), message(6)).cause is Cause.IN_FLIGHT
+    assert explain(status(popped), message(5)).cause is Cause.UNKNOWN  # its lease may be unlisted
+    assert explain(status(replace(popped, checked=5)), message(5)).cause is Cause.ACKNOWLEDGED
+
+
+def test_a_full_history_never_turns_a_skip_into_an_acknowledgement():
+    history = [CONSUMED]
+    for offset in range(0, 200, 2):
+        history = appended(history, OffsetEvent(EventKind.SKIPPED, 1, offset, offset + 1))
+    assert len(history) == EVENTS_MAX
+    kinds = [[event.kind for event in passages(history, offset)] for offset in range(200)]
+    assert {tuple(each) for each in kinds[::2]} == {(), ("skipped",)}
+    assert kinds[-1] == ["consumed"]
 
 
 def test_user_text_is_not_interpreted_as_a_format_field():
     hostile = "{since}{0}<b>"
-    reason = Reasons(consumer_status(held={hostile: assigned_info(0)})).of_queue("b", WAITS)
-    assert reason.to_text(moment).startswith(hostile)
-    assert [value for _, value in reason.pieces() if value is not None] == [hostile]
-
-
-def test_timestamp_fields_have_their_own_type():
-    reason = Reasons(consumer_status(held={"c": assigned_info(3)})).of_queue("b", WAITS)
-    assert isinstance(reason.fields["since"], At)
-
-
-def test_a_dead_letter_shows_the_reason_given_by_its_consumer():
-    letter = message(DL_RETRY_REASON="the card has expired")
-    assert Reasons(consumer_status()).of_message(message(), view(letters=[letter])).to_text(
-        moment
-    ) == ("among the dead letters since <5>; its consumer said: the card has expired")
+    reason = Reasons(status(replace(POPPED, out=[replace(LEASE, client_id=hostile)]))).of_queue(
+        "b", replace(POPPED, out=[replace(LEASE, client_id=hostile)])
+    )
+    values = [value for _, value in reason.pieces() if value is not None]
+    assert values[0] == hostile
+    assert isinstance(values[1], At)

@@ -24,6 +24,7 @@ PAGES = (
     "/search?q=order",
     "/search?q=mail-5",
     "/waiting",
+    "/clients",
     "/do/reset?group=billing&topic=invoices",
 )
 
@@ -49,9 +50,9 @@ def console(cluster):
 def test_an_empty_cluster(chromium, console):
     with open_page(chromium, console, expected=["status of 404"]) as page:
         page.goto("/")
-        page.get_by_text("Nobody consumes yet").wait_for()
+        page.get_by_text("No consumer groups yet").wait_for()
         # Not all disks of this world have room.
-        fine = re.compile("All is well|It works, but look at this")
+        fine = re.compile("The cluster is healthy|The cluster has 1 warning")
         page.get_by_role("heading", level=1, name=fine).wait_for()
         leader = page.get_by_role("row", name=re.compile("leader"))
         leader.wait_for()
@@ -82,6 +83,8 @@ def test_every_cause_is_at_most_three_clicks_away(chromium, console, cluster, mo
             assert by_links(page, key).clicks <= CLICKS_MAX
             assert by_key(page, key).clicks <= CLICKS_MAX
         check_search(page)
+        check_tasks(page)
+        check_lists(page)
         check_keyboard(page)
         assert complaints(page, PAGES) == []
         check_actions(page, monkeypatch, cluster)
@@ -93,11 +96,37 @@ def test_axe_is_installed():
 
 
 def check_search(page):
-    """A message that waits for its time has no page, but is found by its key."""
+    """Delayed messages, open transactions and dead letters are found by their keys."""
     page.goto("/search?q=reminder-1")
-    page.get_by_role("listitem").filter(has_text="reminder-1 goes to reminders at").wait_for()
+    page.get_by_role("listitem").filter(has_text="reminder-1 is due at").wait_for()
+    page.goto("/search?q=order-open")
+    page.get_by_role("listitem").filter(has_text="neither committed nor rolled back").wait_for()
     page.goto("/search?q=payment-2")
-    page.get_by_role("cell").filter(has_text="its consumer said: the card has expired").wait_for()
+    page.get_by_role("cell").filter(has_text="the card has expired").wait_for()
+    page.goto("/search?q=coupon-9")
+    page.get_by_role("cell").filter(has_text="acknowledged by a consumer").wait_for()
+
+
+def check_tasks(page):
+    """A Celery queue without a worker is on the start page, and shows its tasks' calls."""
+    page.goto("/")
+    page.get_by_role("region", name="Topics without a consumer").get_by_role(
+        "link", name="pdf"
+    ).click()
+    page.get_by_role("cell", name="shop.render_invoice [4711] {'language': 'de'}").wait_for()
+
+
+def check_lists(page):
+    page.goto("/topics?sort=-messages&filter=ORD")
+    assert page.get_by_role("rowheader").all_inner_texts() == ["orders"]
+    page.goto("/clients?filter=checkout")
+    assert "Producer" in page.get_by_role("row", name="checkout").inner_text()
+    page.goto("/topic?name=orders")
+    page.get_by_label("SQL filter").fill("amount > 100 AND TAGS = 'eu'")
+    page.get_by_role("button", name="Apply").click()
+    page.get_by_text("Examined 2 messages; none remain").wait_for()
+    shown = page.get_by_role("region", name="Messages").get_by_role("rowheader")
+    assert shown.all_inner_texts() == ["order-eu"]
 
 
 def check_keyboard(page):
@@ -125,8 +154,14 @@ def check_actions(page, monkeypatch, cluster):
     do("Retry now …", "Retry now", "gets the message again now")
     assert page.get_by_role("link", name="Retry now …").count() == 0
     page.goto("/search?q=invoice-7")
-    do("To the dead letters …", "Move it", "is among the dead letters")
+    do("Dead-letter …", "Move it", "is among the dead letters")
     page.get_by_text("given up by hand").wait_for()
+
+    page.goto("/waiting")
+    page.get_by_role("link", name="reminder-1").click()
+    assert "Ada Lovelace" in page.inner_text("main")
+    do("Cancel …", "Cancel the message", "was cancelled")
+    assert "reminder-1" not in page.inner_text("main")
 
     page.goto("/do/create-topic")
     page.get_by_label("Name").fill("made-here")
@@ -163,3 +198,22 @@ def test_every_page_with_data_and_while_a_leader_is_killed(chromium, console, cl
         page.goto("/groups")
         page.get_by_role("heading", level=1, name="Consumer groups").wait_for()
         cluster.restart()
+
+
+def test_no_page_pretends_that_a_cluster_that_is_down_is_well(chromium):
+    with (
+        LocalCluster(1) as cluster,
+        served(cluster.nameserver) as address,
+        open_page(chromium, address, expected=["status of 502", "status of 404"]) as start,
+        open_page(chromium, address, expected=["status of 502", "status of 404"]) as group,
+    ):
+        filled(cluster, "letters", "readers", "Dear Ada")
+        start.goto("/")
+        group.goto("/group?name=readers")
+        cluster.kill_leader()
+        start.locator(".verdict.stuck").filter(has_text="The cluster does not answer").wait_for()
+        assert start.get_by_role("link", name="readers").count() == 0
+        group.get_by_role("status").filter(has_text="This page shows the state at").wait_for()
+        for page in (start, group):
+            page.get_by_role("button", name="Offline").wait_for()
+        assert start.goto("/search?q=key").status == 502

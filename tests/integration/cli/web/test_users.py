@@ -7,6 +7,7 @@ import pytest
 from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.client.admin.users import UserRule
+from dledger.errors import NotPermittedError
 from dledger.testing import LocalCluster
 from tests.support.accessibility import complaints
 from tests.support.browser import browser, open_page, served
@@ -27,7 +28,8 @@ REFUSED = {
     *("/", "/groups", "/group", "/message", "/message/body", "/topics", "/topic"),
     *("/waiting", "/search", "/do/switch-user", "/do/delete-user", "/do/revoke"),
     *("/do/delete-group", "/do/retry", "/do/skip", "/do/give-up", "/do/send"),
-    *("/do/delete-topic", "/do/quota", "/do/retention"),
+    *("/do/delete-topic", "/do/quota", "/do/retention", "/do/settings"),
+    *("/clients", "/delayed", "/do/cancel"),
 }
 
 
@@ -104,6 +106,17 @@ def test_users_log_in_and_see_what_they_may(chromium, cluster):
         assert "Group:shop" in page.inner_text("main")
 
 
+def test_a_revoked_permission_is_named_as_the_cause(chromium, cluster):
+    send(cluster, "waits")
+    ben = {"access_key": "ben", "secret_key": SECRETS["ben"], "nameserver": cluster.nameserver}
+    with pytest.raises(NotPermittedError):
+        PushConsumer("shop", subscriptions={"orders": "*"}, **ben).start()
+    with served(cluster.nameserver) as address, open_page(chromium, address) as page:
+        enter(page, "eve")
+        page.get_by_role("link", name="shop").click()
+        page.get_by_role("cell").filter(has_text="user needs Sub on Group:shop").wait_for()
+
+
 def test_users_groups_and_quotas_are_managed(chromium, cluster):
     with served(cluster.nameserver) as address, open_page(chromium, address) as page:
 
@@ -131,7 +144,7 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
         assert complaints(page, ["/do/rule?name=ann", "/users"]) == []
         ben = page.get_by_role("row", name="ben")
 
-        fields, ticked = {"With what": "Topic:orders"}, ["Pub: send"]
+        fields, ticked = {"Resource": "Topic:orders"}, ["Pub: send"]
         ben.get_by_role("link", name="Add a rule").click()
         fill()
         page.get_by_role("button", name="Show what it will do").click()
@@ -142,17 +155,17 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
         fields, ticked = {}, ["Sub: consume"]  # beside what is ticked already
         do("Change the rule of ben on Topic:orders", "Set the rule", "Pub,Sub on Topic:orders")
         assert "This rule ends: Pub on Topic:orders" in effects.pop()
-        do("Remove the rule of ben on Topic:orders", "Take it away", "no rule on Topic:orders")
+        do("Remove the rule of ben on Topic:orders", "Revoke", "no rule on Topic:orders")
         assert "dledger acl revoke ben Topic:orders" in effects.pop()
 
         page.goto("/do/role?name=ben")
-        page.get_by_label("Task").select_option("producer")
+        page.get_by_label("Role").select_option("producer")
         page.get_by_role("button", name="Show what it will do").click()
         page.get_by_role("alert").filter(has_text="enter a name prefix").wait_for()
         page.get_by_label("Name prefix").fill("orders")
         page.get_by_role("button", name="Show what it will do").click()
         page.get_by_text("dledger acl grant ben --role producer --prefix orders").wait_for()
-        page.get_by_role("button", name="Give the rights").click()
+        page.get_by_role("button", name="Grant the role").click()
         ben.get_by_text("Pub on Topic:orders*").wait_for()
 
         page.goto("/group?name=shop")

@@ -13,7 +13,9 @@ from cli.errors import ExitCode
 from cli.main import run
 from cli.web import formatting
 from cli.web.actions import SEND
-from cli.web.charts import Sample, charts, round_up
+from cli.web.bodies import TEXT_BYTES_MAX, body_views
+from cli.web.charts import HOUR_MS, History, Sample, charts, round_up
+from cli.web.listing import Listing
 from cli.web.middleware import SecurityMiddleware
 from cli.web.overview import make_overview
 from cli.web.pages.login import local_path
@@ -115,11 +117,53 @@ def test_users_text_stays_text():
 
 
 def test_bodies_in_every_form():
-    assert list(formatting.body_views(b'{"a": 1}')) == ["JSON", "Text", "Hex"]
-    assert list(formatting.body_views(b"12")) == ["Text", "Hex"]
-    assert list(formatting.body_views(b"\xff\x00")) == ["Hex"]
-    assert formatting.body_views(b"\xffa")["Hex"].endswith("  .a")
-    assert formatting.body_views(b"[" * 100_000).keys() == {"Text", "Hex"}  # too deep for JSON
+    assert list(body_views(b'{"a": 1}')) == ["JSON", "Text", "Hex"]
+    assert list(body_views(b"12")) == ["Text", "Hex"]
+    assert list(body_views(b"\xff\x00")) == ["Hex"]
+    assert body_views(b"\xffa")["Hex"].endswith("  .a")
+    assert body_views(b"[" * 100_000).keys() == {"Text", "Hex"}  # too deep for JSON
+    assert body_views(b"a\0\r\n")["Text"] == "a\u2400\u240d\n"
+
+
+def test_json_changes_only_in_its_whitespace():
+    text = r'{"a":0.12345678901234567890123,"a":"\ud83d, {\"","b":[1e400,{}],"c":%s}' % ("9" * 5000)
+    shown = body_views(text.encode())["JSON"]
+    assert "".join(shown.split()) == "".join(text.split())
+    assert '\n  "a": "\\ud83d, {\\"",\n  "b": [\n    1e400,\n    {}\n  ]' in shown
+
+
+def test_long_text_is_cut_between_characters():
+    assert body_views("漢".encode() * 100_000)["Text"] == "漢" * (TEXT_BYTES_MAX // 3)
+
+
+def test_a_list_is_filtered_then_sorted_then_paged():
+    query = {"x-filter": " 1", "x-sort": "-n", "x-page": "2", "name": "g"}
+    found = Listing(range(20), "/p", query, text=str, columns={"n": int}, prefix="x-", size=5)
+    assert (found.rows, found.first, found.matching, found.total) == (
+        [14, 13, 12, 11, 10],
+        6,
+        11,
+        20,
+    )
+    assert found.sort_link("n", descending=True) == "/p?x-filter=+1&x-sort=n&name=g"
+    assert (found.page_link(1).count("x-page=3"), found.page_link(2)) == (1, "")
+    for page in ("0", "-1", "²", "9" * 5000):
+        assert Listing(range(9), "/", {"page": page}, text=str, columns={}, size=5).first == 1
+
+
+def test_what_was_not_reported_is_not_shown_as_zero_or_as_healthy():
+    seen = [
+        Observation(group="a", address="x:1", table={"raftServing": "true", "raftRole": "leader"}),
+        Observation(group="a", address="x:2", table=None, denial="needs Get"),
+        Observation(group="a", address="x:3", table=None, denial="needs Get"),
+    ]
+    routes = {"n:1": {"a": {0: "x:1"}}}
+    overview = make_overview(5, ClusterStatus(nameservers=routes, replicas=seen), {}, {})
+    assert not {"disk", "level", "lag"} & {finding.check for finding in overview.findings}
+    assert {(row.disk, row.behind, row.sends) for row in overview.brokers["a"]} == {(None,) * 3}
+    assert overview.status.state is State.UNKNOWN
+    down = make_overview(5, ClusterStatus(nameservers={"n:1": None}), {}, {}, failure="no route")
+    assert (down.status.state, down.passed, down.samples()) == (State.STUCK, [], {})
 
 
 def test_groups_of_several_brokers_are_one_and_the_oldest_comes_first():
@@ -137,8 +181,8 @@ def test_groups_of_several_brokers_are_one_and_the_oldest_comes_first():
     overview = make_overview(5, examination, parts, {})
     rows = overview.groups
     assert [row.name for row in rows] == ["g", "many", "alone", "fine"]
-    assert (rows[0].behind, rows[0].in_hand, rows[0].members, rows[0].topic) == (3, 1, 2, "t")
-    assert [row.state.value for row in rows] == ["stuck", "moving", "stuck", "done"]
+    assert (rows[0].lag, rows[0].in_flight, rows[0].members, rows[0].topic) == (3, 1, 2, "t")
+    assert [row.status.state.value for row in rows] == ["stuck", "moving", "stuck", "done"]
     assert overview.findings[0].level is Level.PROBLEM
     assert [row.role for row in overview.brokers["a"]] == ["silent"]
 
@@ -152,15 +196,22 @@ def test_strangers_need_a_certificate_and_packages_are_named(monkeypatch, capsys
     assert "pip install" in capsys.readouterr().err
 
 
-def test_a_chart_has_gaps_where_nobody_looked():
-    hour = [Sample(at, 5.0, 1.0, 0.5) for at in (10_000, 20_000, 900_000, 910_000)]
+def test_a_chart_has_gaps_where_there_are_no_samples():
+    hour = [Sample(at, 6.0, 1.0, latency_ms=0.5) for at in (10_000, 20_000, 900_000, 910_000)]
     [rates, latency] = charts(hour, 910_000)
-    assert (rates.top, latency.top) == (5.0, 1.0)
+    assert (rates.top, latency.top, rates.times_ms) == (6.0, 2.0, (10_000, 460_000, 910_000))
     assert [len(line.parts) for line in rates.lines] == [2, 2]
     assert rates.lines[0].parts[1].endswith("600.0,0.0")
     assert charts([], 0) == []
-    assert len(charts([Sample(10_000, 0.0, 1.0, 0.0)], 10_000)) == 1  # no send, no time for it
-    assert [round_up(value) for value in (0, 3, 10, 1234)] == [1, 5, 10, 2000]
+    assert [chart.title for chart in charts([Sample(10_000, lag=3)], 10_000)] == ["Lag"]
+    assert [round_up(value) for value in (0, 3, 10, 1234)] == [2, 4, 10, 2000]
+
+
+def test_the_history_keeps_an_hour():
+    history = History()
+    for at_ms, subject in ((0, "old"), (5, "too soon"), (HOUR_MS, "new")):
+        history.add(at_ms, {subject: Sample(at_ms, lag=1)})
+    assert [len(history.of(subject)) for subject in ("old", "too soon", "new")] == [0, 0, 1]
 
 
 class Shelf:

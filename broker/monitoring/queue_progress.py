@@ -1,0 +1,146 @@
+"""One consumer group's progress in its queues, for GET_BACKLOG."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Final
+
+from broker import system_topics
+from broker.context import BrokerContext
+from broker.messages.retention_policy import policy_of
+from broker.monitoring.backlogs import queue_lag
+from broker.replicated.bindings import is_routed
+from broker.replicated.history_table import history_of
+from broker.replicated.offset_resets import is_pending
+from broker.replicated.pop_leases import holder_of
+from broker.replicated.pop_table import (
+    RunKey,
+    queue_key,
+    queue_row,
+    run_of_message,
+    run_row,
+    runs_by_time,
+    unpack_bits,
+    valid_cursor,
+)
+from broker.replicated.topic_generations import first_offset, generation_of
+from broker.runtime.consumer_activity import GroupQueue, Pop
+from broker.runtime.message_reader import MessageReader
+from dledger.codes import Permission
+from dledger.model import TopicConfig
+from dledger.offset_history import EventKind
+from dledger.remoting.bodies.backlogs import QueueBacklog, UnackedRange
+
+RUNS_SHOWN_MAX: Final = 20  # per queue
+
+
+class QueueProgress:
+    """Reader of a consumer group's state in its queues. Create one for each request."""
+
+    def __init__(self, context: BrokerContext, reader: MessageReader, group: str) -> None:
+        self._context = context
+        self._reader = reader
+        self._group = group
+        self._holders = {holder_of(each): each for each in context.clients.client_ids(group)}
+
+    def of_queue(
+        self, topic: TopicConfig, queue_id: int, offset: int | None, wanted: int | None
+    ) -> QueueBacklog:
+        """Describe a queue.
+
+        Args:
+            topic, queue_id: The queue.
+            offset: The committed offset, if there is one.
+            wanted: The offset of a message whose lease must be included, if it has one.
+        """
+        context, group, rows = self._context, self._group, self._context.store.rows
+        low, high = context.store.queue_bounds(topic.topic_id, queue_id)
+        lag = queue_lag(context, group, topic, queue_id, offset)
+        queue, key = (
+            GroupQueue(group, topic.name, queue_id),
+            queue_key(group, topic.topic_id, queue_id),
+        )
+        row = queue_row(rows, key)
+        # An offset reset invalidates the pop cursor; unacked messages are then redelivered.
+        cursor = valid_cursor(row, -1 if offset is None else offset)
+        run_count = row.run_count if row is not None and cursor >= 0 else 0
+        runs: list[RunKey | None] = []
+        if run_count:
+            runs += [run for _, run in runs_by_time(rows, key, RUNS_SHOWN_MAX)]
+        if run_count > RUNS_SHOWN_MAX:
+            runs += [run_of_message(rows, key, at) for at in (lag.first, wanted) if at is not None]
+        out = [self._range(queue, key, run) for run in dict.fromkeys(runs) if run is not None]
+        pulled = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
+        return QueueBacklog(
+            topic=topic.name,
+            queue_id=queue_id,
+            offset_min=low,
+            offset_max=high,
+            offset=-1 if offset is None else offset,
+            next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, lag.first) or 0,
+            moved_ms=context.activity.moved_ms(queue),
+            given=cursor if cursor >= 0 else pulled,
+            is_popped=cursor >= 0,
+            acked=lag.acked,
+            out=[each for each in out if each is not None],
+            is_out_whole=run_count <= RUNS_SHOWN_MAX,
+            first=lag.first,
+            in_flight=lag.unacked,
+            is_readable=bool(topic.permission & Permission.READ),
+            is_routed=is_routed(rows, topic.topic_id, group),
+            is_moving=is_pending(rows, group, topic.topic_id, queue_id),
+            checked=wanted,
+            offset_origin=first_offset(rows, topic.name, queue_id) if low else 0,
+            ttl_ms=policy_of(topic).ttl_ms or 0,
+            history=history_of(rows, group, topic.topic_id, queue_id),
+        )
+
+    def copies_deleted_ms(self) -> int:
+        """Return the time up to which retries or dead letters may have been deleted, or 0."""
+        store, now_ms = self._context.store, self._context.clock.wall_ms()
+        found = [0]
+        for name in (
+            system_topics.retry_topic(self._group),
+            system_topics.dead_letter_topic(self._group),
+        ):
+            topic = store.topic(name)
+            if topic is None:
+                found += [now_ms] if any(generation_of(store.rows, name).starts) else []
+                continue
+            for queue_id in range(topic.read_queue_count):
+                low, _ = store.queue_bounds(topic.topic_id, queue_id)
+                if low:
+                    history = history_of(store.rows, self._group, topic.topic_id, queue_id)
+                    times = [
+                        e.at_ms for e in history if (e.kind, e.end) == (EventKind.TRIMMED, low)
+                    ]
+                    oldest_ms = self._reader.store_timestamp(topic.topic_id, queue_id, low)
+                    found.append(min(times, default=oldest_ms or now_ms))
+        return max(found)
+
+    @cached_property
+    def _pops(self) -> dict[GroupQueue, list[Pop]]:
+        return self._context.activity.pops_of(self._group)
+
+    def _range(self, queue: GroupQueue, key: bytes, run: RunKey) -> UnackedRange | None:
+        context = self._context
+        row = run_row(context.store.rows, key, run)
+        if row is None:
+            return None
+        bits = unpack_bits(row.bits)
+        skipped = (bits & -bits).bit_length() - 1
+        offset = run.start + skipped
+        # A lease renewal moves a message to a new run, so look for the pop that delivered it.
+        pop = context.activity.pop_of(queue, run) or next(
+            (each for each in self._pops.get(queue, ()) if each.holds(offset)), None
+        )
+        return UnackedRange(
+            offset=offset,
+            count=bits.bit_count(),
+            bits=f"{bits >> skipped:x}",
+            since_ms=(run if pop is None else pop.run).pop_ms,
+            is_renewed=pop is None,
+            until_ms=context.clock.wall_ms() + row.until_ms - context.group_clock.now_ms(),
+            deliveries=max(times for times, _ in row.delivery_counts()),
+            client_id=self._holders.get(row.holder, "" if pop is None else pop.client_id),
+        )

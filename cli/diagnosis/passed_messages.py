@@ -1,0 +1,108 @@
+"""Explanations for a message that its consumer group has passed. No I/O.
+
+That an offset is beyond a message does not show that a consumer had it. The offset's history must
+show that the group's own consumers moved it, with a filter that matches the message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from cli.diagnosis.causes import At, Cause, Reason, State, because, unknown
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY
+from dledger.errors import DLedgerError
+from dledger.message import trim
+from dledger.offset_history import EventKind, OffsetEvent, passages
+
+if TYPE_CHECKING:
+    from dledger.message import ReceivedMessage
+
+ACKNOWLEDGED: Final = because(
+    Cause.ACKNOWLEDGED, State.DONE, "acknowledged by a consumer of the group"
+)
+_TTL_DIGITS_MAX: Final = 18
+
+
+def explain_passed(message: ReceivedMessage, history: Sequence[OffsetEvent], now_ms: int) -> Reason:
+    """Explain how a consumer group got past a message that has no retry or dead letter."""
+    found = [_of_event(message, event, now_ms) for event in passages(history, message.queue_offset)]
+    if not found:
+        return unknown("the group's offset is past it, but there is no record of how it got there")
+    # After a reset to an earlier offset, an acknowledgement in any passage counts.
+    for cause in (Cause.ACKNOWLEDGED, Cause.UNKNOWN):
+        for reason in found:
+            if reason.cause is cause:
+                return reason
+    return found[-1]
+
+
+def explain_finished(
+    message: ReceivedMessage, expression: str, *, is_sql: bool, ttl_ms: int, now_ms: int
+) -> Reason:
+    """Explain a message that consumers with a filter, in a topic with a TTL, have gone past."""
+    try:
+        is_wanted = matches(message, expression, is_sql=is_sql)
+    except DLedgerError:
+        return unknown("the group's filter {filter} is invalid here", filter=expression)
+    if not is_wanted:
+        text = "filtered out: its tag is {tag}, and the group subscribed to {filter}"
+        if is_sql:
+            text = "filtered out: its properties do not satisfy the group's SQL filter {filter}"
+        elif not message.tags:
+            text = "filtered out: it has no tag, and the group subscribed to {filter}"
+        return because(Cause.FILTERED, State.PASSED, text, filter=expression, tag=message.tags)
+    own = message.properties.get(TTL_PROPERTY, "")
+    if own.isascii() and own.isdigit() and len(own) <= _TTL_DIGITS_MAX:
+        ttl_ms = int(own) or ttl_ms
+    expired_ms = message.store_timestamp_ms + ttl_ms
+    if ttl_ms and expired_ms <= now_ms and not is_copy(message):
+        text = "its time to live ended at {expiry}; it either expired or was acknowledged"
+        return unknown(text, expiry=At(expired_ms))
+    return ACKNOWLEDGED
+
+
+def matches(message: ReceivedMessage, expression: str, *, is_sql: bool) -> bool:
+    """Return whether a message passes a tag or SQL filter.
+
+    Raises:
+        SubscriptionParseError: The SQL filter is invalid.
+    """
+    if is_sql:
+        from broker.filters.sql import compile_sql  # a large import that few commands need
+
+        return compile_sql(expression).matches(message.properties)
+    tags = {trim(part) for part in expression.split("||")} - {""}
+    return not tags or "*" in tags or trim(message.tags) in tags
+
+
+def is_copy(message: ReceivedMessage) -> bool:
+    """Return whether a message is a retry or a dead letter."""
+    return message.topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+
+
+def _of_event(message: ReceivedMessage, event: OffsetEvent, now_ms: int) -> Reason:
+    at, was_delivered = At(event.at_ms), message.queue_offset < event.delivered
+    match event.kind:
+        case EventKind.STARTED:
+            text = (
+                f"never delivered: the group started after it, at offset {event.end:,}, at {{at}}"
+            )
+            return because(Cause.BEFORE_START, State.PASSED, text, at=at)
+        case EventKind.SKIPPED:
+            text = "skipped by an operator at {at}, before the broker had an acknowledgement"
+            return because(Cause.SKIPPED, State.PASSED, text, at=at)
+        case EventKind.RESET:
+            text = f"skipped: the offset was reset from {event.start:,} to {event.end:,} at {{at}}"
+            if was_delivered:
+                text += "; a consumer had fetched it and may have processed it"
+            return because(Cause.RESET, State.PASSED, text, at=at)
+        case EventKind.CONSUMED if was_delivered:
+            return unknown("the group's filter changed at {at}, around its delivery", at=at)
+        case EventKind.CONSUMED:
+            return explain_finished(
+                message, event.detail, is_sql=event.is_sql, ttl_ms=event.ttl_ms, now_ms=now_ms
+            )
+        case _:
+            text = "the group's offset is past it, but {why}"
+            return unknown(text, why=event.detail or "this version cannot read the record")
