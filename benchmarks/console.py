@@ -2,7 +2,8 @@
 
     PYTHONPATH=. .venv/bin/python benchmarks/console.py DIRECTORY
 
-Prints the load time of the start page and each broker's CPU usage with and without the open pages.
+Prints the load time of the start page and each broker's CPU usage with and without the open pages,
+which are of all kinds that refresh themselves.
 Takes three minutes.
 """
 
@@ -21,7 +22,11 @@ from dledger import AsyncAdmin, Message
 from dledger.model import GroupConfig, MessageQueue
 from tests.support.browser import served
 
-TOPICS, GROUPS, QUEUES, PAGES = 1000, 2000, 4, 10
+TOPICS, GROUPS, QUEUES = 1000, 2000, 4
+PAGES = (
+    *("/", "/", "/topics", "/groups", "/clients", "/waiting"),
+    *("/topic?name=t-1", "/topic?name=t-2", "/group?name=g-1", "/group?name=g-2"),
+)
 REFRESH_S, MEASURED_S = 5.0, 60.0
 
 
@@ -72,21 +77,21 @@ def main():
             cookies = urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar())
             opener = urllib.request.build_opener(cookies)
 
-            def load():
+            def load(path="/"):
                 begun = time.monotonic()
-                opener.open(address).read()
+                opener.open(address + path).read()
                 return time.monotonic() - begun
 
             print(f"start page: {load():.2f} s, then {load():.2f} s")
 
-            def refresh_page():
+            def refresh_page(path):
                 end = time.monotonic() + MEASURED_S
                 while time.monotonic() < end:
-                    load()
+                    load(path)
                     time.sleep(REFRESH_S)
 
             def refresh_all_pages():
-                pages = [threading.Thread(target=refresh_page) for _ in range(PAGES)]
+                pages = [threading.Thread(target=refresh_page, args=(path,)) for path in PAGES]
                 for page in pages:
                     page.start()
                 for page in pages:
@@ -94,7 +99,7 @@ def main():
 
             watched = shares(pids, refresh_all_pages)
         for pid, before, after in zip(pids, alone, watched, strict=True):
-            print(f"broker {pid}: {before:.2f} % of a core alone, {after:.2f} % with {PAGES} pages")
+            print(f"broker {pid}: {before:.2f} % of a core alone, {after:.2f} % with pages")
 
 
 if __name__ == "__main__":

@@ -54,6 +54,7 @@ class Backlog(NamedTuple):
         waiting: The first unconsumed message of each queue that has one.
         unacked: How many of the messages a consumer has received and still holds.
         deleted: The number of messages from the committed offsets on that retention has deleted.
+        leased: How many of the unacked messages were popped, and so outlast their consumer.
     """
 
     topic: str
@@ -62,6 +63,7 @@ class Backlog(NamedTuple):
     waiting: Collection[FirstUnconsumed]
     unacked: int = 0
     deleted: int = 0
+    leased: int = 0
 
 
 class Backlogs:
@@ -119,7 +121,8 @@ class Backlogs:
                 for queue_id, lag in lags.items()
                 if lag.first > offsets.get((name, queue_id), lag.first)
             )
-            found.append(Backlog(name, group, messages, waiting, unacked, deleted))
+            leased = sum(lag.unacked for lag in lags.values() if lag.is_popped)
+            found.append(Backlog(name, group, messages, waiting, unacked, deleted, leased))
         return found
 
     def _deleted(self, topic: TopicConfig, queue_id: int, offset: int) -> int:

@@ -202,7 +202,7 @@ class ConsumerStatusProcessor:
             queue_id=oldest[2].queue_id if oldest[2] else 0,
             offset=oldest[2].offset if oldest[2] else 0,
             members=len(context.clients.client_ids(name)),
-            in_hand=sum(backlog.unacked for backlog in backlogs),
+            in_hand=sum(each.leased if online is None else each.unacked for each in backlogs),
             retries=retries,
             dead_letters=max(0, high - low),
             # The counter starts anew with each leader, but an offset below the minimum remains.

@@ -85,7 +85,7 @@ class QueueProgress:
             out=[each for each in out if each is not None],
             is_out_whole=run_count <= RUNS_SHOWN_MAX,
             first=lag.first,
-            in_flight=lag.unacked,
+            in_flight=lag.unacked if lag.is_popped or self._holders else 0,
             is_readable=bool(topic.permission & Permission.READ),
             is_routed=is_routed(rows, topic.topic_id, group),
             is_moving=is_pending(rows, group, topic.topic_id, queue_id),

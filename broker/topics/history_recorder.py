@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from broker import system_topics
@@ -31,6 +32,7 @@ logger = logging.getLogger(__name__)
 CHANGES_MAX: Final = 8  # periods of one queue within `CHANGES_WINDOW_MS`
 CHANGES_WINDOW_MS: Final = 60_000
 FILTER_LENGTH_MAX: Final = 4096
+DELETIONS_MAX: Final = 200  # log entries for one retention pass
 _PUSH_CONSUMER: Final = "CONSUME_PASSIVELY"
 
 Events = Sequence[tuple[int, OffsetEvent]]  # with their queue IDs
@@ -185,7 +187,7 @@ class HistoryRecorder:
             if self._context.store.group(queue.group) is not None:
                 by_topic.setdefault((queue.group, queue.topic), []).append((queue.queue_id, event))
         try:
-            for (group, topic), some in by_topic.items():
+            for (group, topic), some in islice(by_topic.items(), DELETIONS_MAX):
                 self.propose(group, topic, some)
         except DLedgerError as error:
             logger.info("cannot record deleted messages in offset history: reason=%s", error)

@@ -398,7 +398,7 @@ def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
 
 def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     """Report the feature level, which shows whether an upgrade is complete."""
-    if not any("groupLevel" in (each.table or {}) for each in members):
+    if not any({"groupLevel", "programVersion"} & set(each.table or {}) for each in members):
         return
     reached = max(each.number("groupLevel") for each in members)
     known = max(each.number("programLevel") for each in members)

@@ -203,14 +203,16 @@ class ClusterPoller:
         if self._poll_task is None or self._poll_task.done():
             self._polled.clear()
             self._poll_task = start_task(self._poll_loop(), f"poll as {self.name or 'anonymous'}")
+        is_stale = False
         if self._newest is None or loop.time() - self._polled_s > max(FRESH_S, self._pause_s * 2):
             self._polled.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_POLL_TIMEOUT_S):
                     await self._polled.wait()
+            is_stale = not self._polled.is_set()
         if self._newest is None:
             raise TimeoutError("timed out waiting for the cluster's status")
-        if not self._polled.is_set():  # the old figures would pass for current ones
+        if is_stale:  # the old figures would pass for current ones
             failure = f"no status within {FIRST_POLL_TIMEOUT_S:g} s"
             return Overview(at_ms=_now_ms(), failure=failure, is_closed=self._newest.is_closed)
         return self._newest

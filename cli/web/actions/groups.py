@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cli.commands.dlq import ReplayJob, replay_letters
 from cli.diagnosis.causes import plural
 from cli.shell_quoting import command_line
-from cli.web.actions.base import Action, Field, Preview, Values, to_group
+from cli.web.actions.base import Action, Field, Preview, Values, check_retry_topic, to_group
 from cli.web.formatting import moment_ms
 from dledger.errors import InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
@@ -175,6 +175,8 @@ def _job(values: Values, *, is_dry: bool) -> ReplayJob:
 async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
     group, to = values["group"], values["to"]
     letters = (await replay_letters(admin, _job(values, is_dry=True))).replayed
+    if to == "group":
+        await check_retry_topic(admin, group, "replay to the original topic instead")
     topics = sorted({letter.original_topic for letter in letters})
     who = f"{group} gets" if to == "group" else f"All groups that consume {', '.join(topics)} get"
     one = values.get("id", "")

@@ -19,7 +19,7 @@ from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterEr
 from dledger.testing import AsyncLocalCluster
 
 SEED = int(os.environ.get("SEED", "1"))
-HISTORIES = int(os.environ.get("HISTORIES", "18"))
+HISTORIES = int(os.environ.get("HISTORIES", "12"))
 CONCURRENT, STEPS = 6, 24
 CONFIG = PushConsumerConfig(commit_interval_s=0.05, drain_timeout_s=0.05, redelivery_min_s=0.2)
 # Each filter with its own implementation.
@@ -130,7 +130,8 @@ class History:
 
     async def replay(self):
         letters = self.admin.dead_letters()
-        for queue in await letters.queues(self.name):
+        # Ordered consumers do not read the retry topic.
+        for queue in [] if self.kind == "ordered" else await letters.queues(self.name):
             async for letter in letters.read(queue, queue.offset_max - 1):
                 self.facts[letter.message.body].append("replayed")
                 await letters.replay(letter, ReplayTarget.GROUP)

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 import pytest
 
 from dledger import Admin, Message, Producer, PushConsumer, SimpleConsumer
-from dledger.client.config import PushConsumerConfig
+from dledger.client.config import PushConsumerConfig, SessionConfig, SimpleConsumerConfig
 from dledger.errors import BrokerResponseError
 from dledger.model import GroupConfig
 from dledger.testing import LocalCluster
@@ -108,7 +108,8 @@ def test_a_quota_is_named(cluster, admin, visitor):
     send(cluster, "limited", [b"x"] * 20)
     admin.create_group(GroupConfig(name="slow", attributes={"quota.messages_per_second": "0.01"}))
     options = {"subscriptions": {"limited": "*"}, "nameserver": cluster.nameserver}
-    with SimpleConsumer("slow", consume_from="earliest", **options) as consumer:
+    config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=2, request_timeout_s=2))
+    with SimpleConsumer("slow", consume_from="earliest", config=config, **options) as consumer:
 
         def shown():
             with contextlib.suppress(BrokerResponseError):
