@@ -12,6 +12,7 @@ from dledger.remoting.bodies.admin import PROP_ORDERED, PROP_PAUSED, PROP_REBALA
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
+    from dledger.remoting.bodies import SubscriptionData
     from dledger.remoting.bodies.admin import ProcessQueueInfo, QueueReport, RunningInfo
     from dledger.remoting.bodies.backlogs import QueueBacklog, UnackedRange
 
@@ -85,6 +86,12 @@ class PendingMessages:
             return found
         text = f"delivered {times(run.deliveries)}, but its lease ended at {{ended}}; "
         return found.after(text, ended=At(run.until_ms))
+
+    def subscription(self, topic: str) -> SubscriptionData | None:
+        """Return the online consumers' subscription to a topic, if it has a filter."""
+        online = self._status.connections
+        wanted = None if online is None else online.subscriptions.get(topic)
+        return None if wanted is None or wanted.expression in ("", "*") else wanted
 
     def is_delivered(self, broker_name: str, queue: QueueBacklog, offset: int) -> bool:
         """Return whether a consumer may have the message, so that it has a state of its own."""

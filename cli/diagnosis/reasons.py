@@ -6,8 +6,10 @@ only what there is evidence for. Otherwise it is "unknown", with the reason.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from broker.filters.tags import is_sql
 from cli.diagnosis.causes import At, Cause, Reason, State, because, moment, plural, times, unknown
 from cli.diagnosis.passed_messages import explain_finished, explain_passed
 from cli.diagnosis.pending_messages import BROADCASTING, Assignee, PendingMessages
@@ -95,7 +97,12 @@ class Reasons:
         if head >= queue.offset_max:
             text = "{client} is past the last message and has yet to commit its offset"
             return because(Cause.NO_LAG, State.MOVING, text, client=self.owner(broker_name, queue))
-        return self._pending.explain(broker_name, queue, head)
+        found = self._pending.explain(broker_name, queue, head)
+        wanted = self._pending.subscription(queue.topic)
+        if wanted is None or found.cause is not Cause.QUEUED:
+            return found
+        text = found.text + "; the lag includes messages that the filter {filter} will reject"
+        return replace(found, text=text, fields={**found.fields, "filter": wanted.expression})
 
     def of_message(self, message: ReceivedMessage, view: GroupView) -> Reason:
         """Explain the state of a message in this consumer group.
@@ -214,6 +221,18 @@ class Reasons:
             found = self._pending.explain(name, queue, offset)
         else:
             found = self._behind(name, queue, offset, head)
+        wanted = self._pending.subscription(queue.topic)
+        if wanted is not None and found.cause is Cause.QUEUED:
+            # A waiting request skips rejected messages without moving the offset.
+            filtered = explain_finished(
+                message,
+                wanted.expression,
+                is_sql=is_sql(wanted.expression_type),
+                ttl_ms=0,
+                now_ms=0,
+            )
+            if filtered.cause is Cause.FILTERED:
+                return filtered.after("will be ")
         if any(e.kind == EventKind.RESET and e.end <= offset < e.start for e in queue.history):
             return found.after("due again after an offset reset; ")
         return found
@@ -236,9 +255,9 @@ class Reasons:
         wanted = next((s for s in assignee.consumer.subscriptions if s.topic == queue.topic), None)
         if wanted is None:
             return unknown("{client} is past it, but reports no filter", client=assignee.client_id)
-        is_sql = wanted.expression_type not in ("", "TAG")
+        by_sql = is_sql(wanted.expression_type)
         found = explain_finished(
-            message, wanted.expression, is_sql=is_sql, ttl_ms=queue.ttl_ms, now_ms=self.now_ms
+            message, wanted.expression, is_sql=by_sql, ttl_ms=queue.ttl_ms, now_ms=self.now_ms
         )
         return Reason(
             found.state, found.text + "; the offset is not committed yet", found.fields, found.cause

@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 4.0
-PAUSE_FACTOR: Final = 100  # the pause after a poll is this multiple of its duration
+PAUSE_FACTOR: Final = 200  # the pause after a poll is at most this multiple of its duration
+PAUSE_PER_QUEUE_S: Final = 0.005
 PAUSE_MAX_S: Final = 60.0
 UNWATCHED_S: Final = 15.0  # polling slows down after this long without a page request
 SAMPLE_EVERY_S: Final = 30.0
@@ -254,11 +255,7 @@ class ClusterPoller:
             self.history.add(newest.at_ms, newest.samples())
             self._polled_s = loop.time()
             self._polled.set()
-            took_s = loop.time() - began
-            # A poll that waited for a timeout was slow, but not expensive.
-            has_waited = took_s >= TIMEOUT_S and bool(newest.problems or newest.missing)
-            factor = 0 if has_waited or newest.failure else PAUSE_FACTOR
-            self._pause_s = min(PAUSE_MAX_S, max(POLL_INTERVAL_S, took_s * factor))
+            self._pause_s = pause_after(newest, loop.time() - began)
             await self._pause(newest)
 
     def _is_watched(self) -> bool:
@@ -310,6 +307,20 @@ class ClusterPoller:
         except DLedgerError as error:
             return {}, missing, error
         return parts.found, {**missing, **parts.missing}, None
+
+
+def pause_after(overview: Overview, took_s: float) -> float:
+    """Return the time until the next poll, so that polls cost a leader well under 1 % of a core.
+
+    A poll's duration overstates its cost on a slow network or after a timeout, so the number of
+    queues that the leaders had to examine limits the pause as well.
+    """
+    pause_s = took_s * PAUSE_FACTOR
+    if overview.topics is not None or overview.failure:
+        topics = (overview.topics or {}).values()
+        queue_count = sum(topic.queues * (1 + len(topic.lags)) for topic in topics)
+        pause_s = min(pause_s, queue_count * PAUSE_PER_QUEUE_S)
+    return min(PAUSE_MAX_S, max(POLL_INTERVAL_S, pause_s))
 
 
 def _now_ms() -> int:

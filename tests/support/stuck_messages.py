@@ -121,7 +121,7 @@ class Stuck:
                 "shop.render_invoice", args=[4711], kwargs={"language": "de"}, queue="pdf"
             )
 
-        def undecided(_message):
+        def undecided(*_arguments):
             return TransactionState.UNKNOWN
 
         checkout = TransactionProducer("checkout", checker=undecided, nameserver=self._nameserver)
