@@ -198,7 +198,7 @@ def worst(findings: Iterable[Finding]) -> Level:
     return max((finding.level for finding in findings), default=Level.GOOD)
 
 
-def _unknown(check: str, text: str) -> Finding:
+def _unknown(text: str, *, check: str) -> Finding:
     return Finding(check=check, level=Level.WARNING, text=text, is_unknown=True)
 
 
@@ -208,7 +208,7 @@ def _nameservers(
     for address, routes in nameservers.items():
         if address in auth_errors:
             text = f"{address} denied access: {auth_errors[address]}"
-            yield _unknown("rights", text)
+            yield _unknown(text, check="rights")
             continue
         if routes is None:
             level, text = Level.PROBLEM, f"{address} does not answer"
@@ -250,10 +250,10 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     refused = [each for each in members if each.denial]
     for each in refused:
         text = f"{group}: {each.name} was not checked: {each.denial}"
-        yield _unknown("rights", text)
+        yield _unknown(text, check="rights")
     if leader is None and refused:
         text = f"{group}: the leader is unknown, since not all replicas could be checked"
-        yield _unknown("leader", text)
+        yield _unknown(text, check="leader")
     elif leader is None:
         text = f"{group}: no replica serves as leader; writes fail"
         yield Finding(check="leader", level=Level.PROBLEM, text=text)
@@ -422,7 +422,7 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     unread = [each.name for each in members if each.table is not None and not each.settings]
     if values and unread:
         text = f"{group}: settings are unknown for {', '.join(unread)}"
-        yield _unknown("settings", text)
+        yield _unknown(text, check="settings")
     elif values and not different:
         text = f"{group}: the replicas agree on all settings that must match"
         yield Finding(check="settings", level=Level.GOOD, text=text)
@@ -433,7 +433,7 @@ def _subscriptions(
 ) -> Iterable[Finding]:
     for why in subscription_errors:
         text = f"not all consumer groups could be checked: {why}"
-        yield _unknown("subscriptions", text)
+        yield _unknown(text, check="subscriptions")
     for group, members in sorted(differences.items()):
         shown = "; ".join(
             f"{client}: {', '.join(f'{topic} {text}' for topic, text in sorted(topics.items()))}"
