@@ -23,6 +23,7 @@ from broker.monitoring.topic_summaries import summarize_topic
 from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
+from broker.topics.history_recorder import HistoryRecorder
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import REPLAY_GROUP
 from dledger.codes import RequestCode as Code
@@ -153,6 +154,7 @@ class ConsumerStatusProcessor:
             queues=queues,
             is_whole=len(refs) <= QUEUES_SHOWN_MAX,
             refusal=self._refusal(command, group),
+            keeps_history=HistoryRecorder(context).is_enabled,
             copies_deleted_ms=progress.copies_deleted_ms(),
             expired=sum(context.counters.expired.get((topic.name, group), 0) for topic in topics),
         )

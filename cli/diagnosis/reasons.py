@@ -101,7 +101,7 @@ class Reasons:
         wanted = self._pending.subscription(queue.topic)
         if wanted is None or found.cause is not Cause.QUEUED:
             return found
-        text = found.text + "; the lag includes messages that the filter {filter} will reject"
+        text = found.text + "; the lag may include messages that the filter {filter} rejects"
         return replace(found, text=text, fields={**found.fields, "filter": wanted.expression})
 
     def of_message(self, message: ReceivedMessage, view: GroupView) -> Reason:

@@ -65,7 +65,7 @@ async def _preview_passing(admin: AsyncAdmin, values: Values, verb: str, *effect
         None if queue is None else PendingMessages(status).assignee(message.broker_name, queue)
     )
     later = "Later messages whose offset is not committed may be delivered again."
-    if queue is not None and queue.history:  # the broker group can skip single messages
+    if backlog is not None and queue is not None and backlog.keeps_history:
         if assignee is not None and assignee.consumer.properties.get(PROP_ORDERED) == "true":
             later = "Consumption is ordered: the queue continues once a running handler returns."
         elif queue.is_popped or (assignee is not None and assignee.queue.report is not None):

@@ -219,6 +219,7 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
         refusal: The latest refusal, if any.
         copies_deleted_ms: Retries or dead letters stored up to this time may have been deleted.
         expired: Number of messages that this replica skipped because of their time to live.
+        keeps_history: Whether the broker group records offset histories.
     """
 
     now_ms: int
@@ -228,6 +229,7 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
     refusal: RefusalInfo | None = None
     copies_deleted_ms: int = 0
     expired: int = 0
+    keeps_history: bool = False
 
     def queue(self, topic: str, queue_id: int) -> QueueBacklog | None:
         """Return the progress in one queue, or None if it is not listed."""
