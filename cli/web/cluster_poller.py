@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 4.0
-PAUSE_FACTOR: Final = 200  # the pause after a poll is at most this multiple of its duration
+PAUSE_FACTOR: Final = 400  # the pause after a poll is at most this multiple of its duration
 PAUSE_PER_QUEUE_S: Final = 0.005
 PAUSE_MAX_S: Final = 60.0
 UNWATCHED_S: Final = 15.0  # polling slows down after this long without a page request
