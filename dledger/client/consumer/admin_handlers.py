@@ -22,8 +22,10 @@ from dledger.remoting.admin_headers import (
 )
 from dledger.remoting.bodies import SubscriptionData
 from dledger.remoting.bodies.admin import (
+    PROP_ORDERED,
     DirectResult,
     ProcessQueueInfo,
+    QueueReport,
     RunningInfo,
     encode_client_offsets,
     encode_direct_result,
@@ -45,6 +47,8 @@ class MemberState:
         started_ms: The start time in milliseconds since the epoch.
         subscriptions: The subscriptions as sent in heartbeats.
         windows: Returns the `ProcessQueue` of each assigned queue.
+        reports: Returns the state of the prefetched messages of each assigned queue.
+        properties: Returns further entries for `RunningInfo.properties`.
         consume_directly: Delivers a message ahead of all others and reports the outcome to a
             callback. `None` for an ordered consumer.
     """
@@ -54,6 +58,8 @@ class MemberState:
     started_ms: int
     subscriptions: Sequence[SubscriptionData]
     windows: Callable[[], Mapping[MessageQueue, ProcessQueue]]
+    reports: Callable[[], Mapping[ProcessQueue, QueueReport]]
+    properties: Callable[[], Mapping[str, str]]
     consume_directly: Callable[[ProcessQueue, ReceivedMessage, OutcomeCallback], None] | None
 
 
@@ -81,13 +87,16 @@ class BrokerRequestHandlers:
             properties={
                 "PROP_NAMESERVER_ADDR": ";".join(self._session.nameservers),
                 "PROP_CONSUME_TYPE": "CONSUME_PASSIVELY",
-                "PROP_CONSUMEORDERLY": str(view.ordered).lower(),
+                PROP_ORDERED: str(view.ordered).lower(),
                 "PROP_THREADPOOL_CORE_SIZE": str(threading.active_count()),
                 "PROP_CLIENT_VERSION": "dledger",
                 "PROP_CONSUMER_START_TIMESTAMP": str(view.started_ms),
+                **view.properties(),
             },
             subscriptions=list(view.subscriptions),
-            queues={queue: _queue_info(window) for queue, window in sorted(view.windows().items())},
+            queues=dict(
+                sorted((w.queue, _queue_info(w, each)) for w, each in view.reports().items())
+            ),
             stacks=_stacks() if header.wants_stacks else None,
         )
         connection.reply(command, body=encode_running_info(info))
@@ -144,7 +153,7 @@ class BrokerRequestHandlers:
         return None
 
 
-def _queue_info(window: ProcessQueue) -> ProcessQueueInfo:
+def _queue_info(window: ProcessQueue, report: QueueReport) -> ProcessQueueInfo:
     return ProcessQueueInfo(
         commit_offset=window.commit_offset,
         cached_min=window.commit_offset,
@@ -152,6 +161,7 @@ def _queue_info(window: ProcessQueue) -> ProcessQueueInfo:
         cached_count=window.unfinished_count,
         dropped=window.dropped,
         last_consume_ms=window.finished_ms,
+        report=report,
     )
 
 

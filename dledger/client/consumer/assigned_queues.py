@@ -19,7 +19,8 @@ from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.ordering import OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import UNKNOWN, ProcessQueue
-from dledger.client.consumer.pull_requests import Puller
+from dledger.client.consumer.pull_requests import Puller, SkipResult
+from dledger.client.results import PullResult
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import ONLY_HIGHER
@@ -344,6 +345,7 @@ class AssignedQueues:
                 )
             except DLedgerError as error:
                 self._session.denials.record(error)
+                window.pull_error = getattr(error, "remark", "") or str(error)
                 failures += 1
                 level = logging.WARNING if failures % 20 == 5 else logging.DEBUG
                 logger.log(
@@ -356,7 +358,10 @@ class AssignedQueues:
                 continue
             failures = 0
             self._session.denials.last = None
+            window.pull_error = ""
             if result.status is PullStatus.OFFSET_ILLEGAL:
+                if await self._follow_skip(window, result):
+                    continue
                 await self.restart_at(window, result.next_offset)
                 return
             before = window.next_offset
@@ -415,8 +420,31 @@ class AssignedQueues:
                 "cannot check whether the queue's offset was reset: queue=%s error=%s", queue, error
             )
             return
-        if result.status is PullStatus.OFFSET_ILLEGAL and not window.dropped:
+        is_moved = result.status is PullStatus.OFFSET_ILLEGAL and not window.dropped
+        if is_moved and not await self._follow_skip(window, result):
             await self.restart_at(window, result.next_offset)
+
+    async def _follow_skip(self, window: ProcessQueue, result: PullResult) -> bool:
+        """Pass a message that an operator has skipped, without repeating the later ones.
+
+        Returns:
+            Whether that was done. It is not for any other reset, nor in an ordered consumer, which
+            has processed no later message.
+        """
+        if not isinstance(result, SkipResult) or self._ordered_buffer is not None:
+            return False
+        offset = result.next_offset
+        window.skip_to(offset)
+        self._deliveries.discard_skipped()
+        try:
+            async with self._commit_lock(window):
+                # The broker ignores all other commits until it gets this offset.
+                window.committed_offset = UNKNOWN
+                await self.offsets.commit(self._group, window.queue, offset, only=ONLY_HIGHER)
+        except DLedgerError as error:
+            logger.info("cannot confirm a skip, will retry: queue=%s error=%s", window.queue, error)
+        await asyncio.sleep(_FLOW_PAUSE_S)  # a follower may report the skip for a little longer
+        return True
 
     def _retried(
         self, window: ProcessQueue, messages: list[ReceivedMessage]

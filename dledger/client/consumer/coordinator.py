@@ -22,6 +22,7 @@ from dledger.client.consumer.local_offsets import open_local_offsets
 from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.consumer.ordering import LockRenewer, OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import ProcessQueue
+from dledger.client.consumer.progress_reporter import ProgressReporter
 from dledger.client.consumer.rebalance import Rebalancer
 from dledger.client.consumer.redelivery import UNLIMITED, BrokerRedelivery, LocalRedelivery
 from dledger.client.consumer.subscription_check import (
@@ -127,6 +128,9 @@ class ConsumerCoordinator:
             retry_topic=self._retry_topic,
             unbalanced=self._unbalanced,
         )
+        self._reporter = ProgressReporter(
+            self.deliveries, self._current_windows, lambda: self.last_error
+        )
 
     def __repr__(self) -> str:
         return (
@@ -177,6 +181,7 @@ class ConsumerCoordinator:
             self._tracer.start()
         self._tasks.spawn(self._rebalance.run(), f"rebalance {self.group}")
         self._tasks.spawn(self._queues.commit_forever(), f"commit {self.group}")
+        self._tasks.spawn(self._reporter.run(), f"progress {self.group}")
         if self._locks is not None:
             keeper = LockRenewer(
                 self._locks,
@@ -193,6 +198,8 @@ class ConsumerCoordinator:
             started_ms=self._session.wall_ms(),
             subscriptions=data.subscriptions,
             windows=self._current_windows,
+            reports=self._reporter.reports,
+            properties=self._reporter.properties,
             consume_directly=self.deliveries.offer_first if self._ordered_buffer is None else None,
         )
         BrokerRequestHandlers(self._session, view).register()

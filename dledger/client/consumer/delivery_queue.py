@@ -11,6 +11,7 @@ deques, whose single operations are atomic.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable
@@ -21,7 +22,7 @@ import msgspec
 from dledger.client.consumer.admin_handlers import OutcomeCallback
 from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.ordering import OrderedBuffer
-from dledger.client.consumer.process_queue import ProcessQueue
+from dledger.client.consumer.process_queue import LocalFailure, ProcessQueue
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
@@ -53,6 +54,11 @@ class Delivery:
         """Whether the message has failed before. Such a message is not batched with others."""
         message = self.message
         return message.reconsume_times > 0 or message.queue_offset < self.window.singles_end
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether an operator has skipped the message, so that it must not be delivered again."""
+        return self.message.queue_offset < self.window.skipped_end
 
     def unpack(self) -> None:
         """Decompress the body, keeping the stored form for a redelivery."""
@@ -123,6 +129,7 @@ class DeliveryQueue:
         self._paused = False
         self._is_blocked = False  # stopping or paused: one flag for the hot path
         self._reset_checks: deque[None] = deque()  # one per pending check; delivery waits for all
+        self.last_error = ""  # the reason for the latest failure of any message
 
     def __repr__(self) -> str:
         return f"<DeliveryQueue ready={len(self._ready)} stopping={self._stopping}>"
@@ -221,6 +228,18 @@ class DeliveryQueue:
     def fail_undelivered(self, window: ProcessQueue, message: ReceivedMessage, reason: str) -> None:
         """Fail a pulled message without delivering it. Call on the event loop."""
         self._reject(Delivery(window, message), Rejection(reason=reason))
+
+    def waiting(self) -> list[Delivery]:
+        """Return the deliveries that the application has not taken yet."""
+        buffered = [] if self._ordered_buffer is None else self._ordered_buffer.waiting()
+        return [*buffered, *self._ready.copy()]
+
+    def discard_skipped(self) -> None:
+        """Remove the messages that an operator has skipped. Call on the event loop."""
+        for delivery in self._ready.copy():
+            if delivery.is_skipped:
+                with contextlib.suppress(ValueError, IndexError):  # a thread has just taken it
+                    self._ready.remove(delivery)
 
     def take_nowait(self) -> Delivery | None:
         """Return the next delivery, or `None` if there is none."""
@@ -352,8 +371,9 @@ class DeliveryQueue:
         self._trace_outcome(delivery, success=False)
         if self._ordered_buffer is not None:
             self._ordered_buffer.fail(delivery)
-        self._ready.appendleft(delivery.again())
-        self._call_soon(self._something_ready.set)
+        if not delivery.is_skipped:
+            self._ready.appendleft(delivery.again())
+            self._call_soon(self._something_ready.set)
 
     def apply_finished(self) -> None:
         """Record the acknowledged messages in their `ProcessQueue`s. Call on the event loop."""
@@ -403,6 +423,9 @@ class DeliveryQueue:
         if not delivery.window.is_unfinished(delivery.message):  # `ack_and_send` acknowledged it
             self._settle(delivery)
             return
+        self.last_error = rejection.reason
+        if delivery.is_skipped:
+            return
         self._broker.spawn(
             delivery.as_sent(),
             delivery.window.queue.broker_name,
@@ -424,13 +447,16 @@ class DeliveryQueue:
             rejection.reason,
         )
         if not self._stopping:
-            loop = asyncio.get_running_loop()
+            loop, message = asyncio.get_running_loop(), delivery.message
+            failure = LocalFailure(message.reconsume_times, rejection.reason, loop.time() + delay_s)
+            delivery.window.failed(message.queue_offset, failure)
             self._timers = {timer for timer in self._timers if timer.when() > loop.time()}
             self._timers.add(loop.call_later(delay_s, self._offer_again, delivery.again()))
 
     def _offer_again(self, delivery: Delivery) -> None:
-        self._ready.append(delivery)
-        self._something_ready.set()
+        if not delivery.is_skipped:
+            self._ready.append(delivery)
+            self._something_ready.set()
 
     def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback on the event loop."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from collections.abc import Collection, Sequence
+from typing import NamedTuple, Protocol, TypeVar
 
 from dledger.errors import invariant
 from dledger.model import MessageQueue
@@ -22,6 +22,14 @@ M = TypeVar("M", bound=Stored)
 # Bounds the finished messages that can accumulate behind one that keeps failing.
 SPAN_FACTOR = 4
 UNKNOWN = -1
+
+
+class LocalFailure(NamedTuple):
+    """The latest failure of a message that is redelivered locally at `retry_s`, in loop time."""
+
+    times: int
+    reason: str
+    retry_s: float
 
 
 class ProcessQueue:
@@ -42,6 +50,9 @@ class ProcessQueue:
         self.dropped = False  # revoked: no message may be delivered
         self.moved = False  # the offset was reset: nothing may be committed either
         self.singles_end = 0  # messages below this offset are no longer batched
+        self.skipped_end = 0  # messages below this offset were skipped by an operator
+        self.failures: dict[int, LocalFailure] = {}  # by offset; may include finished messages
+        self.pull_error = ""  # of the last pull
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._order: deque[int] = deque()  # pulled offsets, ascending, from `commit_offset`
@@ -69,6 +80,11 @@ class ProcessQueue:
     def unfinished_count(self) -> int:
         """The number of messages that are pulled and not finished."""
         return len(self._sizes)
+
+    @property
+    def unfinished(self) -> Collection[int]:
+        """The offsets of the messages that are pulled and not finished, ascending."""
+        return self._sizes.keys()
 
     @property
     def commit_offset(self) -> int:
@@ -110,6 +126,19 @@ class ProcessQueue:
         self.next_offset = max(position, next_offset)
         invariant(len(self._order) >= len(self._sizes), "window lost an offset", queue=self.queue)
         return fresh
+
+    def skip_to(self, offset: int) -> None:
+        """Give up the messages below `offset`, and keep the state of all later ones."""
+        self.skipped_end = offset
+        self.next_offset = max(self.next_offset, offset)
+        while self._order and self._order[0] < offset:
+            self.finish(self._order[0])
+
+    def failed(self, queue_offset: int, failure: LocalFailure) -> None:
+        """Record a failure, and forget those of finished messages once they accumulate."""
+        self.failures[queue_offset] = failure
+        if len(self.failures) > 2 * len(self._sizes):
+            self.failures = {at: each for at, each in self.failures.items() if at in self._sizes}
 
     def finish(self, queue_offset: int) -> bool:
         """Mark a message as processed; return whether it was unfinished."""
