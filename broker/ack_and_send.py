@@ -23,6 +23,7 @@ from broker.replicated.attached_offsets import attached_offset
 from broker.replicated.dedup_table import IdRow, attached_ids
 from broker.replicated.pop_commands import Ack, attached_ack
 from broker.replicated.pop_table import RunKey
+from broker.runtime.consumer_activity import GroupQueue
 from broker.send.deduplicated import Send
 from broker.send.handler import SendHeader, SendProcessor, checked_queue
 from dledger.codes import RequestCode as Code
@@ -46,17 +47,20 @@ class AckAndSendProcessor:
         sends: SendProcessor,
         lock_clock: queue_locks.LockClock,
         *,
+        on_commit: Callable[[TopicConfig, GroupQueue, int], None],
         on_acknowledged: Callable[[str], None],
         redirect: Callable[[Connection, Command], None],
     ) -> None:
         """Create the handler.
 
+        `on_commit` receives a push consumer's offset before it is proposed.
         `on_acknowledged` receives a topic that now has fewer unacknowledged popped messages.
         `redirect` receives requests that had no effect because leadership was lost.
         """
         self._context = context
         self._sends = sends
         self._lock_clock = lock_clock
+        self._on_commit = on_commit
         self._on_acknowledged = on_acknowledged
         self._redirect = redirect
 
@@ -162,8 +166,9 @@ class AckAndSendProcessor:
                 f"invalid offset to commit {request.commit_offset}: expected "
                 f"{request.queue_offset + 1} to {end}"
             )
-        offset = ConsumerOffset(group, topic.name, request.queue_id, request.commit_offset)
-        return [attached_offset(offset)]
+        queue = GroupQueue(group, topic.name, request.queue_id)
+        self._on_commit(topic, queue, request.commit_offset)
+        return [attached_offset(ConsumerOffset(*queue, request.commit_offset))]
 
     def _leased(
         self, group: str, topic: TopicConfig, request: AckAndSend, committed: int | None

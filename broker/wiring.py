@@ -328,7 +328,12 @@ def make_services(
         BindingProcessor(context, exchanges),
         DedupProcessor(context, ids, peers, admission, other_groups),
         AckAndSendProcessor(
-            context, sends, lock_clock, on_acknowledged=pops.acknowledged, redirect=redirect
+            context,
+            sends,
+            lock_clock,
+            on_commit=offsets.record_member_commit,
+            on_acknowledged=pops.acknowledged,
+            redirect=redirect,
         ),
     )
     return Services(

@@ -194,6 +194,16 @@ class OffsetProcessor:
             return
         self._record_activity(group, topic, queue_id, offset)
 
+    def record_member_commit(self, topic: TopicConfig, queue: GroupQueue, offset: int) -> None:
+        """Record in the offset's history a member's commit that another handler proposes next.
+
+        Raises:
+            DLedgerError: Nothing was recorded, so the offset must not be stored.
+        """
+        known = self._commits.latest(self._context.store, *queue)
+        self._record_period(topic, queue, known, offset, True)
+        self._record_activity(*queue, offset)
+
     def _record_period(
         self, topic: TopicConfig, queue: GroupQueue, known: int | None, offset: int, by_member: bool
     ) -> None:
