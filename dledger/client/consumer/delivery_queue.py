@@ -420,8 +420,8 @@ class DeliveryQueue:
         if delivery.ended is not None:
             delivery.ended(rejection.reason or "rejected")
             return
-        if not delivery.window.is_unfinished(delivery.message):  # `ack_and_send` acknowledged it
-            self._settle(delivery)
+        if delivery.message.queue_offset not in delivery.window.unfinished:
+            self._settle(delivery)  # `ack_and_send` has acknowledged it, or it was skipped
             return
         self.last_error = rejection.reason
         if delivery.is_skipped:

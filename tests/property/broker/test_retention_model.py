@@ -163,7 +163,7 @@ class Run:
         assert delivered == model.younger("fresh", day, TTL_DAYS), "delivered from fresh"
 
 
-async def walk(directory, seed):
+async def walk(directory, seed, steps=STEPS):
     run = Run(directory, seed)
     async with contextlib.AsyncExitStack() as stack:
         await run.start()
@@ -171,7 +171,7 @@ async def walk(directory, seed):
         for name, attributes in ATTRIBUTES.items():
             config = TopicConfig(name=name, attributes=attributes)
             await run.leader.raft.submit(encode_put_topic(config))
-        for step in ["send", *run.random.sample(STEPS, len(STEPS)), "send", "restore"]:
+        for step in ["send", *run.random.sample(steps, len(steps)), "send", "restore"]:
             print(f"seed {seed}, day {run.clock.day}: {step}")
             await getattr(run, step)()
             await run.compare()
@@ -191,13 +191,6 @@ def all_consumed(self, topic, queue_id):
     return Unconsumed(self._store.queue_bounds(topic.topic_id, queue_id)[1], None)
 
 
-def cut_the_last_entries(snapshots, log, keep=restore._keep_newest_usable):
-    """Restore the snapshot without the log that follows it."""
-    found = keep(snapshots, log)
-    log.truncate_from(snapshots.newest.applied_index + 1)
-    return found
-
-
 @pytest.mark.parametrize(
     ("owner", "name", "fault", "finding"),
     [
@@ -205,11 +198,20 @@ def cut_the_last_entries(snapshots, log, keep=restore._keep_newest_usable):
         (Consumption, "first_unconsumed", all_consumed, "stored in work|backlog limit"),
         (Backlog, "exceeded", lambda *_: None, "backlog limit"),
         (ExpiryFilter, "passes", lambda *_: True, "delivered from fresh"),
-        (restore, "_keep_newest_usable", cut_the_last_entries, "stored in"),
     ],
-    ids=["retention", "keep", "backlog", "ttl", "restore"],
+    ids=["retention", "keep", "backlog", "ttl"],
 )
 async def test_the_model_finds_a_planted_fault(tmp_path, monkeypatch, owner, name, fault, finding):
     monkeypatch.setattr(owner, name, fault)
     with pytest.raises(AssertionError, match=finding):
         await walk(tmp_path, 0)
+
+
+async def test_the_model_finds_a_restore_that_loses_the_end_of_the_log(tmp_path, monkeypatch):
+    def cut_the_log(snapshots, log):
+        snapshots.keep_only(lambda _info: False)
+        log.truncate_from(log.last_index - 4)
+
+    monkeypatch.setattr(restore, "_keep_newest_usable", cut_the_log)
+    with pytest.raises(AssertionError, match="stored in"):
+        await walk(tmp_path, 0, steps=[])
