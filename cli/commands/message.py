@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from broker.system_topics import CARRIER_TOPICS
 from cli.diagnosis.causes import Reason, moment
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_body, print_json, print_line, print_notice, print_table
@@ -148,7 +149,16 @@ def explain(
     from cli.diagnosis.outcomes import outcome_of
 
     async def operation(admin: AsyncAdmin) -> tuple[Explanation, dict[str, Reason]]:
-        message = await admin.message(message_id, topic)
+        try:
+            message = await admin.message(message_id, topic)
+        except NotFoundError as error:
+            parts = await admin.waiting().timers(topic or "", unique_key=message_id)
+            if due := [timer for part in parts.found.values() for timer in part.timers]:
+                raise NotFoundError(
+                    f"message {message_id} is delayed: it enters topic {due[0].topic} "
+                    f"at {moment(due[0].deliver_ms)}"
+                ) from error
+            raise
         explained = await admin.inspector().explain_message(message, groups=())
         groups = await admin.topic_consumers(message.topic)
         found = [await outcome_of(admin, message, group) for group in groups]
@@ -177,6 +187,12 @@ def explain(
             for copy in found.replicas
         ],
     )
+    if message.topic in CARRIER_TOPICS:
+        print_line(
+            "this is the waiting copy of a delayed or transactional message; "
+            f"explain {escape_line(message.message_id)} with --topic for the delivered one"
+        )
+        return
     if not found.groups:
         print_line("no consumer group that you may see consumes the topic")
         return

@@ -87,6 +87,11 @@ class OutboxStore(Protocol):
         ...
 
 
+def new_dedup_id() -> str:
+    """Return a deduplication id for one row."""
+    return uuid.uuid4().hex
+
+
 def new_row(
     message: Message,
     *,
@@ -96,6 +101,8 @@ def new_row(
     priority: int | None,
 ) -> dict[str, Any]:
     """Return the columns of a new row. A message that could never be sent is rejected here.
+
+    `dedup_id` is absent unless the message has one. Each inserted row then needs a `new_dedup_id`.
 
     Raises:
         InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
@@ -128,7 +135,7 @@ def new_row(
         message.flag,
     )
     return {
-        "dedup_id": dedup_id or uuid.uuid4().hex,
+        **({"dedup_id": dedup_id} if dedup_id else {}),
         "topic": message.topic,
         "shard_key": shard_key,
         "message": msgspec.msgpack.encode(plain),

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from dledger.message import Message
-from dledger.outbox.rows import HOLD_MAX_MS, TABLE_NAME, Failure, Row, new_row
+from dledger.outbox.rows import HOLD_MAX_MS, TABLE_NAME, Failure, Row, new_dedup_id, new_row
 
 _BODY_BYTES_MAX = 8 << 20  # makes MySQL choose a large enough type
 
@@ -34,7 +34,7 @@ class Outbox:
             name,
             metadata,
             sa.Column("id", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True),
-            sa.Column("dedup_id", sa.String(256), nullable=False),
+            sa.Column("dedup_id", sa.String(256), nullable=False, default=new_dedup_id),
             sa.Column("topic", sa.String(255), nullable=False),
             sa.Column("shard_key", sa.String(255)),
             sa.Column("message", sa.LargeBinary(_BODY_BYTES_MAX), nullable=False),

@@ -80,6 +80,7 @@ class Action:
         apply: Makes the change and returns a result message.
         back: Returns the URL to redirect to afterwards.
         defaults: Returns the initial field values.
+        concerns_one_message: Whether the action needs only the broker group of one message.
     """
 
     title: str
@@ -90,6 +91,7 @@ class Action:
     back: Callable[[Values], str]
     inputs: Sequence[Field] = field(default=())
     defaults: Callable[[AsyncAdmin, Values], Awaitable[Values]] | None = None
+    concerns_one_message: bool = False
 
     def values_of(self, fields: Values) -> dict[str, str]:
         """Return the values of the action's own fields. Those that are absent are empty."""

@@ -12,7 +12,8 @@ from cli.web.actions.base import Action, Field, Preview, Values, check_retry_top
 from cli.web.formatting import link
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import InvalidParameterError
-from dledger.message import RESERVED_PROPERTIES, Message, ReceivedMessage
+from dledger.message import RESERVED_PROPERTIES, Message, Property, ReceivedMessage
+from dledger.model import MessageQueue
 from dledger.remoting.bodies.admin import PROP_ORDERED
 
 if TYPE_CHECKING:
@@ -114,6 +115,7 @@ RETRY: Final = Action(
     title="Retry a message now",
     verb="Retry now",
     given=("group", "id"),
+    concerns_one_message=True,
     preview=_preview_retry,
     apply=_retry,
     back=to_group,
@@ -122,6 +124,7 @@ SKIP: Final = Action(
     title="Skip a message",
     verb="Skip it",
     given=("group", "id"),
+    concerns_one_message=True,
     preview=_preview_skip,
     apply=_skip,
     back=to_group,
@@ -130,6 +133,7 @@ GIVE_UP: Final = Action(
     title="Move a message to the dead letters",
     verb="Move it",
     given=("group", "id"),
+    concerns_one_message=True,
     preview=_preview_give_up,
     apply=_give_up,
     back=to_group,
@@ -158,6 +162,7 @@ CANCEL: Final = Action(
     title="Cancel a delayed message",
     verb="Cancel the message",
     given=("topic", "id"),
+    concerns_one_message=True,
     preview=_preview_cancel,
     apply=_cancel,
     back=lambda _values: "/waiting",
@@ -186,13 +191,15 @@ async def _resend_defaults(admin: AsyncAdmin, values: Values) -> Values:
 
 
 async def _message(admin: AsyncAdmin, values: Values) -> Message:
-    """Build the message from the form. A resent message keeps its user properties."""
+    """Build the message from the form. A resent message keeps its user properties and shard key."""
     # Browsers submit line breaks as CRLF.
     body = values["body"].replace("\r\n", "\n").encode()
     kept: dict[str, str] = {}
     if values.get("id"):
         found = await admin.message(values["id"])
         kept = {k: text for k, text in found.properties.items() if k not in RESERVED_PROPERTIES}
+        if shard_key := found.properties.get(Property.SHARDING_KEY):
+            kept[Property.SHARDING_KEY] = shard_key
         if body == found.body.replace(b"\r\n", b"\n").replace(b"\r", b"\n"):
             body = found.body  # not edited, so keep its own line breaks
     keys, tag = values.get("key", "").split(), values.get("tag", "")
@@ -220,7 +227,11 @@ async def _preview_send(admin: AsyncAdmin, values: Values) -> Preview:
 
 async def _send(admin: AsyncAdmin, values: Values) -> str:
     message = await _message(admin, values)
-    await admin.interventions().send(message, original_id=values.get("id", ""))
+    original_id, queue = values.get("id", ""), None
+    if original_id:  # its queue stands for its shard key or priority
+        original = await admin.message(original_id)
+        queue = MessageQueue(original.topic, original.broker_name, original.queue_id)
+    await admin.interventions().send(message, original_id=original_id, queue=queue)
     return f"The message was sent to {values['topic']}"
 
 
@@ -228,6 +239,7 @@ SEND: Final = Action(
     title="Send a message",
     verb="Send",
     given=("id",),
+    concerns_one_message=True,
     inputs=(
         Field(name="topic", label="Topic"),
         Field(name="key", label="Keys, separated by spaces", is_optional=True),

@@ -55,7 +55,11 @@ async def _preview_settings(admin: AsyncAdmin, values: Values) -> Preview:
         effects.append("Keys move to other queues, so their order is not kept across the change.")
     if any(config.write_queue_count > queues for config in configs.values()):
         effects.append("Removed queues stay readable until all groups have consumed them.")
-    effects.append(f"{_PERMISSIONS[values['permission']]}.")
+    wanted = _PERMISSIONS[values["permission"]]
+    for broker_name, config in sorted(configs.items()):
+        if (current := _PERMISSIONS.get(str(config.permission & 6), "None")) != wanted:
+            effects.append(f"Permission in {broker_name}: {current} → {wanted}.")
+    effects = effects or ["Nothing changes."]
     permission = {"6": "rw", "4": "r", "2": "w"}[values["permission"]]
     command = command_line("topic update", name, queues=str(queues), permission=permission)
     return Preview(effects=effects, command=command)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -11,6 +12,7 @@ from cli.web.actions import ACTIONS
 from cli.web.actions.base import Preview, Values
 from cli.web.context import Console, form
 from cli.web.sessions import Previewed, Session
+from dledger.client.admin.partial_cluster import PartialAdmin
 from dledger.errors import DLedgerError, InvalidParameterError, NotFoundError
 
 
@@ -23,7 +25,7 @@ async def do(console: Console, request: Request, session: Session) -> Response:
     admin, is_post = session.viewer.admin, request.method == "POST"
     fields = await form(request) if is_post else request.query_params
     values = action.values_of(fields)
-    preview, failure = None, ""
+    preview, failure, skipped = None, "", ""
     try:
         if action.defaults is not None and not is_post:
             given = {key: value for key, value in values.items() if value}
@@ -31,11 +33,13 @@ async def do(console: Console, request: Request, session: Session) -> Response:
         if (empty := action.missing(values)) and is_post:
             raise InvalidParameterError(f"fill in: {', '.join(each.label for each in empty)}")
         if is_post or not action.inputs:
-            preview = await action.preview(admin, values)
+            skipped = "" if action.concerns_one_message else await _unavailable_groups(admin)
+            preview = _with_warning(await action.preview(admin, values), skipped)
         if preview is not None and is_post and "preview" not in fields:
             previewed = session.previews.pop(fields.get("form", ""), None)
             pinned = _check(previewed, _hash(name, values), preview, fields.get("confirm", ""))
-            session.flash = await action.apply(admin, {**values, **pinned})
+            done = await action.apply(admin, {**values, **pinned})
+            session.flash = f"{done}, but not in {skipped}: repeat it later" if skipped else done
             session.viewer.invalidate()
             return RedirectResponse(action.back(values), status_code=303)
     except DLedgerError as error:
@@ -56,6 +60,18 @@ async def do(console: Console, request: Request, session: Session) -> Response:
         given=named,
         form_id=form_id,
     )
+
+
+async def _unavailable_groups(admin: PartialAdmin) -> str:
+    return ", ".join(sorted(await admin.find_unavailable()))
+
+
+def _with_warning(preview: Preview, skipped: str) -> Preview:
+    """Add to a preview that the unavailable broker groups `skipped` are left out."""
+    if not skipped:
+        return preview
+    warning = f"Unavailable, and neither counted here nor changed: broker group {skipped}."
+    return replace(preview, effects=[warning, *preview.effects], basis=[warning, *preview.facts])
 
 
 def _check(previewed: Previewed | None, request: bytes, now: Preview, confirm: str) -> Values:

@@ -135,28 +135,34 @@ class Interventions:
         timer, message = await self._admin.waiting().delayed(topic, unique_key)
         await self._recall(RecallHandle(topic, message.broker_name, timer.deliver_ms, unique_key))
 
-    async def send(self, message: Message, *, original_id: str = "") -> None:
+    async def send(
+        self, message: Message, *, original_id: str = "", queue: MessageQueue | None = None
+    ) -> None:
         """Send a message. After an error with an unknown outcome, it may have been stored.
 
         Args:
             message: The message to send.
             original_id: If the message is an edited copy, the original's id, for the audit log.
+            queue: The queue to use if it is one of the topic's writable queues.
         """
         validate_topic(message.topic)
         route = await self._session.route(message.topic, refresh=True)
-        names = sorted({queue.broker_name for queue in route.publish_queues})
-        if not names:
+        if not route.publish_queues:
             raise RouteNotFoundError(f"topic {message.topic} has no writable queue")
+        if queue is None or queue not in route.publish_queues:
+            queue = MessageQueue(message.topic, min(route.publish_queues).broker_name, -1)
         header = SendMessageHeaderV2(
             producer_group=_SENDER,
             topic=message.topic,
-            queue_id=-1,
+            queue_id=queue.queue_id,
             born_timestamp_ms=self._session.now_ms(),
             properties=encode_properties(message_properties(message)).decode(),
         )
         code = RequestCode.SEND_MESSAGE_V2
         audit = (Operation.RESEND if original_id else Operation.SEND).fields(original_id)
-        await self._session.call_leader(names[0], code, {**to_ext(header), **audit}, message.body)
+        await self._session.call_leader(
+            queue.broker_name, code, {**to_ext(header), **audit}, message.body
+        )
 
     async def _progress(self, group: str, message: ReceivedMessage) -> QueueBacklog | None:
         try:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import datetime
 
 from dledger.message import Message
-from dledger.outbox.rows import new_row
+from dledger.outbox.rows import new_dedup_id, new_row
 
 __all__ = ["add"]
 
@@ -38,4 +38,4 @@ def add(
     columns = new_row(
         message, shard_key=shard_key, delay=delay, deliver_at=deliver_at, priority=priority
     )
-    OutboxMessage.objects.using(using).create(**columns)
+    OutboxMessage.objects.using(using).create(**{"dedup_id": new_dedup_id(), **columns})

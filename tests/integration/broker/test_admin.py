@@ -58,7 +58,8 @@ async def test_consumer_offsets_are_stored_and_may_go_back(tmp_path):
 async def test_offset_commits_are_batched_into_few_entries(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
-        await commit(client, "g", "t", 0, 1)
+        for queue_id in range(4):  # the first commits also start the queues' histories
+            await commit(client, "g", "t", queue_id, 1)
         before = broker.raft.applied_index
         answers = await asyncio.gather(*(commit(client, "g", "t", n % 4, n) for n in range(200)))
         assert {answer.code for answer in answers} == {0}

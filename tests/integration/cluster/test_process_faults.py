@@ -266,6 +266,7 @@ def test_a_flipped_bit_in_a_segment_without_an_index_file_stops_the_start(
 ) -> None:
     fill(cluster, 8000, 1000)
     victim = followers(cluster, wait_leader(cluster))[0]
+    wait_until(lambda: len(segments(cluster, victim)) > 2)
     cluster.kill(victim)
     segment = segments(cluster, victim)[0]
     flip_bit(segment, segment.stat().st_size // 2)

@@ -105,6 +105,13 @@ def test_a_message_is_sent_if_and_only_if_its_transaction_commits(shop):
     assert stored.properties["né"] == "'; --"
 
 
+def test_a_statement_adds_a_message_each_time_it_is_executed(shop):
+    shop.commit(*[shop.insert(b"tick")] * 3)
+    with shop.relay() as relay:
+        assert relay.run_once() == 3
+    assert shop.bodies() == [b"tick"] * 3
+
+
 def test_a_relay_that_dies_before_it_deletes_causes_no_duplicate(shop, monkeypatch):
     shop.commit(*(shop.insert(b"%d" % n, shard_key="k") for n in range(3)))
     with shop.relay(count_max=2, hold_s=0.05) as dying, monkeypatch.context() as patch:

@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from cli.main import run
 from dledger import Admin, Message, Producer, PushConsumer, SimpleConsumer
 from dledger.client.config import PushConsumerConfig, SessionConfig, SimpleConsumerConfig
 from dledger.errors import BrokerResponseError
@@ -171,3 +172,37 @@ def test_messages_that_retention_deleted_are_not_called_consumed(cluster, admin,
             return "retention deleted 50 messages of lost" in visitor.open("/group?name=late")
 
     wait_until(shown)
+
+
+def test_a_change_names_the_broker_group_that_it_misses():
+    with LocalCluster(1, groups=2) as cluster, served(cluster.nameserver) as address:
+        cluster.create_topic("t")
+        cluster.stop("broker-b-0")
+        visitor, path = Visitor(address), "/do/delete-topic?name=t"
+        assert "neither counted here nor changed: broker group broker-b" in visitor.open(path)
+        assert "deleted, but not in broker-b" in visitor.open(path, {"confirm": "t"})
+
+
+def test_a_resent_message_keeps_its_queue_and_shard_key(cluster, admin, visitor):
+    cluster.create_topic("resent", queue_count=8)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        sent = producer.send(Message("resent", b"x", keys=["k"]), shard_key="order-1")
+    path = f"/do/send?id={sent.offset_message_id}"
+    form = {"topic": "resent", "key": "k", "body": "x"}
+    visitor.open(path)
+    visitor.open(path, {**form, "preview": "1"})
+    assert "was sent" in visitor.open(path, form)
+    found = [
+        (m.queue_id, m.properties["__SHARDINGKEY"]) for m in admin.messages_by_key("resent", "k")
+    ]
+    assert found == [(sent.queue.queue_id, "order-1")] * 2
+
+
+def test_explain_names_the_due_time_of_a_delayed_message(cluster, capsys):
+    with Producer(nameserver=cluster.nameserver) as producer:
+        sent = producer.send(Message("later", b"x"), delay=3600)
+    place = ["--nameserver", cluster.nameserver]
+    assert run(["message", "explain", sent.message_id, "--topic", "later", *place]) == 1
+    assert "is delayed: it enters topic later at" in capsys.readouterr().err
+    assert run(["message", "explain", sent.offset_message_id, *place]) == 0
+    assert "the waiting copy of a delayed" in capsys.readouterr().out
