@@ -210,7 +210,12 @@ def run_scenario(
         done = subprocess.run(
             [*command, str(size_bytes), volume, name, str(replicas), str(queue_count)],
             cwd=machine.ROOT,
-            env={**os.environ, **(environment or {}), "MODULE": __name__},
+            env={
+                **os.environ,
+                **(environment or {}),
+                "MODULE": __name__,
+                "PYTHONPATH": str(machine.ROOT),
+            },
             capture_output=True,
             text=True,
             check=False,

@@ -165,6 +165,9 @@ class FakeReplica:
             return
         getattr(self, f"_on_{code.name.lower()}")(connection, command)
 
+    def _on_send_deduplicated(self, connection: Connection, command: Command) -> None:
+        connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # as an older broker
+
     def _fail(self, connection: Connection, command: Command, fault: Fault) -> None:
         if fault.store:
             self._store(command)

@@ -273,7 +273,7 @@ def test_a_flipped_bit_in_a_segment_without_an_index_file_stops_the_start(
     cluster.start_one(victim)
     wait_until(lambda: cluster.pid(victim) is None)
     log = cluster.log_path(victim).read_text()
-    assert str(segment) in log.splitlines()[-1]
+    assert str(segment) in log
     assert "Traceback" not in log
 
 

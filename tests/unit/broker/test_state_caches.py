@@ -29,6 +29,10 @@ LEADER_ONLY = (
 
 KEPT = {
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
+    "dedup/admission.py:Admission": (LEADER_ONLY, None),
+    "dedup/index.py:IdIndex": ("IdTable resets it", "_buckets _newest is_complete"),
+    "monitoring/queue_progress.py:QueueProgress": ("one request", None),
+    "other_groups.py:OtherGroups": ("addresses of other broker groups", "_leaders"),
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
     "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),

@@ -24,7 +24,7 @@ def test_the_console_lives_as_long_as_the_cluster(tmp_path):
         )
         assert address in done.stderr.decode()
         with urllib.request.urlopen(address, timeout=30) as answer:
-            assert "<title>Start · dledger</title>" in answer.read().decode()
+            assert "<title>Overview · dledger</title>" in answer.read().decode()
     finally:
         assert run(["down", data]) == 0
     with pytest.raises(urllib.error.URLError):
