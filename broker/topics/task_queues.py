@@ -46,7 +46,7 @@ def is_task(message: ReceivedMessage) -> bool:
     body = message.body
     try:
         envelope = msgspec.json.decode(body.partition(b"\n")[0], type=_KombuEnvelope)
-    except (ValueError, RecursionError):
+    except (msgspec.DecodeError, ValueError, RecursionError):
         # A Taskiq task has its ID as its only key.
         keys = [key.encode() for key in message.keys]
         return len(keys) == 1 and all(part in body for part in (*_TASKIQ_FIELDS, *keys))
