@@ -34,7 +34,16 @@ def explain_passed(message: ReceivedMessage, history: Sequence[OffsetEvent], now
         for reason in found:
             if reason.cause is cause:
                 return reason
+    if found[-1].cause is Cause.FILTERED and _had_another_filter(message, history):
+        # An offset does not record what was finished beyond it.
+        return found[-1].after("the group's earlier filter may have matched it; afterwards it was ")
     return found[-1]
+
+
+def _had_another_filter(message: ReceivedMessage, history: Sequence[OffsetEvent]) -> bool:
+    """Return whether the group's filter changed after a message was stored."""
+    periods = [event for event in history if event.is_period]
+    return any(event.at_ms >= message.store_timestamp_ms for event in periods[1:])
 
 
 def explain_finished(

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
@@ -257,6 +258,9 @@ class Console:
         elif isinstance(error, BrokerResponseError):
             status, title = 502, "The cluster refuses"
         text = error.remark if isinstance(error, BrokerResponseError) else str(error)
+        if status == HTTPStatus.NOT_FOUND and session is not None and session.viewer.missing:
+            names = ", ".join(session.viewer.missing)
+            title, text = "Unknown", f"It may be in broker group {names}, which is unavailable."
         return self.render(
             "error.html", request, session, status=status, title=title, text=text or repr(error)
         )

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cli.diagnosis.causes import At, Cause, State
+from cli.diagnosis.passed_messages import explain_passed
 from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.backlogs import GroupStanding, Parts
 from dledger.client.admin.inspector import GroupView
@@ -242,3 +243,12 @@ def test_user_text_is_not_interpreted_as_a_format_field():
     values = [value for _, value in reason.pieces() if value is not None]
     assert values[0] == hostile
     assert isinstance(values[1], At)
+
+
+@pytest.mark.parametrize(("stored_ms", "is_qualified"), [(5, True), (15, False)])
+def test_a_filtered_message_may_have_been_consumed_with_an_earlier_filter(stored_ms, is_qualified):
+    history = [CONSUMED, OffsetEvent(EventKind.CONSUMED, 10, detail="A")]
+    message = ReceivedMessage(topic="t", body=b"", queue_offset=1, store_timestamp_ms=stored_ms)
+    reason = explain_passed(message, history, NOW)
+    assert reason.cause is Cause.FILTERED
+    assert ("earlier filter may have matched it" in reason.text) == is_qualified

@@ -181,6 +181,11 @@ def test_a_change_names_the_broker_group_that_it_misses():
         visitor, path = Visitor(address), "/do/delete-topic?name=t"
         assert "neither counted here nor changed: broker group broker-b" in visitor.open(path)
         assert "deleted, but not in broker-b" in visitor.open(path, {"confirm": "t"})
+        wait_until(lambda: "broker-b" in visitor.open("/"))
+        with pytest.raises(urllib.error.HTTPError) as refused:
+            visitor.open("/topic?name=t")
+        with refused.value as response:
+            assert "It may be in broker group broker-b" in response.read().decode()
 
 
 def test_a_resent_message_keeps_its_queue_and_shard_key(cluster, admin, visitor):
