@@ -23,7 +23,7 @@ from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.topics.consumption import Consumption
 from dledger import retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger.errors import DiskFullError, FlowControlError
+from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 
@@ -40,6 +40,13 @@ _EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 class BacklogFullError(FlowControlError):
     """A topic's backlog is at its limit. Nothing was stored; retry when consumers catch up."""
+
+
+def was_stored(error: DLedgerError | None) -> bool | None:
+    """Return whether a send with this outcome was stored, or None if that is unknown."""
+    if error is None:
+        return True
+    return False if error.definite else None
 
 
 class _ByteCount:
@@ -79,6 +86,8 @@ class Backlog:
         sending_count, sending_bytes: The sends in flight.
         group: The consumer group with the most unconsumed messages, or None if there is no group.
         fresh_until_s: The monotonic time before which measuring again is not worth its cost.
+        resolved_at: The log index at which all unknown outcomes are known, or None if that index
+            has yet to be read.
     """
 
     count: int = 0
@@ -87,6 +96,7 @@ class Backlog:
     sending_bytes: int = 0
     group: str | None = None
     fresh_until_s: float = 0.0
+    resolved_at: int | None = 0
     queues: dict[int, _ByteCount] = field(default_factory=dict)
 
     def begin_send(self, count: int, size_bytes: int) -> None:
@@ -94,10 +104,12 @@ class Backlog:
         self.sending_count += count
         self.sending_bytes += size_bytes
 
-    def end_send(self, count: int, size_bytes: int, *, is_stored: bool) -> None:
-        """Record the outcome of a send."""
+    def end_send(self, count: int, size_bytes: int, *, is_stored: bool | None) -> None:
+        """Record the outcome of a send. An unknown outcome (None) counts as stored."""
         self.begin_send(-count, -size_bytes)
-        if is_stored:
+        if is_stored is None:
+            self.resolved_at = None
+        if is_stored is not False:
             self.count += count
             self.size_bytes += size_bytes
 
@@ -206,6 +218,10 @@ class BacklogLimits:
         """Measure a backlog with bounded work. Return False if its size needs further calls."""
         context, store = self._context, self._context.store
         context.raft.apply_deferred()  # committed sends no longer count as in flight
+        if backlog.resolved_at is None:
+            backlog.resolved_at = context.log.last_index
+        if store.applied_index < backlog.resolved_at:
+            return True  # the state lacks sends that may yet be committed, so keep the estimate
         began_s = context.clock.monotonic()
         starts, backlog.group = self._unconsumed(topic)
         backlog.count = sum(

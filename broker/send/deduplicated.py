@@ -26,7 +26,7 @@ from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IDS_PER_ROW_MAX, IdRow, attached_ids
 from broker.replicated.uniform_messages import UniformMessages
 from broker.send.admission import topic_rejection
-from broker.send.backlog_limits import Backlog, BacklogLimits
+from broker.send.backlog_limits import Backlog, BacklogLimits, was_stored
 from broker.send.message_ttl import TtlTopics
 from dledger.codes import DEAD_LETTER_PREFIX, DEDUP_ID_PROPERTY, RETRY_PREFIX
 from dledger.dedup import check_dedup_id
@@ -220,7 +220,7 @@ class DeduplicatedSends:
             if len(errors) == len(prepared):
                 outcome = _outcome(errors)
                 for backlog, count, size_bytes in backlogs:
-                    backlog.end_send(count, size_bytes, is_stored=outcome is None)
+                    backlog.end_send(count, size_bytes, is_stored=was_stored(outcome))
                 self._admission.end(append, outcome)
                 callback(outcome)
 

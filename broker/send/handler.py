@@ -32,7 +32,7 @@ from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.topic_orders import TopicOrders
 from broker.send.admission import topic_rejection
-from broker.send.backlog_limits import BacklogLimits
+from broker.send.backlog_limits import BacklogLimits, was_stored
 from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.message_ttl import TtlTopics
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
@@ -320,7 +320,8 @@ class SendProcessor:
             queue_offset: int, physical_offsets: list[int], error: DLedgerError | None
         ) -> None:
             if backlog is not None:
-                backlog.end_send(count, encoder.size_bytes, is_stored=not (error or repeats))
+                is_stored = False if repeats else was_stored(error)
+                backlog.end_send(count, encoder.size_bytes, is_stored=is_stored)
             if error is not None:
                 self._fail(connection, command, error)
                 return
