@@ -146,6 +146,8 @@ class TopicRetention(Feature):
 
     def _check_expiry(self) -> None:
         """Check that pulls skipped the expired messages and no others."""
+        if "wrong-days" in self.world.plan.weights:
+            return  # the TTL is promised only with correct wall clocks
         tolerance_s = self.world.clocks_moved_s + _ROUNDING_S
         for pull in self._pulls:
             for offset in self._expiring.keys() & pull.passed:
