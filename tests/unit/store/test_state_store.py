@@ -505,7 +505,7 @@ def test_damaged_files_are_discarded(tmp_path: Path, damage: str) -> None:
     elif damage == "data garbage":
         (tmp_path / DATA_FILE).write_bytes(b"\x55" * 65536)
     elif damage == "data truncated":
-        (tmp_path / DATA_FILE).write_bytes((tmp_path / DATA_FILE).read_bytes()[:8192])
+        (tmp_path / DATA_FILE).write_bytes((tmp_path / DATA_FILE).read_bytes()[:12288])
     store = opened(tmp_path)
     assert store.applied_index == 0
     with store.write() as batch:
