@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from broker.access.permissions import SUB, checks, needs_to_send, on_group, on_topic
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.dedup.admission import Found
 from broker.dedup.table import digests_of
 from broker.handler_registry import HandledBy, handles, respond
@@ -26,6 +26,7 @@ from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import GroupQueue
 from broker.send.deduplicated import Send
 from broker.send.handler import SendHeader, SendProcessor, checked_queue
+from broker.task_health import FATAL_ERRORS
 from dledger.codes import RequestCode as Code
 from dledger.dedup import check_dedup_id
 from dledger.errors import DLedgerError, InvalidParameterError, TopicNotFoundError

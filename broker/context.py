@@ -23,18 +23,10 @@ from broker.runtime.topic_orders import TopicOrders
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
 from dledger.clock import Clock
-from dledger.errors import (
-    CorruptRecordError,
-    DiskFailureError,
-    InvariantError,
-)
 from dledger.net.addresses import join_address
 from dledger.raft.member_configuration import Member
 from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
-
-# Errors after which this replica's state cannot be trusted. They stop the process.
-FATAL_ERRORS = (InvariantError, DiskFailureError, CorruptRecordError)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable, Mapping
 
 from broker.access.authorizer import Authorizer
-from broker.context import FATAL_ERRORS
 from broker.forwarding import SENDS, Forwarder
 from broker.handler_registry import Handle, HandleAsync, HandledBy, Route
+from broker.task_health import FATAL_ERRORS
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode
 from dledger.errors import (

@@ -7,6 +7,8 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from broker.task_health import TaskHealth
+
 logger = logging.getLogger(__name__)
 
 
@@ -16,9 +18,13 @@ class Tasks:
     A failed task stops the process. Tasks handle expected errors themselves, so an escaping
     exception is a bug. A broker that had lost its registration loop, for example, would only appear
     healthy.
+
+    Attributes:
+        health: Where the tasks report the expected errors that they retry.
     """
 
     def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
+        self.health = TaskHealth()
         self._on_fatal = on_fatal
         self._tasks: set[asyncio.Task[None]] = set()
 

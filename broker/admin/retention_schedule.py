@@ -7,8 +7,8 @@ import contextlib
 import logging
 from typing import Final
 
-from broker.context import FATAL_ERRORS
 from broker.disk.retention import Retention
+from broker.task_health import FATAL_ERRORS
 from broker.topics.task_queues import TaskQueues
 from dledger.errors import DiskFullError, DLedgerError
 

@@ -18,10 +18,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker.append.deduplication import RECHECK_S, still_in_flight_error
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.replicated.feature_levels import Level
+from broker.task_health import FATAL_ERRORS
 from dledger.errors import (
     DLedgerError,
     FlowControlError,

@@ -19,10 +19,11 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Final, TypeVar
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import AddPeers, Peers, peers_of
+from broker.task_health import FATAL_ERRORS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, FlowControlError
 from dledger.model import TopicConfig

@@ -8,12 +8,13 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.dedup.index import IdIndex
 from broker.replicated import dedup_table
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, ExpireIds, IdRow
+from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, FlowControlError
 from dledger.message import RecallHandle, offset_message_id
 from dledger.remoting.bodies.dedup import StoredSend

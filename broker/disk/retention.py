@@ -23,7 +23,7 @@ from functools import partial
 from typing import Final
 
 from broker import system_topics
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.disk.compaction import Compactor, moved_bytes
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.maintenance_thread import Maintenance
@@ -37,6 +37,7 @@ from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
+from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.transactions.half_message_preservation import preserve_half_messages
 from dledger.errors import DiskFullError, DLedgerError

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.disk.stores import Stores
 from broker.interfaces import LogView
 from broker.replicated.commands import encode_entry
@@ -26,6 +26,7 @@ from broker.replicated.group_clock import (
 )
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
+from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError
 from store.log.segment import SegmentRange
 

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.exchanges.envelopes import Routing, addressed_copy, routing_of
 from broker.messages.copies import copy_of
 from broker.messages.retention_policy import policy_of
@@ -29,6 +29,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
 from broker.send.backlog_limits import Backlog, BacklogLimits
+from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError
 from dledger.message import stored_properties
 from dledger.message.binding_rules import BindingRule

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.pop.leases import (
     ConsumerReport,
     DisconnectedConsumer,
@@ -31,6 +31,7 @@ from broker.replicated.pop_leases import (
     holder_of,
 )
 from broker.replicated.pop_table import queue_key, run_row, runs_of_holder
+from broker.task_health import FATAL_ERRORS
 from dledger.codes import EXT_NO_FORWARD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError

@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
-from broker.context import FATAL_ERRORS
 from broker.grpc.authorization import CallAuthorizer, CallRequirement, user_of
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
 from broker.grpc.statuses import CallRejectedError, status_of
+from broker.task_health import FATAL_ERRORS
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
 from dledger.codes import RequestCode, ResponseCode

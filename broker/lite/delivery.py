@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, cast
 
 from broker.access.permissions import SUB, on_group, on_topic
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.lite.admission import admit_consumer
 from broker.lite.ready_topics import EVERYONE, ReadyTopics
@@ -30,6 +30,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.lite_commands import PopLite, is_blocked, lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
+from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode

@@ -18,7 +18,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final, cast
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.lite.delivery import LiteDelivery
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.messages.lite_rules import expiration_ms
@@ -28,6 +28,7 @@ from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
 from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
+from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 

@@ -17,10 +17,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.pop.leases import PopLeases
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import queue_key, run_row
+from broker.task_health import FATAL_ERRORS
 from dledger.codes import EXT_EXTEND_IF_BLOCKED
 from dledger.errors import DLedgerError
 from dledger.remoting.commands import Command

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from broker import system_topics
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
@@ -21,6 +21,7 @@ from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack
 from broker.replicated.pop_table import pack_bits
+from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, encode_properties

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from broker.access.permissions import SUB, on_group, on_topic
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles, respond
@@ -53,6 +53,7 @@ from broker.replicated.pop_table import RunKey, queue_key, queue_row
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.long_polls import LongPolls, ParkedPull
 from broker.runtime.message_reader import MessageReader
+from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
 from dledger.codes import EXT_FORWARDED, ResponseCode

@@ -15,7 +15,7 @@ from typing import Annotated, Final
 import msgspec
 
 from broker.access.permissions import SERVERS
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
@@ -31,6 +31,7 @@ from broker.replicated.pop_leases import (
     holder_of,
     lease_row,
 )
+from broker.task_health import FATAL_ERRORS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.remoting.commands import Command

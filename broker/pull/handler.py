@@ -21,7 +21,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from broker.access.permissions import SUB, on_group, on_topic
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
@@ -36,6 +36,7 @@ from broker.pull.admission import (
 from broker.pull.expired_messages import ExpiredMessages
 from broker.replicated.offset_resets import PendingResets
 from broker.runtime.long_polls import ParkedPull
+from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import is_skip
 from dledger.codes import EXT_UNFINISHED, PullFlag, ResponseCode

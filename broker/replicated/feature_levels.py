@@ -27,6 +27,7 @@ class Level(IntEnum):
     SECOND_RELEASE = 1
     THIRD_RELEASE = 2
     FOURTH_RELEASE = 3
+    FIFTH_RELEASE = 4
 
 
 NEWEST: Final = max(Level)

@@ -17,7 +17,7 @@ from broker.access.permissions import (
     checks,
     on_group,
 )
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import group_rules
@@ -26,6 +26,7 @@ from broker.replicated import commands
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.runtime.client_registry import GUARD, REFUSE, WARN
 from broker.runtime.quotas import parse_quotas
+from broker.task_health import FATAL_ERRORS
 from broker.topics.attributes import alter
 from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission

@@ -17,7 +17,7 @@ from broker.access.authorizer import principal_of
 from broker.access.permissions import checks, needs_to_end
 from broker.append.deduplication import HALF_MARK, AppendCallback, MessageId
 from broker.append.validation import MessageEncoder, SendFields
-from broker.context import FATAL_ERRORS, BrokerContext
+from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages import half_messages
 from broker.messages.copies import queue_for
@@ -25,6 +25,7 @@ from broker.messages.half_messages import target_queue
 from broker.replicated import transaction_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
+from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code

@@ -1,0 +1,77 @@
+"""The failures of a broker's background tasks, for `dledger doctor` and the metrics."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from dledger.errors import (
+    CorruptRecordError,
+    DiskFailureError,
+    DLedgerError,
+    InvariantError,
+    NotLeaderError,
+)
+
+logger = logging.getLogger(__name__)
+
+# Errors after which this replica's state cannot be trusted. They stop the process.
+FATAL_ERRORS = (InvariantError, DiskFailureError, CorruptRecordError)
+FAILING_AFTER: Final = 3  # consecutive failed runs
+
+
+class TaskHealth:
+    """The outcome of the recent runs of each background task.
+
+    Task names are metric labels, so they must come from a fixed set.
+
+    Attributes:
+        failure_counts: The number of failed runs of each task since the broker started.
+    """
+
+    def __init__(self) -> None:
+        self.failure_counts: Counter[str] = Counter()
+        self._streaks: dict[str, tuple[int, str]] = {}  # consecutive failures, and the last error
+
+    @contextlib.contextmanager
+    def attempt(self, task: str) -> Iterator[None]:
+        """Record the outcome of one run of a task, and suppress any error that it can retry.
+
+        The run also counts as failed if it calls `record_failure` for an item and carries on.
+        """
+        count = self.failure_counts[task]
+        try:
+            yield
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            self.record_failure(task, error)
+        else:
+            if self.failure_counts[task] == count:
+                self.record_success(task)
+
+    def record_failure(self, task: str, error: BaseException | str) -> None:
+        """Record a failure. Losing leadership is none, because the next leader does the work."""
+        if isinstance(error, NotLeaderError):
+            self._streaks.pop(task, None)
+            return
+        self.failure_counts[task] += 1
+        streak = self._streaks.get(task, (0, ""))[0] + 1
+        self._streaks[task] = streak, str(error)
+        if streak == FAILING_AFTER:
+            logger.warning("a background task keeps failing: task=%s reason=%s", task, error)
+        elif streak == 1:
+            logger.info("a background task failed, will retry: task=%s reason=%s", task, error)
+
+    def record_success(self, task: str) -> None:
+        """Record that a task completed a run, or had nothing to do."""
+        if self._streaks.pop(task, (0, ""))[0] >= FAILING_AFTER:
+            logger.info("a background task works again: task=%s", task)
+
+    def failing(self) -> dict[str, str]:
+        """Return the last error of each task that keeps failing."""
+        streaks = sorted(self._streaks.items())
+        return {task: error for task, (count, error) in streaks if count >= FAILING_AFTER}
