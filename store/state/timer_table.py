@@ -115,6 +115,11 @@ class _Tables:
     def get(self, table: str, key: bytes) -> bytes | None:
         return self._transaction.get(key, db=self._databases[table])
 
+    def size_bytes(self, table: str) -> int:
+        stat = self._transaction.stat(self._databases[table])
+        pages = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
+        return int(pages * stat["psize"])
+
     def keys(self, table: str, prefix: bytes = b"") -> Iterator[bytes]:
         """Yield the keys that start with `prefix`, in order."""
         cursor = self._transaction.cursor(self._databases[table])
@@ -266,12 +271,22 @@ class TimerReader:
     def used_bytes(self) -> int:
         """Return the disk space that the timers use, including orphans, in constant time."""
         with self._environment.read() as transaction:
-            total = 0
-            for name in DATABASE_NAMES:
-                stat = transaction.stat(self._environment.databases[name])
-                pages = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
-                total += pages * stat["psize"]
-        return total
+            return sum(map(_Tables(self._environment, transaction).size_bytes, DATABASE_NAMES))
+
+    def pending_bytes(self) -> int:
+        """Return the size of the undelivered messages, wherever they are, in constant time.
+
+        Delivery appends each of them to the log. Those in the state are counted in whole pages.
+        """
+        with self._environment.read() as transaction:
+            return _Tables(self._environment, transaction).size_bytes(TIMERS)
+
+    def log_bytes_before(self, physical_offset: int) -> int:
+        """Return what compaction must append to move the messages before a physical offset.
+
+        Messages in the state do not count, because they need no log segment.
+        """
+        return 0
 
     def exists(self, key: bytes) -> bool:
         """Return whether a timer, which may be an orphan, is stored."""
