@@ -2,7 +2,7 @@
 
 The event loop writes records to the page cache. A worker thread makes them durable, covering many
 writes with each sync (`store.log.group_commit`). The newest records are read from the tail cache
-and older ones from read-only mappings. Opening a log scans only the segments that reach above the
+and older ones from verified copies. Opening a log scans only the segments that reach above the
 durable mark (`store.log.recovery`).
 
 Invariants:
@@ -622,14 +622,14 @@ class CommitLog:
         # descriptor that the truncation closes.
         target = self._reader.segment_of_index(index)
         offset = target.base + target.bounds(index)[0]
-        term = self.term_at(index - 1)
+        term, runs = self.term_at(index - 1), target.term_runs_before(index)
         with self._health.fatal_errors("truncation"):
             # Invariant: the mark never exceeds the end of the log, so lower it first. In the other
             # order, a crash between the steps would leave a log that ends below its mark, which
             # recovery reports as corruption.
             self._mark.lower_to(offset)
             self._drop_after(target)
-            target.cut(index)
+            target.cut(index, runs)
             recovery.reopen(self._fs, target, self._config)
         self._active.segment = target
         self._reader.forget_from(index, target)
@@ -813,7 +813,7 @@ class CommitLog:
             bytes_max: Limit on the total record size. The first entry may exceed it.
 
         Returns:
-            Views of the tail cache or of a mapped file, valid until the entries are truncated.
+            Views of the tail cache or of a copy that was verified after it was read from disk.
 
         Raises:
             CorruptRecordError: A stored record is damaged.
@@ -831,7 +831,7 @@ class CommitLog:
         """Return a byte range that lies within one segment, usually within one record.
 
         Returns:
-            A read-only view of the tail cache or of a mapped file, valid until truncated.
+            A read-only view of the tail cache or of a verified copy. Its bytes never change.
 
         Raises:
             OffsetOutOfRangeError: The range is outside the log or spans segments.

@@ -11,15 +11,14 @@ import sys
 import zlib
 from array import array
 from pathlib import Path
-from typing import TypeAlias
 
-from store.filesystem import FileSystem, Mapping
+from store.filesystem import FileSystem
 
 SUFFIX = ".index"
 TEMPORARY_SUFFIX = ".index.tmp"
 
 # Header, big endian; the checksum is the CRC-32 of [8, end of file). It is followed by `count`
-# segment-relative positions, u32 little endian so that they can be used directly from the mapping.
+# segment-relative positions, u32 little endian.
 #
 #    0       4          8      16      24        32      36     40
 #    +-------+----------+------+-------+---------+-------+------+-----------
@@ -31,8 +30,6 @@ _HEADER = struct.Struct(">IIQQQII")
 _CHECKED = struct.Struct(">QQQII")
 HEADER_BYTES = _HEADER.size
 _MAGIC = 0x444C5801  # "DLX" and version 1
-
-Positions: TypeAlias = "array[int] | memoryview"
 
 
 def encode_index(base: int, first_index: int, segment_bytes: int, positions: array[int]) -> bytes:
@@ -46,8 +43,8 @@ def encode_index(base: int, first_index: int, segment_bytes: int, positions: arr
 
 def decode_index(
     data: memoryview, base: int, first_index: int, segment_bytes: int
-) -> Positions | None:
-    """Return the positions, as a view of `data` if possible, or None if invalid or stale."""
+) -> array[int] | None:
+    """Return a copy of the positions, or None if invalid or stale."""
     if len(data) < HEADER_BYTES:
         return None
     magic, checksum, base_here, first_here, bytes_here, count, _ = _HEADER.unpack_from(data)
@@ -55,10 +52,9 @@ def decode_index(
         return None
     if len(data) != HEADER_BYTES + 4 * count or zlib.crc32(data[8:]) != checksum:
         return None
-    packed = data[HEADER_BYTES:]
-    if sys.byteorder == "little":
-        return packed.cast("I")
-    return _little_endian(array("I", packed.tobytes()))
+    positions = array("I")
+    positions.frombytes(data[HEADER_BYTES:])
+    return _little_endian(positions)
 
 
 def save_index(fs: FileSystem, segment_path: Path, data: bytes) -> bool:
@@ -81,17 +77,23 @@ def save_index(fs: FileSystem, segment_path: Path, data: bytes) -> bool:
     return True
 
 
-def map_index(fs: FileSystem, segment_path: Path) -> Mapping | None:
-    """Map the index file, or return None if it is missing or empty."""
+def load_index(
+    fs: FileSystem, segment_path: Path, base: int, segment_bytes: int
+) -> tuple[int, array[int]] | None:
+    """Return the first log index and the positions, or None without a valid, current file."""
     try:
         file = fs.open(segment_path.with_name(segment_path.name + SUFFIX))
     except FileNotFoundError:
         return None
     try:
-        size_bytes = fs.size(file)
-        return fs.map(file, size_bytes) if size_bytes else None
+        data = fs.read(file, 0, fs.size(file))
     finally:
         fs.close(file)
+    if len(data) < HEADER_BYTES:
+        return None
+    first_index = _HEADER.unpack_from(data)[3]
+    positions = decode_index(memoryview(data), base, first_index, segment_bytes)
+    return None if positions is None else (first_index, positions)
 
 
 def _little_endian(positions: array[int]) -> array[int]:

@@ -1,4 +1,4 @@
-"""Log reads, served from the tail cache or from memory-mapped segments."""
+"""Log reads, served from the tail cache or from verified copies of the segments' records."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from collections.abc import Sequence
 
 from dledger.errors import OffsetOutOfRangeError
 from store.log.record import LogEntry
+from store.log.record_cache import RecordCache
 from store.log.segment import Segment
 from store.log.tail_cache import TailCache
+
+_RECORD_CACHE_BYTES = 4 << 20
 
 
 class LogReader:
@@ -22,7 +25,8 @@ class LogReader:
         self._cache = cache
         self._mapped_max = mapped_max
         self._mapped: list[Segment] = []  # sealed segments, least recently read first
-        self._last_read: tuple[int, int, memoryview] | None = None
+        self._records = RecordCache(_RECORD_CACHE_BYTES)
+        self._last_read: tuple[int, bytes] | None = None  # physical offset and verified copy
 
     @property
     def first_index(self) -> int:
@@ -67,9 +71,9 @@ class LogReader:
             return [], first - 1
         segment = self.segment_of_index(first)
         last = segment.last_within(first, bytes_max)
-        view = segment.read(first, last)
+        data = segment.read(first, last)
         self.mark_recently_used(segment)
-        return [view], last
+        return [data], last
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:
         """See `CommitLog.read`."""
@@ -79,12 +83,15 @@ class LogReader:
             entry, start = found
             if stop <= start + len(entry.record):
                 return memoryview(entry.record)[physical_offset - start : stop - start]
-        if self._last_read is not None and size_bytes > 0:
-            # A pull reads the messages of one record with a separate call for each.
-            start, end, view = self._last_read
-            if start <= physical_offset and stop <= end:
-                return view[physical_offset - start : stop - start]
-        return self._read_mapped(physical_offset, stop)
+        # A pull reads the messages of one record with a separate call for each.
+        last = self._last_read
+        if last is None or not last[0] <= physical_offset < stop <= last[0] + len(last[1]):
+            last = self._last_read = self._read_records_at(physical_offset, stop)
+        start, data = last
+        if 2 * size_bytes >= len(data):
+            return memoryview(data)[physical_offset - start : stop - start]
+        # A view of a small range would keep the whole record in memory.
+        return memoryview(data[physical_offset - start : stop - start])
 
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
         """See `CommitLog.locate`."""
@@ -92,6 +99,7 @@ class LogReader:
             return None
         position = bisect_right(self._segments, physical_offset, key=_base_of) - 1
         segment = self._segments[position]
+        self.mark_recently_used(segment)
         index = segment.index_at(physical_offset)
         return index, segment.term_at(index)
 
@@ -115,6 +123,7 @@ class LogReader:
     def forget_from(self, index: int, segment: Segment) -> None:
         """Invalidate cached data after a truncation at `index`, within `segment`."""
         self._last_read = None
+        self._records.clear()
         self._cache.truncate_from(index)
         self._mapped = [older for older in self._mapped if older.base < segment.base]
 
@@ -127,6 +136,7 @@ class LogReader:
     def close(self) -> None:
         """Release all views and cached entries."""
         self._last_read = None
+        self._records.clear()
         self._cache.clear()
         self._mapped.clear()
 
@@ -152,7 +162,8 @@ class LogReader:
             entry = get(entry.index + 1)
         return entries
 
-    def _read_mapped(self, physical_offset: int, stop: int) -> memoryview:
+    def _read_records_at(self, physical_offset: int, stop: int) -> tuple[int, bytes]:
+        """Return the offset and a verified copy of the records that contain a range."""
         end = self._segments[-1].end if self._segments else 0
         if stop <= physical_offset or physical_offset < self.offset_min or stop > end:
             raise OffsetOutOfRangeError(physical_offset, self.offset_min, end)
@@ -160,12 +171,16 @@ class LogReader:
         segment = self._segments[position]
         if stop > segment.end:
             raise OffsetOutOfRangeError(stop, segment.base, segment.end)
-        first, last = segment.index_at(physical_offset), segment.index_at(stop - 1)
-        start = segment.base + segment.bounds(first)[0]
-        view = segment.read(first, last)
-        self._last_read = (start, start + len(view), view)
         self.mark_recently_used(segment)
-        return view[physical_offset - start : stop - start]
+        first = segment.index_at(physical_offset)
+        start, end = segment.bounds(first)
+        if stop > segment.base + end:
+            return segment.base + start, segment.read(first, segment.index_at(stop - 1))
+        record = self._records.get(first)
+        if record is None:
+            record = segment.read(first, first)
+            self._records.add(first, record)
+        return segment.base + start, record
 
 
 def _first_index_of(segment: Segment) -> int:

@@ -150,19 +150,20 @@ class StoredEntries(Sequence[LogEntry]):
     validating its record.
     """
 
-    __slots__ = ("_starts", "_view", "first_index")
+    __slots__ = ("_starts", "_view", "data", "first_index")
 
-    def __init__(self, view: memoryview, physical_offset: int, first_index: int) -> None:
-        """Validate the records in `view` and keep those before the first invalid record.
+    def __init__(self, data: bytes, physical_offset: int, first_index: int) -> None:
+        """Validate the records in `data` and keep those before the first invalid record.
 
         Args:
-            view: Complete, consecutive records.
+            data: Complete, consecutive records.
             physical_offset: Physical offset of the first record.
             first_index: Log index of the first record.
         """
         self.first_index = first_index
-        self._view = view
-        self._starts = checked_starts(view, physical_offset, first_index)
+        self.data = data
+        self._view = memoryview(data)
+        self._starts = checked_starts(self._view, physical_offset, first_index)
 
     def __len__(self) -> int:
         return len(self._starts) - 1

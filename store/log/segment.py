@@ -1,7 +1,11 @@
-"""A segment file of the CommitLog: its record index and memory-mapped reads."""
+"""A segment file of the CommitLog: its record index and verified reads.
+
+A mapping shows later changes of the file, so records are first copied out of it and then verified.
+"""
 
 from __future__ import annotations
 
+import logging
 from array import array
 from bisect import bisect_right
 from pathlib import Path
@@ -9,14 +13,17 @@ from typing import NamedTuple
 
 from dledger.errors import Corruption, CorruptRecordError, invariant
 from store.filesystem import FileSystem, Mapping
-from store.log.index_file import Positions, decode_index, encode_index, map_index, save_index
+from store.log.index_file import encode_index, load_index, save_index
 from store.log.record import (
     HEADER,
     RecordScanner,
     ScanStop,
     StoredEntries,
     check_record,
+    is_record_at,
 )
+
+logger = logging.getLogger(__name__)
 
 NAME_DIGITS = 20
 SCAN_STEP_BYTES = 8 << 20
@@ -69,10 +76,10 @@ class Segment:
         self.term_runs: list[tuple[int, int]] | None = None  # None: read terms from the headers
         self._fs = fs
         self._record_bytes_max = record_bytes_max
-        self._positions: Positions | None = None  # in-memory array or mapped index file
+        self._positions: array[int] | None = None
+        self._is_indexed = False  # `_positions` can be loaded from the index file
+        self._scan_damage: tuple[int, Corruption] | None = None  # what stopped the last rebuild
         self._mapping: Mapping | None = None
-        self._index_mapping: Mapping | None = None
-        self._checked = bytearray()  # one bit per record: checksum verified
         self._touched_bytes = 0
         self._touched_until = 0
 
@@ -114,7 +121,6 @@ class Segment:
         self.count = len(scanner.positions)
         self.term_runs = scanner.term_runs
         self._positions = scanner.positions
-        self._checked = bytearray()
         if self.count:
             self.first_index = scanner.index - self.count + 1
             self.first_term = scanner.term_runs[0][1]
@@ -122,7 +128,7 @@ class Segment:
     def add(self, index: int, term: int, size_bytes: int) -> None:
         """Register a record that was written at position `length`."""
         positions, runs = self._positions, self.term_runs
-        if not isinstance(positions, array) or runs is None:
+        if positions is None or self._is_indexed or runs is None:
             invariant(False, "appending to a sealed segment", segment=self)
             return
         if not self.count:
@@ -134,15 +140,18 @@ class Segment:
         self.count += 1
         self.length += size_bytes
 
-    def cut(self, index: int) -> None:
-        """Forget all records from `index` on. The caller truncates the file."""
-        positions, runs = self.positions(), self._term_runs_before(index)
+    def cut(self, index: int, runs: list[tuple[int, int]]) -> None:
+        """Forget all records from `index` on. The caller truncates the file.
+
+        `runs` is the result of `term_runs_before`, which can fail and must therefore come first.
+        """
+        positions = self.positions()
         keep = index - self.first_index
         self.length = positions[keep] if keep < self.count else self.length
-        self._positions = array("I", positions[:keep])
+        self._positions = positions[:keep]
+        self._is_indexed = False
         self.count = keep
         self.term_runs = runs
-        self._checked = bytearray()
         if keep:
             return
         self.first_index = self.first_term = 0
@@ -153,22 +162,21 @@ class Segment:
         Runs on the sync thread. The event loop only reads the segment meanwhile.
         """
         positions = self._positions
-        if not isinstance(positions, array):
+        if positions is None:
             return True
         data = encode_index(self.base, self.first_index, self.length, positions)
         return save_index(self._fs, self.path, data)
 
     def drop_positions(self) -> None:
         """Free a sealed segment's in-memory positions once they are in the index file."""
-        if isinstance(self._positions, array):
-            self._positions = None
+        self._positions = None
         if self.term_runs is not None and len(self.term_runs) > 1:
             self.term_runs = None
 
     # --- lookup ---------------------------------------------------------------------------------
 
-    def positions(self) -> Positions:
-        """Return the record positions, mapping or rebuilding the index file if necessary.
+    def positions(self) -> array[int]:
+        """Return the record positions, loading or rebuilding the index file if necessary.
 
         Raises:
             CorruptRecordError: Rebuilding the index found a damaged record.
@@ -215,31 +223,38 @@ class Segment:
             return term
         return runs[bisect_right(runs, index, key=_run_index) - 1][1]
 
+    def term_runs_before(self, index: int) -> list[tuple[int, int]]:
+        """Return (first index, term) for each term before `index`, reading records if needed."""
+        if self.term_runs is not None:
+            return [run for run in self.term_runs if run[0] < index]
+        runs: list[tuple[int, int]] = []
+        for held in range(self.first_index, index):
+            term = self.term_at(held)
+            if not runs or runs[-1][1] != term:
+                runs.append((held, term))
+        return runs
+
     # --- reading --------------------------------------------------------------------------------
 
-    def read(self, first: int, last: int) -> memoryview:
-        """Return the records [first, last], validating each once per mapping.
-
-        Returns:
-            A read-only view of the mapped file, valid until the records are truncated.
+    def read(self, first: int, last: int) -> bytes:
+        """Return a verified copy of the records [first, last].
 
         Raises:
             CorruptRecordError: A record is damaged.
         """
-        start, stop = self.bounds(first)[0], self.bounds(last)[1]
-        view = self._view(start, stop)
-        for index in range(first, last + 1):
-            if not self._is_checked(index):
-                self._check(index, view, start)
-        return view
+        if first < last:
+            return self.entries(first, last).data
+        start, stop = self.bounds(first)
+        record = self._copy(start, stop)
+        self._check(first, memoryview(record), start)
+        return record
 
     def entries(self, first: int, last: int) -> StoredEntries:
-        """Return the entries [first, last] as views of the mapped file. Raises like `read`."""
+        """Return the entries [first, last] as views of a verified copy. Raises like `read`."""
         start, stop = self.bounds(first)[0], self.bounds(last)[1]
-        view = self._view(start, stop)
-        found = StoredEntries(view, self.base + start, first)
+        found = StoredEntries(self._copy(start, stop), self.base + start, first)
         if len(found) <= last - first:
-            self._check(first + len(found), view, start)  # raises with the exact defect
+            self._check(first + len(found), memoryview(found.data), start)  # raises the defect
             invariant(False, "record failed only the bulk validation", segment=self)
         return found
 
@@ -274,17 +289,12 @@ class Segment:
         self._touched_bytes = 0
 
     def unmap(self) -> None:
-        """Unmap the segment and its index file, and forget which records were validated."""
+        """Unmap the segment, and free the positions if the index file has them."""
         if self._mapping is not None:
             self._mapping.close()
             self._mapping = None
-        if self._index_mapping is not None:
-            if isinstance(self._positions, memoryview):
-                self._positions.release()
-                self._positions = None
-            self._index_mapping.close()
-            self._index_mapping = None
-        self._checked = bytearray()
+        if self._is_indexed:
+            self._positions = None
         self._touched_bytes = 0
 
     def close(self) -> None:
@@ -296,25 +306,15 @@ class Segment:
 
     # --- private --------------------------------------------------------------------------------
 
-    def _term_runs_before(self, index: int) -> list[tuple[int, int]]:
-        """Return (first index, term) for each term before `index`, reading records if needed."""
-        if self.term_runs is not None:
-            return [run for run in self.term_runs if run[0] < index]
-        runs: list[tuple[int, int]] = []
-        for held in range(self.first_index, index):
-            term = self.term_at(held)
-            if not runs or runs[-1][1] != term:
-                runs.append((held, term))
-        return runs
-
-    def _view(self, start: int, stop: int) -> memoryview:
+    def _copy(self, start: int, stop: int) -> bytes:
         mapping = self._mapping or self._map()
         near = abs(start - self._touched_until) <= _FAULT_AROUND_BYTES
         self._touched_bytes += stop - start if near else stop - start + _FAULT_AROUND_BYTES
         self._touched_until = stop
+        data = bytes(mapping.view[start:stop])
         if self._touched_bytes > _RELEASE_AFTER_BYTES:
             self.release_pages()
-        return mapping.view[start:stop]
+        return data
 
     def _map(self) -> Mapping:
         if self._mapping is not None:
@@ -329,46 +329,35 @@ class Segment:
             self._fs.close(file)
         return self._mapping
 
-    def _is_checked(self, index: int) -> bool:
-        position = index - self.first_index
-        byte = position >> 3
-        return byte < len(self._checked) and bool(self._checked[byte] & (1 << (position & 7)))
-
     def _check(self, index: int, view: memoryview, origin: int) -> None:
         start, stop = self.bounds(index)
         wrong = check_record(view[start - origin : stop - origin], self.base + start, index)
         if wrong is not None:
             raise CorruptRecordError(str(self.path), self.base + start, wrong.corruption)
-        position = index - self.first_index
-        missing = (position >> 3) + 1 - len(self._checked)
-        if missing > 0:
-            self._checked += bytes(max(missing, min(64, (self.count >> 3) + 1)))
-        self._checked[position >> 3] |= 1 << (position & 7)
 
-    def _load_positions(self) -> Positions:
-        mapping = map_index(self._fs, self.path)
-        if mapping is not None:
-            found = decode_index(mapping.view, self.base, self.first_index, self.length)
-            if found is not None and len(found) == self.count:
-                self._index_mapping = mapping
-                return found
-            mapping.close()
-        return self._rebuild_positions()
+    def _load_positions(self) -> array[int]:
+        found = load_index(self._fs, self.path, self.base, self.length)
+        if found is not None and (found[0], len(found[1])) == (self.first_index, self.count):
+            self._is_indexed = True
+            return found[1]
+        positions = self._scan_positions()
+        data = encode_index(self.base, self.first_index, self.length, positions)
+        self._is_indexed = save_index(self._fs, self.path, data)
+        logger.warning("rebuilt a missing or damaged index file: segment=%s", self.path)
+        return positions
 
-    def _rebuild_positions(self) -> Positions:
-        scanner, stop = self.scan(index=self.first_index - 1, term=0)
-        if stop is not ScanStop.END or scanner.index != self.last_index:
+    def _scan_positions(self) -> array[int]:
+        # Reads are retried while a record awaits repair. Do not scan up to it each time.
+        damage = self._scan_damage
+        if damage is None or is_record_at(
+            self.whole_view(), self.base, damage[0], self._record_bytes_max
+        ):
+            scanner, stop = self.scan(index=self.first_index - 1, term=0)
+            if stop is ScanStop.END and scanner.index == self.last_index:
+                return scanner.positions
             reason = stop.corruption if stop is not ScanStop.END else Corruption.BAD_SEQUENCE
-            raise CorruptRecordError(str(self.path), self.base + scanner.position, reason)
-        data = encode_index(self.base, self.first_index, self.length, scanner.positions)
-        if save_index(self._fs, self.path, data):
-            mapping = map_index(self._fs, self.path)
-            if mapping is not None:
-                found = decode_index(mapping.view, self.base, self.first_index, self.length)
-                if found is not None:
-                    self._index_mapping = mapping
-                    return found
-        return scanner.positions
+            damage = self._scan_damage = scanner.position, reason
+        raise CorruptRecordError(str(self.path), self.base + damage[0], damage[1])
 
 
 def _run_index(run: tuple[int, int]) -> int:
