@@ -43,7 +43,7 @@ class TimeSkipper:
             services.pops.visibility_changed(name)
         wall_ms = context.clock.wall_ms()
         services.timers.parked(wall_ms)
-        while (due_ms := context.store.timers.next_due_ms()) is not None and due_ms <= wall_ms:
+        while services.timers.has_due(wall_ms):
             context.gate.check()
             await asyncio.sleep(_POLL_S)
         await self._retention.run_once()

@@ -30,6 +30,7 @@ from dledger.errors import (
     InvariantError,
     OffsetOutOfRangeError,
     StaleSequenceError,
+    StoreError,
 )
 from dledger.message import Property, ReceivedMessage, decode_stored
 from dledger.model import QueueUnit, TopicConfig
@@ -310,20 +311,15 @@ class Attempt:
 
 
 class Timers(Protocol):
-    """The part of `store.state.timer_table.TimerReader` used for deduplication."""
+    """The part of `TimerBodies` used for deduplication."""
 
-    def find(self, unique_key: bytes) -> list[Timer]:
-        """Return the timers of the messages with a unique key."""
+    def find(self, unique_key: str) -> list[tuple[Timer, bytes]]:
+        """Return the pending timers with a unique key, and their messages."""
         ...
 
 
 class KeyIndex(Protocol):
     """The part of `StateStore` used for deduplication by message ID."""
-
-    @property
-    def timers(self) -> Timers:
-        """The table of delayed messages that are not delivered yet."""
-        ...
 
     def find_recent(self, topic_id: int, unique_key: str) -> list[int]:
         """Return the physical offsets of recent messages that may have a key, newest first."""
@@ -341,9 +337,10 @@ class Messages(Protocol):
 class MessageIdDeduplicator:
     """Deduplicator by message ID."""
 
-    def __init__(self, store: KeyIndex, messages: Messages) -> None:
+    def __init__(self, store: KeyIndex, messages: Messages, timers: Timers) -> None:
         self._store = store
         self._messages = messages
+        self._timers = timers
         self._in_flight: dict[tuple[int, str], Attempt] = {}  # by topic id and key
         # Timed-out attempts, which may still be applied until a later proposal is.
         self._overdue: list[Attempt] = []
@@ -404,7 +401,10 @@ class MessageIdDeduplicator:
             del self._in_flight[attempt.key]
 
     def _recheck(self, message_id: MessageId, callback: AppendCallback) -> None:
-        stored = self._stored(message_id)
+        try:
+            stored = self._stored(message_id)
+        except StoreError:
+            stored = None  # the outcome stays unknown
         if stored is not None:
             _respond(stored, callback)
         else:
@@ -414,8 +414,8 @@ class MessageIdDeduplicator:
         """Return the stored message with an ID, or None."""
         topic, unique_key = message_id.topic, message_id.unique_key
         if message_id.is_timed:
-            for timer in self._store.timers.find(unique_key.encode()):
-                message = decode_stored(timer.stored, decompress=False)
+            for _, waiting in self._timers.find(unique_key):
+                message = decode_stored(waiting, decompress=False)
                 if _is_for(topic, message) and message.unique_key == unique_key:
                     return message
         found = self._store.find_recent(message_id.topic_id, message_id.key)

@@ -1,7 +1,7 @@
 """Delayed messages: admission, delivery and recall.
 
 A delayed message is appended to the log in an unreadable system topic (`TIMER_TOPIC` or
-`SCHEDULE_TOPIC`). Applying it stores it in the `timers` table (`store/state/timer_table.py`), keyed
-by the time at which the leader will deliver it. The table holds the whole message, because
-retention may delete the log segment first.
+`SCHEDULE_TOPIC`). Applying it adds a row to the `timers` table (`store/state/timer_table.py`),
+keyed by the time at which the leader will deliver it. The row refers to the message in the log, and
+compaction moves the message out of a segment before retention deletes it.
 """

@@ -9,6 +9,9 @@ flight until it is applied or the term ends.
 A message is never proposed before it is due by this replica's clock, or while writes are rejected.
 The wall clock can jump, so it is checked at least once a second while timers are pending.
 Topics are served round robin (`round_robin`), and each topic's messages in order of delivery time.
+
+A timer whose message cannot be read or verified is *set aside*: it stays pending, the others are
+delivered, and it is tried again every second.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from itertools import islice
+from typing import Final, TypeAlias
 
 from broker.append.appender import Appender
 from broker.append.write_gate import WriteGate
@@ -32,6 +36,8 @@ from broker.replicated.timer_commands import (
     deliver_prefix,
     encode_cancel,
 )
+from broker.runtime.timer_bodies import READ_S, TimerBodies, until_deadline
+from broker.task_health import FATAL_ERRORS, TaskHealth
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, InvariantError, NotFoundError, NotLeaderError
 from dledger.model import TopicConfig
@@ -45,6 +51,10 @@ TIMERS_PER_COMMAND: Final = 256
 COMMAND_BYTES_MAX: Final = 128 * 1024
 CLOCK_CHECK_S: Final = 1.0
 RETRY_S: Final = 0.1
+SET_ASIDE_MAX: Final = 4096  # each selection skips them; with more, delivery waits for a repair
+TASK: Final = "timer-delivery"
+
+_Item: TypeAlias = tuple[TopicConfig, int, list[EncodedMessage]]
 
 
 class TimerInFlightError(NotFoundError):
@@ -61,18 +71,24 @@ class TimerDelivery:
         appender: Appender,
         clock: Clock,
         *,
+        bodies: TimerBodies,
         gate: WriteGate,
+        health: TaskHealth,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._store = store
         self._raft = raft
         self._appender = appender
         self._clock = clock
+        self._bodies = bodies
         self._gate = gate
+        self._health = health
         self._on_fatal = on_fatal
         self._term: int | None = None
         self._in_flight: set[bytes] = set()
         self._indeterminate: set[bytes] = set()  # in-flight timers whose proposal is indeterminate
+        self._set_aside: dict[bytes, None] = {}  # in the order in which they are tried again
+        self._next_recheck_s = 0.0
         self._commands_in_flight = 0
         self._handle: asyncio.TimerHandle | asyncio.Handle | None = None
         self._armed_ms = 0
@@ -101,6 +117,8 @@ class TimerDelivery:
         self._term = term
         self._in_flight = set()
         self._indeterminate = set()
+        self._set_aside = {}
+        self._health.record_success(TASK)
         self._commands_in_flight = 0
         if self._handle is not None:
             self._handle.cancel()
@@ -157,6 +175,11 @@ class TimerDelivery:
     def is_in_flight(self, timer: Timer) -> bool:
         """Return whether a timer is being delivered, recalled or moved."""
         return timer.key in self._in_flight
+
+    def has_due(self, now_ms: int) -> bool:
+        """Return whether a timer is due and has been neither delivered nor set aside."""
+        due_ms = self._store.timers.next_due_ms(skip=self._set_aside)
+        return due_ms is not None and due_ms <= now_ms
 
     async def move(self, timers: Sequence[Timer], copy: Callable[[], Awaitable[None]]) -> None:
         """Remove timers once `copy` has stored them in another broker group.
@@ -215,7 +238,7 @@ class TimerDelivery:
         try:
             self._run()
         except Exception as error:
-            # Fatal, because an unreadable timer would block all later timers forever.
+            # Expected errors are handled for each timer or command, so this is a bug.
             logger.exception("internal error while delivering delayed messages; they may be late")
             self._on_fatal(error)
 
@@ -224,54 +247,67 @@ class TimerDelivery:
             done = {key for key in self._indeterminate if not self._store.timers.exists(key)}
             self._indeterminate -= done
             self._in_flight -= done
+        self._recheck_set_aside()
         try:
             self._gate.check()
-        except DLedgerError:
+            self._deliver_due()
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            if self.has_due(self._clock.wall_ms()):
+                self._health.record_failure(TASK, error)
             self._retry()
-            return
+
+    def _deliver_due(self) -> None:
+        """Propose the due timers, up to the limit on commands, and schedule the next run."""
+        timers, aside_count = self._store.timers, len(self._set_aside)
+        deadline_s = self._clock.monotonic() + READ_S
         while self._commands_in_flight < COMMANDS_IN_FLIGHT_MAX:
-            selection = self._topics.select(
-                self._store.timers,
-                self._clock.wall_ms(),
-                self._in_flight,
-                count_max=TIMERS_PER_COMMAND,
-                bytes_max=COMMAND_BYTES_MAX,
-            )
-            if not selection:
-                break
-            try:
-                self._deliver(selection)
-            except InvariantError:
-                raise
-            except DLedgerError as error:
-                logger.debug(
-                    (
-                        "cannot propose the delivery of delayed messages, will retry: "
-                        "count=%d reason=%s"
-                    ),
-                    len(selection),
-                    error,
-                )
+            if aside_count >= SET_ASIDE_MAX:
                 self._retry()
                 return
-        else:
-            return  # the next completed command resumes delivery
-        next_ms = self._store.timers.next_due_ms(skip=self._in_flight)
-        if next_ms is not None:
-            self._arm(next_ms)
+            skip = self._in_flight.union(self._set_aside)
+            now_ms = self._clock.wall_ms()
+            selection = self._topics.select(
+                timers, now_ms, skip, count_max=TIMERS_PER_COMMAND, bytes_max=COMMAND_BYTES_MAX
+            )
+            if not selection:
+                if not self._set_aside and not self._in_flight:
+                    self._health.record_success(TASK)
+                next_ms = timers.next_due_ms(skip=skip)
+                if next_ms is not None or self._set_aside:
+                    self._arm(now_ms + int(CLOCK_CHECK_S * 1000) if next_ms is None else next_ms)
+                return
+            self._deliver(selection)
+            if len(self._set_aside) > aside_count or self._clock.monotonic() >= deadline_s:
+                self._soon()
+                return
+        # The next completed command resumes delivery.
+
+    def _recheck_set_aside(self) -> None:
+        """Try some timers that were set aside again, at most once a second."""
+        if not self._set_aside or self._clock.monotonic() < self._next_recheck_s:
+            return
+        self._next_recheck_s = self._clock.monotonic() + CLOCK_CHECK_S
+        for key in until_deadline(list(islice(self._set_aside, TIMERS_PER_COMMAND)), self._clock):
+            del self._set_aside[key]
+            if (timer := self._store.timers.get(key)) is not None:
+                self._item(timer)
 
     def _deliver(self, selection: Selection) -> None:
-        """Propose delivering timers, and dropping orphans and timers that cannot be delivered."""
+        """Propose delivering timers, and dropping orphans and timers whose topic is gone."""
         timer_keys: list[bytes] = []
-        items: list[tuple[TopicConfig, int, list[EncodedMessage]]] = []
+        items: list[_Item] = []
         dropped: list[bytes] = []
-        for timer in selection.timers:
-            item = self._item(timer)
-            if item is None:
-                dropped.append(timer.key)
-            else:
+        used_count = 0
+        for timer in until_deadline(selection.timers, self._clock):
+            used_count += 1
+            if (item := self._item(timer)) is not None:
                 timer_keys.append(timer.key)
                 items.append(item)
+            elif timer.key not in self._set_aside:
+                dropped.append(timer.key)
+        self._topics.put_back(selection, used_count)
         if dropped:
             logger.warning(
                 "delayed messages dropped, their topic no longer exists: count=%d", len(dropped)
@@ -287,27 +323,30 @@ class TimerDelivery:
         if timer_keys:
             self._propose(timer_keys, items)
 
-    def _item(self, timer: Timer) -> tuple[TopicConfig, int, list[EncodedMessage]] | None:
-        """Return a timer's topic, queue ID and message, or None if it is undeliverable."""
+    def _item(self, timer: Timer) -> _Item | None:
+        """Return a timer's topic, queue ID and message.
+
+        Return None if the topic does not exist, or after setting the timer aside.
+        """
         try:
-            delivery = delay_rules.delivered(timer.stored)
-            topic = self._store.topic(delivery.topic)
+            stored = self._bodies.read(timer)
+            topic = self._store.topic(timer.names()[0].decode(errors="replace"))
             if topic is None:
                 return None
+            delivery = delay_rules.delivered(stored)
             queue_id = queue_for(topic, delivery.queue_id)
             return topic, queue_id, [delivery.encode(queue_id)]
+        except FATAL_ERRORS:
+            raise
         except DLedgerError as error:
-            logger.error(
-                "dropping a delayed message that cannot be delivered: key=%s reason=%s",
-                timer.key.hex(),
-                error,
-            )
+            self._set_aside[timer.key] = None
+            self._health.record_failure(TASK, error)
             return None
 
     def _propose(
         self,
         timer_keys: list[bytes],
-        items: list[tuple[TopicConfig, int, list[EncodedMessage]]],
+        items: list[_Item],
     ) -> None:
         term = self._mark_in_flight(timer_keys)
         self._commands_in_flight += 1
@@ -343,8 +382,11 @@ class TimerDelivery:
         if term == self._term:
             self._commands_in_flight -= 1
             if error is None:
+                if not self._set_aside:
+                    self._health.record_success(TASK)
                 self._soon()
             else:
+                self._health.record_failure(TASK, error)
                 self._retry()
 
     def _mark_in_flight(self, timer_keys: Sequence[bytes]) -> int | None:

@@ -21,13 +21,7 @@ from dledger.errors import (
     PermissionDeniedError,
     TopicNotFoundError,
 )
-from dledger.message import (
-    Property,
-    RecallHandle,
-    decode_handle,
-    decode_properties,
-    stored_properties,
-)
+from dledger.message import Property, RecallHandle, decode_handle
 from dledger.message.trace import REGION
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import RecallMessageHeader
@@ -110,12 +104,9 @@ class RecallProcessor:
             TimerInFlightError: The message is being delivered.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
         """
-        topic, unique_key = name
-        found = [
-            timer
-            for timer in self._context.store.timers.find(unique_key.encode())
-            if _matches(timer, topic, unique_key)
-        ]
+        topic, unique_key = (part.encode() for part in name)
+        candidates = self._context.store.timers.find(unique_key)
+        found = [timer for timer in candidates if timer.names() == (topic, unique_key)]
         if not found:
             self._in_flight.pop(name, None)
             return False
@@ -172,11 +163,3 @@ class RecallProcessor:
 def _forget_oldest(table: dict[_Name, Any]) -> None:
     if len(table) > _REMEMBERED_MAX:
         del table[next(iter(table))]
-
-
-def _matches(timer: Timer, topic: str, unique_key: str) -> bool:
-    properties = decode_properties(stored_properties(timer.stored))
-    return (
-        properties.get(Property.REAL_TOPIC) == topic
-        and properties.get(Property.UNIQUE_KEY) == unique_key
-    )

@@ -17,6 +17,7 @@ class Selection:
     """Due timers, in order within each topic, and the keys of orphans to remove."""
 
     timers: list[Timer] = field(default_factory=list)
+    topics: list[bytes] = field(default_factory=list)  # of each timer
     orphans: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
 
@@ -56,14 +57,21 @@ class TopicRoundRobin:
             timers = reader.due(
                 now_ms, count_max=share, bytes_max=free_bytes, skip=skip, topic=topic
             )
-            size_bytes = sum(len(timer.stored) for timer in timers)
+            size_bytes = sum(timer.size_bytes for timer in timers)
             if size_bytes > free_bytes and selection.timers:
                 break  # the topic's first message starts the next command
             self._round.popleft()
             orphans_max = min(share - len(timers), ORPHANS_MAX - len(selection.orphans))
             orphans = reader.orphans(topic, count_max=orphans_max, skip=skip)
             selection.timers += timers
+            selection.topics += [topic] * len(timers)
             selection.orphans += orphans
             selection.size_bytes += size_bytes
             skip.update(orphans, (timer.key for timer in timers))
         return selection
+
+    def put_back(self, selection: Selection, used_count: int) -> None:
+        """Give the next turns to the topics that had none among a selection's first timers."""
+        served = set(selection.topics[:used_count])
+        if waiting := [topic for topic in selection.topics[used_count:] if topic not in served]:
+            self._round = deque(dict.fromkeys([*waiting, *self._round]))

@@ -1,8 +1,9 @@
 """Compaction: moving the messages that must stay out of old segments. Leader only.
 
 All topics share the log, and only its oldest segments can be deleted. The messages in them that are
-still in a queue are therefore appended again (`broker.replicated.move_command`). Replication,
-snapshots and backups then carry them like any other entry.
+still in a queue are therefore appended again (`broker.replicated.move_command`), as are the pending
+delayed messages (`broker.replicated.timer_commands`). Replication, snapshots and backups then carry
+them like any other entry.
 
 Messages are moved only if that frees at least as many bytes as it writes. The log thus stays within
 twice the size of its messages, and moving at most doubles the bytes written.
@@ -18,6 +19,8 @@ from typing import Final
 from broker.context import BrokerContext
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.move_command import MESSAGE_HEAD, MoveBuilder, MovedMessage
+from broker.replicated.timer_commands import TimerMoveBuilder
+from broker.runtime.timer_bodies import until_deadline
 from store.state import keys
 from store.state.index_buffer import Queue
 from store.state.queue_extents import Extent
@@ -26,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 COMMAND_BYTES: Final = 128 * 1024
 QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
+TIMERS_PER_COMMAND: Final = 256
 _UNITS_PER_READ: Final = 1024
 _GAIN_BYTES_MIN: Final = 1 << 20
 
@@ -53,7 +57,7 @@ class Compactor:
     async def empty(
         self, ends: Sequence[int], queues: Sequence[Queue], *, is_short: bool
     ) -> AsyncIterator[int]:
-        """Yield increasing physical offsets before which none of the queues has a message.
+        """Yield increasing physical offsets before which no queue and no timer has a message.
 
         Args:
             ends: The end offsets of the oldest segments, which should be deleted.
@@ -64,17 +68,22 @@ class Compactor:
             DLedgerError: As for `RaftNode.submit`.
         """
         oldest, live_bytes = await self._survey(queues, ends[-1])
-        pinned = min(oldest.values(), default=ends[-1])
+        timers = self._context.store.timers
+        live_bytes += timers.log_bytes_before(ends[-1])
+        pinned = min([*oldest.values(), timers.first_position() or ends[-1], ends[-1]])
         start = max(self._context.store.retained_offset, self._context.log.offset_min)
         size_bytes = ends[-1] - start
         if empty := [end for end in ends if end <= pinned]:
             yield empty[-1]
             size_bytes = ends[-1] - empty[-1]
-        if not oldest or not is_worth_moving(size_bytes, live_bytes, is_short=is_short):
+        if pinned == ends[-1] or not is_worth_moving(size_bytes, live_bytes, is_short=is_short):
             return
         logger.info("compacting the log: size_bytes=%d live_bytes=%d", size_bytes, live_bytes)
         for end in ends[len(empty) :]:
             await self._move_before([queue for queue, at in oldest.items() if at < end], end)
+            await self._move_timers_before(end)
+            if timers.log_bytes_before(end):
+                return  # orphans, which are not worth copying because delivery is removing them
             yield end
 
     async def _survey(self, queues: Sequence[Queue], end: int) -> tuple[dict[Queue, int], int]:
@@ -104,6 +113,20 @@ class Compactor:
                 await asyncio.sleep(0)
         if command.count:
             await self._context.raft.submit(command)
+
+    async def _move_timers_before(self, end: int) -> None:
+        context, start = self._context, 0
+        timers = context.store.timers
+        while located := timers.located(start, end, count_max=TIMERS_PER_COMMAND):
+            command, read_bytes = TimerMoveBuilder(), 0
+            for position, timer in until_deadline(located, context.clock):
+                if read_bytes and read_bytes + timer.size_bytes > COMMAND_BYTES:
+                    break
+                stored = context.timer_bodies.read(timer)
+                start, read_bytes = position + 1, read_bytes + len(stored)
+                if timers.is_waiting(timer):
+                    command.add(timer.key, stored)
+            await (context.raft.submit(command) if command.count else asyncio.sleep(0))
 
     def _messages_before(self, queue: Queue, end: int) -> Iterator[MovedMessage]:
         index, read = self._context.store.index, self._context.log.read

@@ -23,6 +23,7 @@ from broker.replicated.commands import encode_commit_offsets
 from broker.replicated.feature_levels import Level
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from broker.runtime.message_reader import real_topic
+from broker.runtime.timer_bodies import until_deadline
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError
@@ -70,16 +71,17 @@ class ExportProcessor:
         connection.reply(command, body=encode_body(count))
 
     async def _move_timers(self, request: MoveMessages) -> int:
-        by_target: dict[str, list[Timer]] = defaultdict(list)
-        for timer in await self._next_timers(request.topic):
-            topic = real_topic(timer.stored)
-            by_target[request.topic_targets.get(topic, request.target)].append(timer)
+        by_target: dict[str, list[tuple[Timer, bytes]]] = defaultdict(list)
+        for timer in until_deadline(await self._next_timers(request.topic), self._context.clock):
+            stored = self._context.timer_bodies.read(timer)
+            target = request.topic_targets.get(real_topic(stored), request.target)
+            by_target[target].append((timer, stored))
         count = 0
         for target, chosen in by_target.items():
             # Timers may have become due while the earlier ones were moved.
-            timers = [timer for timer in chosen if self._is_waiting(timer)]
-            if timers:
-                messages = [(timer.stored, timer.deliver_ms, 0) for timer in timers]
+            if waiting := [(timer, stored) for timer, stored in chosen if self._is_waiting(timer)]:
+                messages = [(stored, timer.deliver_ms, 0) for timer, stored in waiting]
+                timers = [timer for timer, _ in waiting]
                 await self._timers.move(timers, partial(self._send, target, messages))
                 count += len(timers)
         return count
@@ -101,7 +103,7 @@ class ExportProcessor:
         return []
 
     def _is_waiting(self, timer: Timer) -> bool:
-        return self._context.store.timers.exists(timer.key) and not self._timers.is_in_flight(timer)
+        return self._context.store.timers.is_waiting(timer) and not self._timers.is_in_flight(timer)
 
     async def _move_unread(self, request: MoveMessages) -> int:
         context, store = self._context, self._context.store

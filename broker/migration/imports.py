@@ -97,9 +97,9 @@ class ImportProcessor:
     def _is_waiting(self, message: ReceivedMessage, stored: bytes, due_ms: int) -> bool:
         return any(
             timer.deliver_ms == due_ms
-            and stored_properties(timer.stored) == stored_properties(stored)
-            and decode_stored(timer.stored, decompress=False).body == message.body
-            for timer in self._context.store.timers.find(message.unique_key.encode())
+            and stored_properties(waiting) == stored_properties(stored)
+            and decode_stored(waiting, decompress=False).body == message.body
+            for timer, waiting in self._context.timer_bodies.find(message.unique_key)
         )
 
     def _copy(

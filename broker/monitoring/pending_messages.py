@@ -78,9 +78,10 @@ class PendingMessagesProcessor:
         found: list[TimerInfo] = []
         for part in _parts(candidates):
             for timer in part:
-                if key not in timer.stored:
+                stored = self._pending_message(timer.key)
+                if stored is None or key not in stored:
                     continue  # cheap filter that avoids decoding
-                info = _timer(timer)
+                info = _timer(timer, stored)
                 if header.topic not in ("", info.topic):
                     continue
                 if header.unique_key not in ("", info.unique_key):
@@ -90,7 +91,7 @@ class PendingMessagesProcessor:
                 if self._context.may(command, of_topic(info.topic, SEE)):
                     if header.with_message and not found:
                         self._context.require(command, of_topic(info.topic, SUB))
-                        info = msgspec.structs.replace(info, stored=timer.stored)
+                        info = msgspec.structs.replace(info, stored=stored)
                     found.append(info)
             if sees_all and len(found) > limit:
                 break
@@ -104,6 +105,11 @@ class PendingMessagesProcessor:
             is_whole=is_whole and len(found) <= limit,
         )
         connection.reply(command, body=encode_backlog_body(body))
+
+    def _pending_message(self, key: bytes) -> bytes | None:
+        """Return a timer's message from where it is now, or None if it is no longer pending."""
+        timer = self._context.store.timers.get(key)
+        return None if timer is None else self._context.timer_bodies.read(timer)
 
     @handles(
         Code.LIST_HALVES,
@@ -151,8 +157,8 @@ class PendingMessagesProcessor:
         )
 
 
-def _timer(timer: Timer) -> TimerInfo:
-    message = decode_stored(timer.stored, decompress=False)
+def _timer(timer: Timer, stored: bytes) -> TimerInfo:
+    message = decode_stored(stored, decompress=False)
     named = message.properties
     queue_id = named.get(Property.REAL_QUEUE_ID, "")
     return TimerInfo(

@@ -1,12 +1,14 @@
-"""Commands that store, deliver and cancel delayed messages. No I/O except the write batch.
+"""Commands that store, deliver, cancel and move delayed messages. No I/O except the write batch.
 
 A delayed message is *parked*: an ordinary MESSAGES command stores it in an internal topic until it
 is due, either `SCHEDULE_TOPIC_XXXX` (one queue per delay level) or `rmq_sys_wheel_timer`. As in
 RocketMQ, the tag hash of its ConsumeQueue unit holds the delivery time in ms. Every replica adds a
-timer for that time. The leader proposes the other two commands. All integers are big-endian:
+timer for that time. The leader proposes the other commands. All integers are big-endian:
 
     DELIVER_TIMERS   0x20 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys | MESSAGES
     CANCEL_TIMERS    0x21 u8 | version 1 u8 | flags u16 | count N u32 | 16*N timer keys
+    MOVE_TIMERS      0x22 u8 | version 1 u8 | physical offset of this command u64
+                     | for each timer: its key, then its message in stored format
 
 DELIVER_TIMERS removes its timers and stores their messages in the target queues. If any of its
 timers is gone, it does nothing, so a timer is delivered once however often it is proposed.
@@ -16,11 +18,15 @@ CANCEL_TIMERS removes those of its timers that still exist, and records them as 
 From `Level.FOURTH_RELEASE`, deleting a topic turns its timers into orphans, which are never
 delivered (`store.state.timer_table`). They exist until a command removes them, so a DELIVER_TIMERS
 that was proposed before the deletion still stores its messages for other topics.
+
+From `Level.FIFTH_RELEASE`, a timer refers to its message in the log, and TRIM_LOG stops short of
+the first such message. MOVE_TIMERS points those of its timers that still exist to its copies. It
+changes nothing else, so it may precede or follow any other command for the same timers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -30,13 +36,15 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import MessagesCommand, Run
 from broker.replicated.recalls import record_recall
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
-from dledger.errors import InvariantError, invariant
+from dledger.errors import InvariantError, RemoteProtocolError, invariant
+from dledger.message import stored_size
 from store.state import keys
-from store.state.timer_table import TIMER_KEY, TIMER_KEY_BYTES, names_of, timer_key
+from store.state.timer_rows import TIMER_KEY, TIMER_KEY_BYTES, names_of, timer_key
 from store.state.write_batch import WriteBatch
 
 VERSION: Final = 1
 HEAD: Final = Struct(">BBHI")
+MOVE_HEAD: Final = Struct(">BBQ")
 MOVED: Final = 1
 TIMERS_PER_COMMAND_MAX: Final = 4096
 
@@ -53,6 +61,26 @@ class TimersCancelled(NamedTuple):
     """Result of CANCEL_TIMERS: the keys of the removed timers."""
 
     removed: tuple[bytes, ...]
+
+
+class TimerMoveBuilder:
+    """Builder of a MOVE_TIMERS command. Implements `raft.interfaces.StampedCommand`."""
+
+    def __init__(self) -> None:
+        self.size_bytes = MOVE_HEAD.size
+        self.count = 0
+        self._pieces: list[bytes] = []
+
+    def add(self, key: bytes, stored: Buffer) -> None:
+        """Add a copy of a timer's message, which must have been verified."""
+        self._pieces += (key, bytes(stored))
+        self.size_bytes += len(key) + len(stored)
+        self.count += 1
+
+    def encode(self, body_offset: int) -> bytes:
+        """Encode the command for the physical offset of its first byte."""
+        head = MOVE_HEAD.pack(CommandType.MOVE_TIMERS, VERSION, body_offset)
+        return b"".join([head, *self._pieces])
 
 
 def deliver_prefix(timer_keys: Sequence[bytes]) -> bytes:
@@ -94,7 +122,9 @@ def apply_parked(
         topic, unique_key = names_of(stored)
         if batch.level >= Level.FOURTH_RELEASE and not batch.topic(topic.decode(errors="replace")):
             continue  # the topic was deleted between the proposal and the apply
-        batch.timers.add(timer_key(max(0, deliver_ms), physical_offset), stored, topic, unique_key)
+        key = timer_key(max(0, deliver_ms), physical_offset)
+        position = physical_offset if batch.level >= Level.FIFTH_RELEASE else None
+        batch.timers.add(key, stored, topic, unique_key, position)
         if effects.timers_due_ms is None or deliver_ms < effects.timers_due_ms:
             effects.timers_due_ms = deliver_ms
 
@@ -123,6 +153,32 @@ def apply(
     for key, timer in timers.items():
         batch.timers.remove(key, timer)
     return TimersDelivered(apply_messages(batch, index, rest, effects))
+
+
+def apply_move(batch: WriteBatch, body: Buffer) -> None:
+    """Apply a MOVE_TIMERS command. Raises like `decode_timer_move`."""
+    invariant(batch.level >= Level.FIFTH_RELEASE, "MOVE_TIMERS below its feature level")
+    for key, stored, position in decode_timer_move(body):
+        batch.timers.relocate(key, stored, position)
+
+
+def decode_timer_move(body: Buffer) -> Iterator[tuple[bytes, memoryview, int]]:
+    """Yield the key, message and new physical offset of each timer in a MOVE_TIMERS command.
+
+    Raises:
+        InvariantError: The command is malformed or has an unknown version.
+    """
+    view = memoryview(body)
+    invariant(len(view) > MOVE_HEAD.size and view[1] == VERSION, "malformed MOVE_TIMERS command")
+    body_offset, at = MOVE_HEAD.unpack_from(view)[2], MOVE_HEAD.size
+    while at < len(view):
+        start = at + TIMER_KEY_BYTES
+        try:
+            stop = start + stored_size(view, start)
+        except RemoteProtocolError as error:
+            raise InvariantError(f"malformed MOVE_TIMERS command: {error}") from error
+        yield bytes(view[at:start]), view[start:stop], body_offset + start
+        at = stop
 
 
 def messages_of(body: Buffer) -> memoryview | None:

@@ -1,15 +1,15 @@
 """The timer tables, which store delayed messages in order of delivery time.
 
-    timers        timer key: delivery time ms u64 | physical offset u64  -> the stored message
+    timers        timer key: delivery time ms u64 | origin u64           -> see `timer_rows`
     timer_keys    unique key | timer key                                 -> generation u32
     timer_order   topic | generation u32 | timer key                     -> empty
     timer_topics  topic                                                  -> `_TopicRow`
     timer_heads   head timer key | topic                                 -> empty
 
-`timers` contains the whole message, not a log offset, because a delay can exceed the log's
-retention and must not pin old segments. The physical offset makes the key unique, and keeps
-messages with the same delivery time in store order. The other tables index it. In their keys, a
-name follows its length in one byte, and the topic is the message's target.
+The origin is the physical offset at which the message was first appended. It makes the key unique,
+and keeps messages with the same delivery time in store order. The other tables index `timers`, as
+do those of `timer_positions`. In their keys, a name follows its length in one byte, and the topic
+is the message's target.
 
 `timer_keys` finds a timer for recalls and deduplication. A producer's unique keys ascend, so they
 are not hashed: its timers then share pages. `timer_order` lists each topic's timers, and
@@ -29,56 +29,61 @@ from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
-from dledger.message import get_property, stored_properties
 from store.state.lmdb_env import LmdbEnvironment, ReadTransaction, WriteTransaction
+from store.state.timer_positions import (
+    LOG_END,
+    TIMER_POSITIONS,
+    TIMER_SIZES,
+    TimerPositions,
+    write_positions,
+)
+from store.state.timer_rows import (
+    TIMER_KEY,
+    TIMER_KEY_BYTES,
+    Buffer,
+    DamagedTimerError,
+    Location,
+    Timer,
+    names_of,
+    reference,
+    timer_key,
+)
+
+__all__ = [
+    "DATABASE_NAMES",
+    "TIMERS",
+    "TIMER_KEY",
+    "TIMER_KEYS",
+    "TIMER_KEY_BYTES",
+    "StoredTimer",
+    "Timer",
+    "TimerChanges",
+    "TimerReader",
+    "names_of",
+    "timer_key",
+]
 
 TIMERS: Final = "timers"
 TIMER_KEYS: Final = "timer_keys"
 TIMER_ORDER: Final = "timer_order"
 TIMER_TOPICS: Final = "timer_topics"
 TIMER_HEADS: Final = "timer_heads"
-DATABASE_NAMES: Final = (TIMERS, TIMER_KEYS, TIMER_ORDER, TIMER_TOPICS, TIMER_HEADS)
+DATABASE_NAMES: Final = (
+    TIMERS,
+    TIMER_KEYS,
+    TIMER_ORDER,
+    TIMER_TOPICS,
+    TIMER_HEADS,
+    TIMER_POSITIONS,
+    TIMER_SIZES,
+)
 
-TIMER_KEY: Final = Struct(">QQ")
-TIMER_KEY_BYTES: Final = TIMER_KEY.size
 _GENERATION: Final = Struct(">I")
 _TOPIC_ROW: Final = Struct(">IQQ16s")
 _ORPHANS_HEAD: Final = bytes(TIMER_KEY_BYTES)
 _UNIQUE_KEY_BYTES_MAX: Final = 64  # longer keys are hashed
-_TOPIC_BYTES_MAX: Final = 255
 _FOUND_MAX: Final = 64  # maximum timers returned for one unique key
 _CHANGE_ESTIMATE_BYTES: Final = 16_384  # a timer may dirty a page in each table
-
-Buffer = bytes | bytearray | memoryview
-
-
-class Timer(NamedTuple):
-    """A delayed message that has not been delivered yet.
-
-    Attributes:
-        key: The packed delivery time and physical offset, which identify the timer in commands.
-        stored: The message in stored format.
-    """
-
-    key: bytes
-    stored: bytes
-
-    @property
-    def deliver_ms(self) -> int:
-        """The delivery time in ms since the epoch."""
-        return int(TIMER_KEY.unpack(self.key)[0])
-
-
-def timer_key(deliver_ms: int, physical_offset: int) -> bytes:
-    """Return the key that identifies a timer."""
-    return TIMER_KEY.pack(deliver_ms, physical_offset)
-
-
-def names_of(stored: Buffer) -> tuple[bytes, bytes]:
-    """Return a delayed message's target topic and unique key. A missing one is empty."""
-    properties = stored_properties(stored)
-    topic = get_property(properties, b"REAL_TOPIC") or b""
-    return topic[:_TOPIC_BYTES_MAX], get_property(properties, b"UNIQ_KEY") or b""
 
 
 @dataclass(slots=True)
@@ -97,12 +102,13 @@ class _TopicRow:
 
 
 class StoredTimer(NamedTuple):
-    """A timer's message, and the values under which the timer is indexed."""
+    """A timer's row, and the values under which the timer is indexed."""
 
-    stored: Buffer
+    row: Buffer
     topic: bytes
     unique_key: bytes
     generation: int
+    location: Location | None
 
 
 class _Tables:
@@ -111,31 +117,48 @@ class _Tables:
     def __init__(self, environment: LmdbEnvironment, transaction: ReadTransaction) -> None:
         self._databases = environment.databases
         self._transaction = transaction
+        self.positions = TimerPositions(environment, transaction)
 
     def get(self, table: str, key: bytes) -> bytes | None:
         return self._transaction.get(key, db=self._databases[table])
+
+    def count(self, table: str) -> int:
+        return int(self._transaction.stat(self._databases[table])["entries"])
 
     def size_bytes(self, table: str) -> int:
         stat = self._transaction.stat(self._databases[table])
         pages = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
         return int(pages * stat["psize"])
 
-    def keys(self, table: str, prefix: bytes = b"") -> Iterator[bytes]:
-        """Yield the keys that start with `prefix`, in order."""
+    def keys(self, table: str, prefix: bytes = b"", start: bytes = b"") -> Iterator[bytes]:
+        """Yield the keys from `start` on that begin with `prefix`, in order."""
         cursor = self._transaction.cursor(self._databases[table])
-        if cursor.set_range(prefix) if prefix else cursor.first():
+        start = max(start, prefix)
+        if cursor.set_range(start) if start else cursor.first():
             for key in cursor.iternext(keys=True, values=False):
                 if not key.startswith(prefix):
                     return
                 yield key
 
-    def timer(self, key: bytes) -> StoredTimer | None:
-        stored = self.get(TIMERS, key)
-        if stored is None:
+    def timer(self, key: bytes) -> Timer:
+        """Return the timer that an index lists. A missing row is reported as damage on use."""
+        return Timer(key, self.get(TIMERS, key) or b"")
+
+    def stored(self, key: bytes, names: tuple[bytes, bytes] | None = None) -> StoredTimer | None:
+        """Return a timer and its index values, or None. `names` overrides those in the row."""
+        row = self.get(TIMERS, key)
+        if row is None:
             return None
-        topic, unique_key = names_of(stored)
-        generation = self.get(TIMER_KEYS, _unique_prefix(unique_key) + key) or b""
-        return StoredTimer(stored, topic, unique_key, *_GENERATION.unpack(generation))
+        timer = Timer(key, row)
+        topic, unique_key = names or timer.names()
+        packed = self.get(TIMER_KEYS, _unique_prefix(unique_key) + key) or b""
+        # An inline row has no checksum of its names, but the indexes repeat them.
+        if self.get(TIMER_ORDER, _name(topic) + packed + key) is None:
+            raise DamagedTimerError(key, "its topic or unique key differs from the index")
+        return StoredTimer(row, topic, unique_key, int.from_bytes(packed), timer.location())
+
+    def is_orphan(self, timer: StoredTimer) -> bool:
+        return timer.generation != self.row(timer.topic).generation
 
     def row(self, topic: bytes) -> _TopicRow:
         value = self.get(TIMER_TOPICS, _name(topic))
@@ -165,26 +188,65 @@ class TimerChanges:
         self._rows: dict[bytes, _TopicRow] = {}
         self.bytes_estimate = 0
 
-    def add(self, key: bytes, stored: Buffer, topic: bytes, unique_key: bytes) -> None:
+    def add(
+        self,
+        key: bytes,
+        stored: Buffer,
+        topic: bytes,
+        unique_key: bytes,
+        position: int | None = None,
+    ) -> None:
         """Add a timer.
 
         Args:
             key: The timer's key, from `timer_key`.
             stored: The message. It is not copied and must not change before the commit.
             topic, unique_key: The message's names, from `names_of`.
+            position: The message's physical offset, or None to store the message inline.
         """
-        row = self._row(topic)
-        row.timer_count += 1
-        self._added[key] = StoredTimer(stored, topic, unique_key, row.generation)
-        # A message larger than half a page needs overflow pages.
-        self.bytes_estimate += 2 * len(stored) + _CHANGE_ESTIMATE_BYTES
+        summary = self._row(topic)
+        summary.timer_count += 1
+        location = None if position is None else Location(position, len(stored))
+        row = stored if location is None else reference(key, location, topic, unique_key)
+        self._put(key, StoredTimer(row, topic, unique_key, summary.generation, location))
 
-    def get(self, key: bytes) -> StoredTimer | None:
-        """Return a timer, which may be an orphan, or None."""
+    def relocate(self, key: bytes, stored: Buffer, position: int) -> None:
+        """Make a timer refer to a copy of its message in the log. Do nothing if it is gone.
+
+        An inline row is replaced without being decoded, so this also repairs a damaged one.
+        """
+        names = names_of(stored)
+        timer = self.get(key, names)
+        if timer is None:
+            return
+        if key not in self._added:
+            self._removed[key] = timer
+        location = Location(position, len(stored))
+        self._put(key, timer._replace(row=reference(key, location, *names), location=location))
+
+    def _put(self, key: bytes, timer: StoredTimer) -> None:
+        self._added[key] = timer
+        # A row larger than half a page needs overflow pages.
+        self.bytes_estimate += 2 * len(timer.row) + _CHANGE_ESTIMATE_BYTES
+
+    def get(self, key: bytes, names: tuple[bytes, bytes] | None = None) -> StoredTimer | None:
+        """Return a timer, which may be an orphan, or None. `names` are its names, if known.
+
+        Raises:
+            DamagedTimerError: The timer's row is damaged.
+        """
         if key in self._added or key in self._removed:
             return self._added.get(key)
         with self._environment.read() as transaction:
-            return _Tables(self._environment, transaction).timer(key)
+            return _Tables(self._environment, transaction).stored(key, names)
+
+    def releasable(self, physical_offset: int) -> int:
+        """Return `physical_offset`, or the lowest position of a timer if that is lower."""
+        added = [timer.location.position for timer in self._added.values() if timer.location]
+        with self._environment.read() as transaction:
+            committed = TimerPositions(self._environment, transaction).between(0, physical_offset)
+            kept = (location.position for key, location in committed if key not in self._removed)
+            return min([next(kept, physical_offset), *added])
 
     def remove(self, key: bytes, timer: StoredTimer) -> bool:
         """Remove a timer that `get` has returned. Return False if it was an orphan."""
@@ -220,17 +282,21 @@ class TimerChanges:
         """Write the changes. May be called again with a new transaction."""
         databases = self._environment.databases
         timers, unique, order = databases[TIMERS], databases[TIMER_KEYS], databases[TIMER_ORDER]
-        for key, (_, topic, unique_key, generation) in self._removed.items():
+        for key, (_, topic, unique_key, generation, _) in self._removed.items():
             transaction.delete(key, db=timers)
             transaction.delete(_unique_prefix(unique_key) + key, db=unique)
             transaction.delete(_order_prefix(topic, generation) + key, db=order)
-        for key, (stored, topic, unique_key, generation) in sorted(self._added.items()):
-            transaction.put(key, bytes(stored), db=timers)
+        for key, (value, topic, unique_key, generation, _) in sorted(self._added.items()):
+            transaction.put(key, bytes(value), db=timers)
             packed = _GENERATION.pack(generation)
             transaction.put(_unique_prefix(unique_key) + key, packed, db=unique)
             transaction.put(_order_prefix(topic, generation) + key, b"", db=order)
         for topic, row in self._rows.items():
             self._write_row(transaction, topic, row)
+        if self._removed or self._added:
+            removed = (timer.location for timer in self._removed.values() if timer.location)
+            added = ((key, timer.location) for key, timer in self._added.items() if timer.location)
+            write_positions(self._environment, transaction, removed, added)
 
     def _write_row(self, transaction: WriteTransaction, topic: bytes, row: _TopicRow) -> None:
         databases, name = self._environment.databases, _name(topic)
@@ -261,32 +327,90 @@ class TimerReader:
         with self._environment.read() as transaction:
             tables = _Tables(self._environment, transaction)
             orphans = sum(tables.row(topic).orphan_count for _, topic in tables.topics(0))
-            return int(transaction.stat(self._environment.databases[TIMERS])["entries"]) - orphans
+            return tables.count(TIMERS) - orphans
 
     def count_of(self, topic: bytes) -> int:
         """Return the number of undelivered delayed messages of one target topic."""
         with self._environment.read() as transaction:
             return _Tables(self._environment, transaction).row(topic).timer_count
 
-    def used_bytes(self) -> int:
-        """Return the disk space that the timers use, including orphans, in constant time."""
+    def inline_count(self) -> int:
+        """Return the number of timers, including orphans, whose message is in the state."""
         with self._environment.read() as transaction:
-            return sum(map(_Tables(self._environment, transaction).size_bytes, DATABASE_NAMES))
+            tables = _Tables(self._environment, transaction)
+            return tables.count(TIMERS) - tables.count(TIMER_POSITIONS)
+
+    def used_bytes(self) -> int:
+        """Return the space that timers and orphans use in the state and log, in constant time."""
+        with self._environment.read() as transaction:
+            tables = _Tables(self._environment, transaction)
+            state_bytes = sum(map(tables.size_bytes, DATABASE_NAMES))
+            return state_bytes + tables.positions.bytes_before(LOG_END)
 
     def pending_bytes(self) -> int:
         """Return the size of the undelivered messages, wherever they are, in constant time.
 
-        Delivery appends each of them to the log. Those in the state are counted in whole pages.
+        Delivery appends each of them to the log. Inline messages are counted in whole pages.
         """
         with self._environment.read() as transaction:
-            return _Tables(self._environment, transaction).size_bytes(TIMERS)
+            tables = _Tables(self._environment, transaction)
+            has_inline = tables.count(TIMERS) > tables.count(TIMER_POSITIONS)
+            inline_bytes = tables.size_bytes(TIMERS) if has_inline else 0
+            return inline_bytes + tables.positions.bytes_before(LOG_END)
 
     def log_bytes_before(self, physical_offset: int) -> int:
         """Return what compaction must append to move the messages before a physical offset.
 
-        Messages in the state do not count, because they need no log segment.
+        Inline messages do not count, because they need no log segment.
+
+        Cost: a few hundred rows at most.
         """
-        return 0
+        with self._environment.read() as transaction:
+            return TimerPositions(self._environment, transaction).bytes_before(physical_offset)
+
+    def first_position(self) -> int | None:
+        """Return the lowest physical offset that a timer or an orphan refers to, or None."""
+        with self._environment.read() as transaction:
+            found = TimerPositions(self._environment, transaction).between(0, LOG_END)
+            return next((location.position for _, location in found), None)
+
+    def located(self, start: int, stop: int, *, count_max: int) -> list[tuple[int, Timer]]:
+        """Return the first timers and orphans in a range of the log, each after its position."""
+        with self._environment.read() as transaction:
+            tables = _Tables(self._environment, transaction)
+            found = islice(tables.positions.between(start, stop), count_max)
+            return [(location.position, tables.timer(key)) for key, location in found]
+
+    def after(self, key: bytes, *, count_max: int, bytes_max: int) -> list[Timer]:
+        """Return the timers and orphans that follow a key, until their rows reach `bytes_max`."""
+        timers: list[Timer] = []
+        with self._environment.read() as transaction:
+            tables = _Tables(self._environment, transaction)
+            for found in islice(tables.keys(TIMERS, start=key + b"\0"), count_max):
+                timers.append(tables.timer(found))
+                bytes_max -= len(timers[-1].row)
+                if bytes_max <= 0:
+                    break
+        return timers
+
+    def get(self, key: bytes) -> Timer | None:
+        """Return a timer, which may be an orphan, or None."""
+        with self._environment.read() as transaction:
+            row = _Tables(self._environment, transaction).get(TIMERS, key)
+        return None if row is None else Timer(key, row)
+
+    def is_waiting(self, timer: Timer) -> bool:
+        """Return whether a timer still exists and is no orphan. Raises like `Timer.names`."""
+        topic = timer.names()[0]
+        with self._environment.read() as transaction:
+            tables = _Tables(self._environment, transaction)
+            prefix = _order_prefix(topic, tables.row(topic).generation)
+            return tables.get(TIMER_ORDER, prefix + timer.key) is not None
+
+    def check(self, key: bytes) -> None:
+        """Raise `DamagedTimerError` if a timer's key and names differ from those in the indexes."""
+        with self._environment.read() as transaction:
+            _Tables(self._environment, transaction).stored(key)
 
     def exists(self, key: bytes) -> bool:
         """Return whether a timer, which may be an orphan, is stored."""
@@ -336,11 +460,11 @@ class TimerReader:
             for key in islice(wanted, count_max):
                 if TIMER_KEY.unpack(key)[0] > now_ms:
                     break
-                stored = tables.get(TIMERS, key) or b""
-                size += len(stored)
+                timer = tables.timer(key)
+                size += timer.size_bytes
                 if timers and size > bytes_max:
                     break
-                timers.append(Timer(key, stored))
+                timers.append(timer)
         return timers
 
     def orphans(self, topic: bytes, *, count_max: int, skip: Collection[bytes] = ()) -> list[bytes]:
@@ -355,17 +479,19 @@ class TimerReader:
     def find(self, unique_key: bytes) -> list[Timer]:
         """Return up to 64 undelivered delayed messages with the given unique key.
 
-        A long key is matched by hash, so the caller must check the messages.
+        A long key is matched by hash, so the caller must check the timers' names.
+
+        Raises:
+            DamagedTimerError: One of the timers is damaged.
         """
         with self._environment.read() as transaction:
             tables = _Tables(self._environment, transaction)
             rows = tables.keys(TIMER_KEYS, _unique_prefix(unique_key))
             timer_keys = [row[-TIMER_KEY_BYTES:] for row in islice(rows, _FOUND_MAX)]
             return [
-                Timer(key, bytes(timer.stored))
+                Timer(key, bytes(timer.row))
                 for key in timer_keys
-                if (timer := tables.timer(key))
-                and timer.generation == tables.row(timer.topic).generation
+                if (timer := tables.stored(key)) and not tables.is_orphan(timer)
             ]
 
 

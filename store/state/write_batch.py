@@ -304,7 +304,12 @@ class WriteBatch:
         self._tables.level = max(level, self._tables.level)
 
     def set_retained(self, physical_offset: int) -> None:
-        """Record that messages below `physical_offset` have expired. Ignore a lower value."""
+        """Record that messages below `physical_offset` have expired. Ignore a lower value.
+
+        The offset never passes a message that a timer refers to, whatever the leader proposed. No
+        replica deletes a segment beyond it, so a pending delayed message stays in every log.
+        """
+        physical_offset = self.timers.releasable(physical_offset)
         if physical_offset > self._tables.retained_offset:
             self._tables.retained_offset = physical_offset
 

@@ -15,8 +15,6 @@ TOPIC = 3
 class Store:
     """Fake of the applied state: the key index and the stored messages."""
 
-    timers = None
-
     def __init__(self):
         self.keys = {}
 
@@ -69,7 +67,7 @@ def test_each_id_is_stored_once_in_any_arrival_order(seed):
 
     async def run():
         store = Store()
-        ids = MessageIdDeduplicator(store, store)
+        ids = MessageIdDeduplicator(store, store, None)
         under_way = {}
         told = []
         for _ in range(300):
@@ -101,7 +99,7 @@ def test_each_id_is_stored_once_in_any_arrival_order(seed):
 def test_a_duplicate_gets_the_outcome_of_the_first_attempt():
     async def run():
         store = Store()
-        ids = MessageIdDeduplicator(store, store)
+        ids = MessageIdDeduplicator(store, store, None)
         calls = []
 
         def callback(*outcome):
@@ -125,7 +123,7 @@ def test_nothing_is_stored_while_an_attempt_may_still_be_applied(monkeypatch):
 
     async def run():
         store = Store()
-        ids = MessageIdDeduplicator(store, store)
+        ids = MessageIdDeduplicator(store, store, None)
         calls = []
         message_id = known(official(1, 1))
         assert not ids.deduplicate(message_id, None)

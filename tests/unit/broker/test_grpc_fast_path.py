@@ -23,7 +23,7 @@ def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
 
     async def script(bench):
         bench.raft.serve(1)
-        ids = bench.appender.message_ids = MessageIdDeduplicator(Index(), None)
+        ids = bench.appender.message_ids = MessageIdDeduplicator(Index(), None, None)
         context = SimpleNamespace(
             appender=bench.appender,
             clock=bench.clock,

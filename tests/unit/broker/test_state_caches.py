@@ -34,6 +34,7 @@ KEPT = {
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
     "other_groups.py:OtherGroups": ("addresses of other broker groups", "_leaders"),
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
+    "delays/upkeep.py:TimerUpkeep": ("only schedules its work", "_next_scan_s _next_transfer_s"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
     "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),
     "disk/snapshot_scheduler.py:Snapshotter": (

@@ -122,7 +122,7 @@ def test_a_parked_message_is_a_timer(group: Group) -> None:
     assert [timer.key for timer in timers.find(b"U900")] == [first]
     (timer,) = timers.due(300, count_max=9, bytes_max=9)
     assert timer.deliver_ms == 300
-    assert b"U300" in timer.stored
+    assert b"U300" in timer.row
     assert timers.used_bytes() > 0
     assert group.store.queue_bounds(SCHEDULE_ID, 0) == (0, 2)
 
@@ -185,7 +185,7 @@ def test_large_messages_can_be_delayed(group: Group) -> None:
     parked = group.messages(SCHEDULE_ID, EncodedMessage(record("U1", body), 100))
     group.apply(parked)
     (timer,) = group.store.timers.due(100, count_max=1, bytes_max=1)
-    assert len(timer.stored) > len(body)
+    assert len(timer.row) > len(body)
 
 
 def test_timers_survive_a_crash(tmp_path: Path) -> None:

@@ -18,7 +18,9 @@ from broker.replicated.commands import encode_delete_topic, encode_put_topic, en
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import EncodedMessage, decode_messages
 from broker.replicated.state_machine import BrokerStateMachine, messages_of
+from broker.runtime.timer_bodies import TimerBodies
 from broker.system_topics import TIMER_TOPIC
+from broker.task_health import TaskHealth
 from dledger.clock import ManualClock
 from dledger.errors import (
     CommitTimeoutError,
@@ -53,14 +55,23 @@ class Bench:
         self.is_serving, self.term, self.leader_id = False, 1, None
         self.listeners: list[Any] = []
         self.log: list[tuple[bytes, Decided]] = []
-        self.offset = 0
+        self.written = bytearray()
+        self.offset_min = 0
+        self.health = TaskHealth()
         self.rejection: DLedgerError | None = None
         self.is_full = False
         self.fatal: list[BaseException] = []
         self.timers: TimerDelivery | None = None
         self.appender = Appender(self, self.store, AppenderConfig(), self.clock)
         self.timers = TimerDelivery(
-            self.store, self, self.appender, self.clock, gate=self, on_fatal=self.fatal.append
+            self.store,
+            self,
+            self.appender,
+            self.clock,
+            bodies=TimerBodies(self.store.timers, self),
+            gate=self,
+            health=self.health,
+            on_fatal=self.fatal.append,
         )
         self.apply(encode_put_topic(TopicConfig(name=TIMER_TOPIC)))
         self.apply(encode_put_topic(TopicConfig(name="t")))
@@ -94,9 +105,12 @@ class Bench:
     def propose(self, command: Any, callback: Decided, on_committed: Any = None) -> None:
         if self.rejection is not None:
             raise self.rejection
-        body = bytes(command.encode(self.offset) if hasattr(command, "encode") else command)
-        self.offset += len(body) + 40
+        body = bytes(command.encode(len(self.written)) if hasattr(command, "encode") else command)
+        self.written += body + bytes(40)
         self.log.append((body, callback))
+
+    def read(self, physical_offset: int, size_bytes: int) -> bytes:
+        return bytes(self.written[physical_offset : physical_offset + size_bytes])
 
     def commit(self) -> None:
         body, callback = self.log.pop(0)
