@@ -19,6 +19,7 @@ from broker.runtime.long_polls import LongPolls
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
+from broker.runtime.timer_bodies import TimerBodies
 from broker.runtime.topic_orders import TopicOrders
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
@@ -60,6 +61,7 @@ class BrokerContext:
         counters: Event counters shown in the runtime information.
         shared_host: Returns the packed `shared_address` while this replica listens on it.
         message_ages: The ages of stored messages, for their time to live.
+        timer_bodies: The messages of pending timers.
     """
 
     config: BrokerConfig
@@ -87,9 +89,11 @@ class BrokerContext:
     counters: Counters = field(default_factory=Counters)
     shared_host: Callable[[], bytes] = bytes
     message_ages: MessageAges = field(init=False)
+    timer_bodies: TimerBodies = field(init=False)
 
     def __post_init__(self) -> None:
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
+        self.timer_bodies = TimerBodies(self.store.timers, self.log)
 
     def require(self, command: Command, *required: RequiredPermission) -> None:
         """Check permissions that the handler could determine only from the request's contents.

@@ -18,6 +18,7 @@ from broker.cluster.peer_status import PeerStatusClient
 from broker.cluster.raft_setup import make_raft, raise_level
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
+from broker.delays.upkeep import TimerUpkeep
 from broker.disk.indexer import Indexer
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
@@ -623,6 +624,7 @@ class Broker:
         self._tasks.spawn(sample_statistics(services.context), "statistics")
         self._tasks.spawn(services.topics.run(), "topics")
         self._tasks.spawn(services.ids.run(), "dedup-ids")
+        self._tasks.spawn(TimerUpkeep(services.context).run(), "timer-upkeep")
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
         self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
         snapshotter = Snapshotter(services.stores, self._maintenance)

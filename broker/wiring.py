@@ -75,6 +75,7 @@ from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.long_polls import LongPolls
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import SAMPLE_S, Statistics
+from broker.runtime.timer_bodies import TimerBodies
 from broker.send.handler import SendProcessor
 from broker.send.reply import ReplyProcessor
 from broker.send.send_back import SendBackProcessor
@@ -204,7 +205,11 @@ def make_context(
     )
     group_clock = GroupClock(stores.store, clock, partial(newest_stamp, stores.log))
     raft.add_listener(group_clock)  # first, because other listeners read the clock
-    message_ids = MessageIdDeduplicator(stores.store, MessageReader(stores.store, stores.log))
+    message_ids = MessageIdDeduplicator(
+        stores.store,
+        MessageReader(stores.store, stores.log),
+        TimerBodies(stores.store.timers, stores.log),
+    )
     context: BrokerContext = BrokerContext(
         config=config,
         clock=clock,
@@ -266,7 +271,14 @@ def make_services(
     producers = RemoteProducers(context, clients, client)
     delays = Delays(config.timers, store, context.clock, broker_name=config.broker_name)
     timers = TimerDelivery(
-        store, raft, context.appender, context.clock, gate=context.gate, on_fatal=context.on_fatal
+        store,
+        raft,
+        context.appender,
+        context.clock,
+        bodies=context.timer_bodies,
+        gate=context.gate,
+        health=context.tasks.health,
+        on_fatal=context.on_fatal,
     )
     transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)

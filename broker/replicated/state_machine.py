@@ -366,6 +366,9 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
     if type_ == CommandType.MOVE_MESSAGES:
         index_move(batch.indexed, body)
         return None
+    if type_ == CommandType.MOVE_TIMERS:
+        timer_commands.apply_move(batch, body)
+        return None
     if timer_commands.is_timer_command(type_):
         return timer_commands.apply(batch, index, body, effects, _apply_messages)
     if type_ == CommandType.MESSAGES_WITH_COMMANDS:
