@@ -31,6 +31,7 @@ from dledger.client.workqueue.client import PRIORITY_MAX, WorkQueueClient
 from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
 from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
 from dledger.client.workqueue.receiver import QueueReceiver
+from dledger.codes import TASK_PROPERTY
 from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.message import Message
 from dledger.tls.config import TlsConfig
@@ -150,7 +151,7 @@ class DLedgerBroker(AsyncBroker):
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
         await client.producer.send(
-            Message(queue, message.message, keys=keys),
+            Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
             delay=delay_s or None,
             priority=min(int(level), PRIORITY_MAX) if has_priority else None,
         )

@@ -32,6 +32,7 @@ from broker.runtime.client_registry import (
     latest,
 )
 from broker.topics.catalog import Catalog
+from broker.topics.subscribers import Subscribers
 from dledger.codes import LANGUAGE, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -40,7 +41,7 @@ from dledger.errors import (
     RequestError,
 )
 from dledger.message import validate_group
-from dledger.model import GroupConfig
+from dledger.model import GroupConfig, MessageModel
 from dledger.remoting.bodies import (
     ConnectionInfo,
     ConsumerData,
@@ -95,9 +96,10 @@ class ConsumerNotOnlineError(RequestError):
 class ClientProcessor:
     """Handlers that maintain the client registry and notify members of changes."""
 
-    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
+    def __init__(self, context: BrokerContext, catalog: Catalog, subscribers: Subscribers) -> None:
         self._context = context
         self._catalog = catalog
+        self._subscribers = subscribers
         self._connections: dict[int, Connection] = {}
         self._fingerprints: dict[int, int] = {}
         self._changed: set[str] = set()
@@ -353,6 +355,10 @@ class ClientProcessor:
         )
         if changed:
             self._notify_later(consumer.group)
+        entry = self._context.clients.consumer_group(consumer.group)
+        if entry is not None and consumer.message_model != MessageModel.BROADCASTING.value:
+            topics = entry.members[identity.connection_id].subscriptions
+            self._subscribers.subscribed(consumer.group, topics)
 
     def _prepare_group(self, consumer: ConsumerData) -> bool:
         """Start creating a missing consumer group and its retry topic. False if forbidden."""

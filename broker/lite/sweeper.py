@@ -7,21 +7,22 @@ A pass does three things for each parent topic:
 * It advances each consumer group's offset in the parent to its oldest unconsumed message, and
   corrects the group's lag. Retention, backlog limits and monitoring use these two figures.
 
-A message is unconsumed if a consumer group that follows its lite topic has not acknowledged it. If
-no group follows the lite topic, the message is unconsumed for all groups.
+In a parent that is kept until consumed, a message is unconsumed until every group that the parent
+waits for has acknowledged it: any of them may subscribe to its lite topic later. In other parents,
+only the groups that follow the lite topic count, or all if none does.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Final, cast
 
 from broker.context import BrokerContext
 from broker.lite.delivery import LiteDelivery
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.messages.lite_rules import expiration_ms
+from broker.messages.retention_policy import policy_of
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
@@ -29,11 +30,11 @@ from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
 from broker.task_health import FATAL_ERRORS
+from broker.topics.consumption import awaited_groups, has_group_table
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 
-logger = logging.getLogger(__name__)
-
+TASK: Final = "lite-sweeper"
 INTERVAL_S: Final = 1.0
 IDLE_INTERVAL_S: Final = 30.0  # between passes while nothing is written
 # A pass takes a few percent of a core, however many lite topics there are.
@@ -49,9 +50,17 @@ class _Pass:
         self.table = LiteTable(context.store.rows, topic.topic_id)
         self._expiration_ms = expiration_ms(topic.attributes)
         _, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
-        self.groups = {
-            name: row for name, row in self.table.groups().items() if context.store.group(name)
-        }
+        self.is_kept = policy_of(topic).keep_until_consumed
+        awaited = awaited_groups(context, topic.name)
+        self.groups = {name: row for name, row in self.table.groups().items() if name in awaited}
+        # The other groups read the parent as a whole, or have yet to subscribe to a lite topic.
+        self._others_offset = min(
+            (
+                context.store.consumer_offset(name, topic.name, QUEUE_ID) or 0
+                for name in awaited - self.groups.keys()
+            ),
+            default=self._high,
+        )
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)
 
@@ -59,8 +68,8 @@ class _Pass:
         """Count a lite topic's backlog; return the offset below which to remove messages, or 0."""
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
-        followers = table.followers(name, self.groups)
-        is_consumed = bool(followers)
+        followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
+        is_consumed = bool(followers) and not (self.is_kept and self._others_offset < topic.end)
         for group in followers or self.groups:
             progress = table.progress(name, group, self.groups[group], low)
             found = table.messages(name, progress.cursor, 1) if progress.cursor < topic.end else []
@@ -83,10 +92,21 @@ class _Pass:
             cursor = self._cursors[group]
             correction = self._high - self._undelivered[group] - state.settled
             low, _ = self._context.store.queue_bounds(self.table.topic_id, QUEUE_ID)
-            if row is not None and (correction or cursor > row.cursor or 0 <= row.floor < low):
+            if row is None:
+                continue
+            rewinds = self.is_kept and cursor < row.cursor and has_group_table(self._context.store)
+            if correction or rewinds or cursor > row.cursor or 0 <= row.floor < low:
                 version = state.generation, state.sweeps, state.rewinds
-                changes.append(GroupProgress(group, *version, cursor, correction))
+                changes.append(GroupProgress(group, *version, cursor, correction, rewinds))
         return changes
+
+    def is_covered(self) -> bool:
+        """Return whether no group's stored offset has passed a message that it has yet to get."""
+        rows = (
+            (group, queue_row(self.table.rows, self.table.queue_key(group)))
+            for group in self.groups
+        )
+        return all(row is None or row.floor <= self._cursors[group] for group, row in rows)
 
 
 class LiteSweeper:
@@ -99,6 +119,8 @@ class LiteSweeper:
         self._subscriptions = subscriptions
         self._delivery = delivery
         self._sweeping = asyncio.Lock()  # two passes would both correct the lag
+        # By topic ID of a kept parent: the term in which a pass found its offsets to be safe.
+        self._kept_terms: dict[int, int] = {}
 
     async def run(self) -> None:
         """Sweep periodically while this replica leads, until cancelled."""
@@ -107,21 +129,30 @@ class LiteSweeper:
             await asyncio.sleep(INTERVAL_S)
             index, now_s = context.store.applied_index, context.clock.monotonic()
             is_due = index != swept_index or now_s - swept_s > IDLE_INTERVAL_S
-            if is_due and context.raft.is_serving:
-                try:
+            if not context.raft.is_serving:
+                context.tasks.health.record_success(TASK)
+            elif is_due:
+                with context.tasks.health.attempt(TASK):
+                    failures = context.tasks.health.failure_counts[TASK]
                     await self.sweep()
-                    swept_index, swept_s = index, now_s
-                except FATAL_ERRORS:
-                    raise
-                except DLedgerError as error:
-                    logger.info("cannot sweep lite topics, will retry: reason=%s", error)
+                    if context.tasks.health.failure_counts[TASK] == failures:
+                        swept_index, swept_s = index, now_s
 
-    async def sweep(self) -> None:
-        """Make one pass.
+    async def ensure_kept(self, topic: TopicConfig) -> bool:
+        """Return whether the offsets in a kept parent cover all its lite topics; sweep if needed.
+
+        They may not, if they advanced before the parent was kept.
 
         Raises:
             DLedgerError: As for `RaftNode.submit`.
         """
+        if self._kept_terms.get(topic.topic_id) != self._context.raft.term:
+            async with self._sweeping:
+                await self._sweep_parent(topic)
+        return self._kept_terms.get(topic.topic_id) == self._context.raft.term
+
+    async def sweep(self) -> None:
+        """Make one pass. A failure is reported, and does not hold up the other parents."""
         if self._context.store.level >= Level.FOURTH_RELEASE:
             async with self._sweeping:
                 await self._sweep()
@@ -129,17 +160,34 @@ class LiteSweeper:
     async def _sweep(self) -> None:
         store = self._context.store
         topic_ids = parent_ids(store.rows)
-        await self._subscriptions.expire([each for each in topic_ids if store.topic_by_id(each)])
+        existing = [each for each in topic_ids if store.topic_by_id(each)]
+        await self._reporting(self._subscriptions.expire(existing))
         self._delivery.forget_idle(self._subscriptions.is_active)
         for topic_id in topic_ids:
             if (topic := store.topic_by_id(topic_id)) is not None:
-                await self._sweep_parent(topic)
-            while store.topic_by_id(topic_id) is None and topic_id in parent_ids(store.rows):
-                await self._submit(SweepLite(topic_id))
+                await self._reporting(self._sweep_parent(topic))
+            await self._reporting(self._remove_if_deleted(topic_id))
+            await asyncio.sleep(0)
+
+    async def _reporting(self, step: Awaitable[None]) -> None:
+        try:
+            await step
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            self._context.tasks.health.record_failure(TASK, error)
+
+    async def _remove_if_deleted(self, topic_id: int) -> None:
+        store = self._context.store
+        while store.topic_by_id(topic_id) is None and topic_id in parent_ids(store.rows):
+            self._kept_terms.pop(topic_id, None)
+            await self._submit(SweepLite(topic_id))
 
     async def _sweep_parent(self, topic: TopicConfig) -> None:
         raft, sweep = self._context.raft, _Pass(self._context, topic)
         term, after = raft.term, ""
+        if not sweep.is_kept:
+            self._kept_terms.pop(topic.topic_id, None)
         while page := sweep.table.topics(after=after, limit=PAGE):
             stops = [(name, sweep.visit(name, row)) for name, row in page]
             await self._remove(topic.topic_id, [(name, stop) for name, stop in stops if stop])
@@ -151,6 +199,8 @@ class LiteSweeper:
                 return
         if changes := sweep.progress():
             await self._submit(SweepLite(topic.topic_id, groups=changes))
+        if sweep.is_kept and sweep.is_covered():
+            self._kept_terms[topic.topic_id] = term
 
     async def _remove(self, topic_id: int, removals: Sequence[tuple[str, int]]) -> None:
         self._delivery.make_ready(topic_id, [name for name, _ in removals])

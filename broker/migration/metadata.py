@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from typing import Final
 
 from broker.access.permissions import GET, checks, of_user, on_cluster
@@ -13,13 +12,13 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated.live_settings import stored_settings
 from broker.replicated.request_modes import request_modes
 from broker.system_topics import is_system_group, is_system_topic
+from broker.topics.consumption import Consumption
 from dledger.codes import RequestCode as Code
 from dledger.config import flatten_config
 from dledger.remoting.bodies.migration import Metadata, encode_body
 from dledger.remoting.bodies.pop import RequestMode
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from store.state.state_store import StateStore
 
 # Settings that clients would notice if they depended on the broker group that a message goes to.
 CLUSTER_SETTINGS: Final = frozenset(
@@ -36,7 +35,7 @@ CLUSTER_SETTINGS: Final = frozenset(
         "access.report_only",
     }
 )
-STEP: Final = 100  # consumer groups or users read per loop iteration
+STEP: Final = 100  # topics or users read per loop iteration
 
 
 class MetadataProcessor:
@@ -54,7 +53,7 @@ class MetadataProcessor:
         """Respond with the metadata, including every change acknowledged before the request."""
         await self._context.raft.read_barrier()
         store, config = self._context.store, self._context.config
-        consumers, users = await consumers_by_topic(store), await self._users(command)
+        consumers, users = await consumers_by_topic(self._context), await self._users(command)
         settings = {name: text for name, text in flatten_config(config) if name in CLUSTER_SETTINGS}
         settings["access.credentials"] = "not set" if self._context.authorizer is None else "set"
         body = Metadata(
@@ -102,13 +101,14 @@ class MetadataProcessor:
         return described
 
 
-async def consumers_by_topic(store: StateStore) -> dict[str, set[str]]:
-    """Return the consumer groups that have offsets in each topic, without the built-in ones."""
-    found: dict[str, set[str]] = defaultdict(set)
-    for number, group in enumerate(list(store.groups_with_offsets()), 1):
-        if not is_system_group(group):
-            for topic, _ in store.consumer_offsets(group):
-                found[topic].add(group)
+async def consumers_by_topic(context: BrokerContext) -> dict[str, set[str]]:
+    """Return the consumer groups that have used each topic here, without the built-in ones."""
+    consumption, found = await Consumption.load(context), {}
+    for number, topic in enumerate(context.store.topics, 1):
+        if groups := {
+            name for name in consumption.own_groups_of(topic) if not is_system_group(name)
+        }:
+            found[topic] = groups
         if number % STEP == 0:
             await asyncio.sleep(0)
-    return dict(found)
+    return found

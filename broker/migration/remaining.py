@@ -48,7 +48,7 @@ class RemainingMessagesProcessor:
         elsewhere = decode_body(command.body, RemainingQuery).consumers
         context, store = self._context, self._context.store
         await context.raft.read_barrier()
-        here = await consumers_by_topic(store)
+        here = await consumers_by_topic(context)
         unconsumed: Counter[tuple[str, str]] = Counter()
         unread: Counter[str] = Counter()
         for number, (topic_id, queue_id) in enumerate(list(store.queues), 1):
@@ -72,11 +72,9 @@ class RemainingMessagesProcessor:
         )
         connection.reply(command, body=encode_body(body))
 
-    def _consumers(self, topic: str, with_offsets: Iterable[str]) -> set[str]:
+    def _consumers(self, topic: str, awaited: Iterable[str]) -> set[str]:
         """Return the consumer groups that must consume a topic before its messages may go."""
-        clients = self._context.clients
-        groups = {group for group in with_offsets if not clients.has_left(group, topic)}
-        groups.update(clients.groups_of_topic(topic, sharing_only=True))
+        groups = set(awaited)
         owner = group_of_retry_topic(topic)
         if owner is not None and self._context.store.group(owner) is not None:
             groups.add(owner)

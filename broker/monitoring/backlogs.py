@@ -17,6 +17,7 @@ from broker.replicated.pop_table import (
 )
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.message_reader import MessageReader
+from broker.topics.consumption import waits_for
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom, MessageModel, TopicConfig
 
@@ -101,7 +102,7 @@ class Backlogs:
         found = []
         for name in sorted({name for name, _ in offsets}):
             topic = self._store.topic(name)
-            if topic is None or self._context.clients.has_left(group, name):
+            if topic is None or not self._is_awaited(group, name):
                 continue
             lags = {
                 queue_id: queue_lag(
@@ -127,6 +128,10 @@ class Backlogs:
             leased = sum(lag.unacked for lag in lags.values() if lag.is_popped)
             found.append(Backlog(name, group, messages, waiting, unacked, deleted, leased))
         return found
+
+    def _is_awaited(self, group: str, topic: str) -> bool:
+        is_subscribed = self._context.clients.subscription(group, topic) is not None
+        return is_subscribed or waits_for(self._store, topic, group)
 
     def _deleted(self, topic: TopicConfig, queue_id: int, offset: int) -> int:
         low, _ = self._store.queue_bounds(topic.topic_id, queue_id)

@@ -11,6 +11,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.monitoring.backlogs import group_offsets, queue_lag
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import Flow, Meter, Rate
+from broker.topics.consumption import waits_for
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError
 from dledger.model import MessageQueue, TopicConfig
@@ -101,8 +102,8 @@ class StatisticsProcessor:
     # --- internals --------------------------------------------------------------------------
 
     def _consumed(self, group: str, stored: Iterable[tuple[str, int]]) -> set[str]:
-        has_left = self._context.clients.has_left
-        return {topic for topic in {name for name, _ in stored} if not has_left(group, topic)}
+        store = self._context.store
+        return {topic for topic in {name for name, _ in stored} if waits_for(store, topic, group)}
 
     def _meter(self, name: str, key: str) -> Meter | None:
         statistics = self._context.statistics

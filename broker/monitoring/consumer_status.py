@@ -23,6 +23,7 @@ from broker.monitoring.topic_summaries import summarize_topic
 from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
+from broker.topics.consumption import waits_for
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import REPLAY_GROUP
@@ -129,7 +130,7 @@ class ConsumerStatusProcessor:
         stored = context.store.consumer_offsets(group)
         online = context.clients.consumer_group(group)
         members = [] if online is None else list(online.members.values())
-        names = {name for name, _ in stored if not context.clients.has_left(group, name)}
+        names = {name for name, _ in stored if waits_for(context.store, name, group)}
         names.update(online.subscriptions if online else (), [system_topics.retry_topic(group)])
         topics = self._usable(command, [header.topic, *sorted(names - {header.topic})])
         refs = [(topic, n) for topic in topics for n in range(topic.read_queue_count)]

@@ -610,7 +610,7 @@ class PullProcessor:
         pull.count_max = min(max(1, header.message_count_max), limits.pull_count_max)
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
-        pull.codes, pull.sql = self._filter(header, command.language)
+        pull.codes, pull.sql = self._filter(header, command.language, connection.id)
         if header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0:
             longest_ms = int(config.timing.suspend_max_s * 1000)
             pull.deadline_ms = self._now_ms() + min(header.suspend_timeout_ms, longest_ms)
@@ -621,7 +621,7 @@ class PullProcessor:
         return pull
 
     def _filter(
-        self, header: PullMessageHeader, language: str
+        self, header: PullMessageHeader, language: str, connection_id: int
     ) -> tuple[TagCodes, SqlFilter | None]:
         if header.sys_flag & _SUBSCRIPTION:
             if is_sql(header.expression_type):
@@ -639,7 +639,8 @@ class PullProcessor:
             raise PermissionDeniedError(
                 f"the consumer group[{header.consumer_group}] can not consume by broadcast way"
             )
-        wanted = group.subscriptions.get(header.topic)
+        # Another member's filter would skip messages that this member wants.
+        wanted = group.subscription_of(connection_id, header.topic)
         if not isinstance(wanted, SubscriptionData):
             raise SubscriptionNotFoundError("the consumer's subscription not exist")
         by_sql = is_sql(wanted.expression_type)

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from broker.replicated import topic_groups
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
 from broker.replicated.offset_resets import without_stale_commits
@@ -34,4 +35,5 @@ def apply_attached(
         known = batch.consumer_offset(offset.group, topic.topic_id, offset.queue_id)
         if known is None or known < offset.queue_offset:
             stored = batch.put_consumer_offsets(without_stale_commits(batch, [offset]))
+            topic_groups.enter_committers(batch, [offset])
             effects.offsets_stored += stored

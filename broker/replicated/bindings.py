@@ -14,6 +14,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from broker.replicated import topic_groups
 from dledger.message.binding_rules import BindingRule
 from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.keys import TOPIC_ID, group_prefix
@@ -54,6 +55,8 @@ def apply(batch: WriteBatch, command: ChangeBindings) -> None:
     known = rules_of(batch.rows, topic.topic_id, command.queue) or []
     rules = changed(known, command.add, command.remove)
     batch.rows.put(POP, _key(topic.topic_id, command.queue), _encode(rules))
+    if command.add:
+        topic_groups.enter(batch, command.topic, command.queue)
     batch.put_consumer_offsets(
         [
             ConsumerOffset(command.queue, command.topic, queue_id, offset)

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
-from broker.replicated import offset_resets, pop_table
+from broker.replicated import offset_resets, pop_table, topic_groups
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import (
@@ -97,6 +97,8 @@ class GroupProgress(msgspec.Struct, frozen=True, array_like=True):
         rewinds: From the same row. If it has changed, `rewound_to` limits the cursor.
         cursor: No message below this offset is still to be delivered.
         correction: The change to `GroupRow.settled`.
+        may_rewind: Whether `cursor` also applies if it is lower than the stored one. Requires
+            `Level.FIFTH_RELEASE`.
     """
 
     group: _Name
@@ -105,6 +107,7 @@ class GroupProgress(msgspec.Struct, frozen=True, array_like=True):
     rewinds: int
     cursor: U62
     correction: int
+    may_rewind: bool = False
 
 
 class SweepLite(msgspec.Struct, frozen=True, array_like=True):
@@ -249,6 +252,10 @@ class _Group:
             return
         lowest = offset if self.state.rewound_to is None else min(offset, self.state.rewound_to)
         self.state = replace(self.state, rewinds=self.state.rewinds + 1, rewound_to=lowest)
+        self.rewind(offset)
+
+    def rewind(self, offset: int) -> None:
+        """Lower the cursor and the consumer offset to an offset, if they are higher."""
         self.row = replace(self.row, cursor=min(self.row.cursor, offset))
         if offset < self.row.floor:
             self.row = replace(self.row, floor=offset)
@@ -271,6 +278,7 @@ def apply_pop(
     if topic is None:
         return 0, ()
     group = _Group(batch, topic, command.group, effects)
+    topic_groups.enter(batch, topic.name, command.group)
     table, client = group.table, command.client
     if command.follows_all and not group.state.follows_all:
         group.follow(WILDCARD)
@@ -321,6 +329,8 @@ def apply_subscriptions(
         rows.delete(LITE, table.subscriber_key(name, command.group, client))
     if command.added or command.seeks:
         group = _Group(batch, topic, command.group, effects)
+        if command.added:
+            topic_groups.enter(batch, topic.name, command.group)
         for name in command.added:
             change += table.subscription(group.name, client, name) is None
             if _subscribe(batch, table, command, name, effects):
@@ -420,6 +430,8 @@ def _advance(group: _Group, found: GroupProgress) -> None:
         if state.rewinds != found.rewinds and state.rewound_to is not None:
             cursor = min(cursor, state.rewound_to)
         group.row = replace(group.row, cursor=max(group.row.cursor, cursor))
+        if found.may_rewind:
+            group.rewind(cursor)
         settled = state.settled + found.correction
         group.state = replace(state, settled=settled, sweeps=state.sweeps + 1, rewound_to=None)
     group.save()

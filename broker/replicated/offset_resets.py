@@ -25,7 +25,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker.replicated import history_table
+from broker.replicated import history_table, topic_groups
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import queue_key, restart_popping
 from dledger.offset_history import OffsetEvent
@@ -91,6 +91,8 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.SECOND_RELEASE:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
+    if command.offsets:
+        topic_groups.enter(batch, command.topic, command.group)
     return batch.put_consumer_offsets(
         ConsumerOffset(command.group, command.topic, queue_id, offset)
         for queue_id, offset in command.offsets

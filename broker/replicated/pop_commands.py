@@ -15,6 +15,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from broker.replicated import topic_groups
 from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import (
@@ -181,6 +182,8 @@ def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
     for part in checked:
         if part is not None:
             part.apply(pop_ms, until_ms, command.attempt_id)
+    for topic in dict.fromkeys(part.topic for part in command.parts):
+        topic_groups.enter(batch, topic, command.group)
     return Popped(pop_ms, tuple(part is not None for part in checked))
 
 

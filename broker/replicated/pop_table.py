@@ -196,11 +196,13 @@ def runs_of_holder(
     return found
 
 
-def runs_of_queue(rows: RowReader, queue: bytes) -> list[tuple[int, RunRow]]:
-    """Return (start offset, row) pairs for all of a queue's unacked pops."""
+def runs_of_queue(
+    rows: RowReader, queue: bytes, limit: int | None = None
+) -> list[tuple[int, RunRow]]:
+    """Return (start offset, row) pairs for a queue's unacked pops, lowest offset first."""
     return [
         (_RUN.unpack_from(key, len(key) - _RUN.size)[0], _decode_run(raw))
-        for key, raw in rows.scan(POP, b"r" + queue)
+        for key, raw in rows.scan(POP, b"r" + queue, limit=limit)
     ]
 
 

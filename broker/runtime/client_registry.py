@@ -79,11 +79,18 @@ class ClientIdentity:
 
 @dataclass(slots=True)
 class Member:
-    """One connection of a client in one producer or consumer group."""
+    """One connection of a client in one producer or consumer group.
+
+    Attributes:
+        subscriptions: A consumer's own subscriptions by topic. `wanted` is their normal form.
+        kind: A consumer's consume type, message model and start position.
+    """
 
     identity: ClientIdentity
     last_seen_ms: int
     wanted: SubscriptionSet | None = None  # None: not reported yet
+    subscriptions: dict[str, Subscription] = field(default_factory=dict)
+    kind: tuple[str, str, str] = ("", "", "")
 
     def may_subscribe_to(self, topic: str) -> bool:
         """Return whether the member subscribes to a topic or has not reported its topics."""
@@ -95,9 +102,9 @@ class ConsumerGroup:
     """The registered members of one consumer group. Invariant: it has at least one member.
 
     Attributes:
-        consume_type, message_model, consume_from: The values from the latest heartbeat.
+        consume_type, message_model, consume_from: The values from a member's latest heartbeat.
         members: The members by connection ID.
-        subscriptions: The subscriptions by topic.
+        subscriptions: By topic, the newest subscription among the present members.
         since_ms: By topic, the time at which the first member subscribed.
         differs: Whether the members' subscriptions are inconsistent.
     """
@@ -110,6 +117,12 @@ class ConsumerGroup:
     subscriptions: dict[str, Subscription] = field(default_factory=dict)
     since_ms: dict[str, int] = field(default_factory=dict)
     differs: bool = False
+
+    def subscription_of(self, connection_id: int, topic: str) -> Subscription | None:
+        """Return the subscription of the member on a connection, or else the group's."""
+        member = self.members.get(connection_id)
+        own = None if member is None else member.subscriptions.get(topic)
+        return own or self.subscriptions.get(topic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,23 +226,24 @@ class ClientRegistry:
         if entry is None:
             entry = self._consumers[group] = ConsumerGroup(group, *kind)
         entry.consume_type, entry.message_model, entry.consume_from = kind
-        changed = False
+        changed = member is None or member.identity.client_id != identity.client_id
         if member is None:
-            entry.members[identity.connection_id] = Member(identity, now_ms, wanted)
+            member = entry.members[identity.connection_id] = Member(identity, now_ms)
             self._consumer_groups_of.setdefault(identity.connection_id, set()).add(group)
             self._member_count += 1
-            changed = True
-        else:
-            changed = member.identity.client_id != identity.client_id
-            member.identity, member.last_seen_ms = identity, now_ms
-        if subscriptions is not None:
-            if _merge(entry.subscriptions, subscriptions):
-                since_ms, changed = entry.since_ms, True
-                entry.since_ms = {name: since_ms.get(name, now_ms) for name in entry.subscriptions}
-            if member is None or member.wanted != wanted:
-                if member is not None:
-                    member.wanted = wanted
-                self._compare(entry)
+        member.identity, member.last_seen_ms, member.kind = identity, now_ms, kind
+        if subscriptions is None:
+            return changed
+        newest = _newest([*member.subscriptions.values(), *subscriptions])
+        own = {each.topic: newest[each.topic] for each in subscriptions}
+        if own != member.subscriptions:
+            # A newer version alone needs no rebalance: clients bump it freely.
+            changed |= own.keys() != member.subscriptions.keys()
+            member.subscriptions = own
+            _derive_subscriptions(entry, now_ms)
+        if member.wanted != wanted:
+            member.wanted = wanted
+            self._compare(entry)
         return changed
 
     def unregister(
@@ -363,13 +377,6 @@ class ClientRegistry:
         entry = self._consumers.get(group)
         return entry.subscriptions.get(topic) if entry else None
 
-    def has_left(self, group: str, topic: str) -> bool:
-        """Return whether a consumer group is online but no member subscribes to the topic."""
-        entry = self._consumers.get(group)
-        wanted = [member.wanted for member in entry.members.values()] if entry else []
-        topics = {name for each in wanted if each is not None for name, _, _ in each}
-        return bool(topics) and topic not in topics and None not in wanted
-
     def groups_of_topic(self, topic: str, *, sharing_only: bool = False) -> list[str]:
         """Return the consumer groups that subscribe to a topic, sorted.
 
@@ -482,8 +489,12 @@ class ClientRegistry:
         del entry.members[connection_id]
         if not entry.members:
             del self._consumers[group]
-        elif entry.differs:
-            self._compare(entry)
+        else:
+            last = max(entry.members.values(), key=lambda member: member.last_seen_ms)
+            entry.consume_type, entry.message_model, entry.consume_from = last.kind
+            _derive_subscriptions(entry, last.last_seen_ms)
+            if entry.differs:
+                self._compare(entry)
         _forget(self._consumer_groups_of, connection_id, group)
         self._member_count -= 1
         return True
@@ -520,23 +531,21 @@ def _describe(wanted: SubscriptionSet) -> str:
     return ", ".join(f"{topic}: {text}" for topic, _, text in wanted)[:200]
 
 
-def _merge(held: dict[str, Subscription], wanted: Iterable[Subscription]) -> bool:
-    """Adopt newer subscriptions and drop stale topics. Return whether the topics changed."""
-    changed = False
-    names = set()
-    for subscription in wanted:
-        names.add(subscription.topic)
-        known = held.get(subscription.topic)
-        if known is None:
-            held[subscription.topic] = subscription
-            changed = True
-        elif subscription.version > known.version:
-            # A newer version alone needs no rebalance: clients bump it freely.
-            held[subscription.topic] = subscription
-    for topic in [topic for topic in held if topic not in names]:
-        del held[topic]
-        changed = True
-    return changed
+def _newest(subscriptions: Iterable[Subscription]) -> dict[str, Subscription]:
+    """Return each topic's subscription with the highest version; of equals, the first."""
+    newest: dict[str, Subscription] = {}
+    for each in subscriptions:
+        if each.version > newest.setdefault(each.topic, each).version:
+            newest[each.topic] = each
+    return newest
+
+
+def _derive_subscriptions(entry: ConsumerGroup, now_ms: int) -> None:
+    """Set a group's subscriptions from its members', so that a former member leaves no trace."""
+    entry.subscriptions = _newest(
+        each for member in entry.members.values() for each in member.subscriptions.values()
+    )
+    entry.since_ms = {name: entry.since_ms.get(name, now_ms) for name in entry.subscriptions}
 
 
 def _is_member(members: dict[int, Member], connection_id: int, client_id: str | None) -> bool:

@@ -1,10 +1,9 @@
 """Refusal of sends to topics whose backlog is at its limit or cannot be kept. Leader only.
 
 A topic's *backlog* is its messages in this broker group that some consumer group has not
-acknowledged. Measuring it reads the groups' offsets, so a send normally adds to the last
-measurement, and measures again only if that sum is over the limit. A background task keeps the
-measurements and the index of consumer groups fresh. Until it has built that index, all stored
-messages count.
+acknowledged (`unacknowledged`). Measuring it reads the groups' progress, so a send normally adds to
+the last measurement, and measures again only if that sum is over the limit. A background task keeps
+the measurements fresh.
 
 Delayed and transactional messages are checked when they are sent, and count once they are in the
 topic. Retries and dead letters are never refused, because consumers need them to make progress.
@@ -22,20 +21,26 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.messages.retention_policy import RetentionPolicy, policy_of
+from broker.send import unacknowledged
+from broker.send.unacknowledged import Unacknowledged
+from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from dledger import retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
+from store.state import keys
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
+TASK: Final = "backlog-limits"
 REFRESH_S: Final = 1.0
 MEASURE_AGAIN_S: Final = 0.005  # at least; 20 times the cost of a measurement if that is more
 REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last refusal
 LOG_INTERVAL_S: Final = 10.0
 UNITS_PER_STEP: Final = 16_384  # about 10 ms
+IN_FLIGHT_MAX: Final = 4096  # messages in flight that one measurement looks at individually
 _COST_SHARE: Final = 20
 _EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
@@ -51,6 +56,11 @@ def was_stored(error: DLedgerError | None) -> bool | None:
     return False if error.definite else None
 
 
+def _size_bytes(store: StateStore, queue: tuple[int, int], first: int, stop: int) -> int:
+    units = store.read_unit_bytes(*queue, first, stop - first)
+    return sum(size for _, size, _ in keys.UNIT.iter_unpack(units))
+
+
 class _ByteCount:
     """The total size of a queue's messages in `[start, stop)`, updated as that range moves."""
 
@@ -61,7 +71,7 @@ class _ByteCount:
         """Move one step towards the range from `start` to the end. Return whether it is reached."""
 
         def size(first: int, stop: int) -> int:
-            return sum(unit.size_bytes for unit in store.read_units(*queue, first, stop - first))
+            return _size_bytes(store, queue, first, stop)
 
         low, high = store.queue_bounds(*queue)
         if self.start < low or start >= self.stop:
@@ -198,7 +208,7 @@ class BacklogLimits:
     def _start_refreshing(self) -> None:
         if not self._is_refreshing:
             self._is_refreshing = True
-            self._context.tasks.spawn(self._keep_fresh(), "backlog-limits")
+            self._context.tasks.spawn(self._keep_fresh(), TASK)
 
     async def _keep_fresh(self) -> None:
         """Refresh the measurements for as long as this replica leads and has any."""
@@ -208,8 +218,10 @@ class BacklogLimits:
             and context.raft.term == term
             and (self._backlogs or self._refusals)
         ):
-            await self._refresh()
+            with context.tasks.health.attempt(TASK):
+                await self._refresh()
             await asyncio.sleep(REFRESH_S)
+        context.tasks.health.record_success(TASK)
         self._backlogs, self._refusals = {}, {}
         self._consumption, self._is_refreshing = None, False
 
@@ -225,7 +237,13 @@ class BacklogLimits:
                 if topic is None or not policy_of(topic).has_backlog_limit:
                     del self._backlogs[topic_id]
                     break
-                is_exact = self._measure(topic, backlog)
+                try:
+                    is_exact = self._measure(topic, backlog)
+                except FATAL_ERRORS:
+                    raise
+                except DLedgerError as error:
+                    context.tasks.health.record_failure(TASK, f"topic {topic.name}: {error}")
+                    break
                 await asyncio.sleep(0)
 
     def _measure(self, topic: TopicConfig, backlog: Backlog) -> bool:
@@ -237,32 +255,40 @@ class BacklogLimits:
         if store.applied_index < backlog.resolved_at:
             return True  # the state lacks sends that may yet be committed, so keep the estimate
         began_s = context.clock.monotonic()
-        starts, backlog.group = self._unconsumed(topic)
-        backlog.count = sum(
-            store.queue_bounds(topic.topic_id, queue_id)[1] - start
-            for queue_id, start in enumerate(starts)
-        )
+        queues, backlog.group = self._unacknowledged(topic)
+        backlog.count = sum(each.total for each in queues)
         is_exact = True
         if policy_of(topic).backlog_bytes_max is not None:
-            for queue_id, start in enumerate(starts):
+            size_bytes = 0
+            for queue_id, each in enumerate(queues):
+                queue = topic.topic_id, queue_id
                 counted = backlog.queues.setdefault(queue_id, _ByteCount())
-                is_exact = is_exact and counted.move(store, (topic.topic_id, queue_id), start)
-            backlog.size_bytes = sum(backlog.queues[at].size_bytes for at in range(len(starts)))
+                is_exact = is_exact and counted.move(store, queue, each.start)
+                # The undelivered messages of lite topics count with the average size.
+                span = store.queue_bounds(*queue)[1] - each.start
+                size_bytes += counted.size_bytes * each.undelivered // max(1, span)
+                size_bytes += sum(_size_bytes(store, queue, at, at + 1) for at in each.in_flight)
+            backlog.size_bytes = size_bytes
         ended_s = context.clock.monotonic()
         backlog.fresh_until_s = ended_s + max(MEASURE_AGAIN_S, _COST_SHARE * (ended_s - began_s))
         return is_exact
 
-    def _unconsumed(self, topic: TopicConfig) -> tuple[list[int], str | None]:
-        """Return each queue's first unconsumed offset, and the group that is furthest behind."""
+    def _unacknowledged(self, topic: TopicConfig) -> tuple[list[Unacknowledged], str | None]:
+        """Return each queue's unacknowledged messages, and the group that has the most."""
         store = self._context.store
-        consumption = self._consumption or Consumption(store, {})
-        starts = []
-        lags: Counter[str | None] = Counter()
+        groups = sorted((self._consumption or Consumption(store, {})).groups_of(topic.name))
+        queues, in_flight_left = [], IN_FLIGHT_MAX
+        lags: Counter[str] = Counter()
         for queue_id in range(max(topic.read_queue_count, topic.write_queue_count)):
-            offset, group = consumption.first_unconsumed(topic, queue_id)
-            starts.append(offset)
-            lags[group] += store.queue_bounds(topic.topic_id, queue_id)[1] - offset
-        return starts, lags.most_common(1)[0][0]
+            low, high = store.queue_bounds(topic.topic_id, queue_id)
+            parts = []
+            for group in groups if low < high else ():
+                part = unacknowledged.of_group(store, group, topic, queue_id, in_flight_left)
+                in_flight_left = max(0, in_flight_left - len(part.in_flight))
+                lags[group] += part.total
+                parts.append(part)
+            queues.append(unacknowledged.of_all(parts or [Unacknowledged(low, high - low)], high))
+        return queues, max(groups, key=lags.__getitem__, default=None)
 
     def _refusal(self, topic: TopicConfig, reason: str) -> str:
         """Count and log a refused send, and return the text of its error."""
@@ -271,7 +297,7 @@ class BacklogLimits:
         if self._consumption is None:
             self._start_refreshing()
         else:
-            group = self._unconsumed(topic)[1] if backlog is None else backlog.group
+            group = self._unacknowledged(topic)[1] if backlog is None else backlog.group
             text += f"; its slowest consumer group is {group}" if group else "; it has no consumer"
         now_s = self._context.clock.monotonic()
         if now_s >= self._quiet_until_s:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
 import msgspec
 
+from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated import commands
 from broker.replicated.command_types import CommandType
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import FlowControlError
 from dledger.model import TopicConfig
+from dledger.retention import KEEP_UNTIL_CONSUMED
+
+logger = logging.getLogger(__name__)
 
 _ALL: Final = 1 << 40
 
@@ -32,6 +38,28 @@ def encode_with_attribute(
         raise TopicChangingError(f"topic {topic.name} is being changed; try again")
     attributes = {**topic.attributes, name: value}
     return commands.encode_put_topic(msgspec.structs.replace(topic, attributes=attributes))
+
+
+def is_undecided(context: BrokerContext, topic: TopicConfig) -> bool:
+    """Return whether nobody has said if a user's topic is kept until consumed."""
+    config = context.config
+    return not (
+        KEEP_UNTIL_CONSUMED in topic.attributes
+        or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+        or system_topics.is_system_topic(
+            topic.name, cluster_name=config.cluster_name, broker_name=config.broker_name
+        )
+    )
+
+
+async def keep_until_consumed(context: BrokerContext, topic: TopicConfig, reason: str) -> None:
+    """Mark a topic as kept until consumed.
+
+    Raises:
+        DLedgerError: As for `encode_with_attribute` and `RaftNode.submit`.
+    """
+    await context.raft.submit(encode_with_attribute(context, topic, KEEP_UNTIL_CONSUMED, "true"))
+    logger.info("topic is now kept until consumed: topic=%s reason=%s", topic.name, reason)
 
 
 def _is_changing(context: BrokerContext, name: str) -> bool:

@@ -15,7 +15,7 @@ from broker import system_topics as names
 from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
 from broker.interfaces import RaftView
-from broker.replicated import commands
+from broker.replicated import commands, topic_groups
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.client_registry import ClientRegistry
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
@@ -207,6 +207,7 @@ class Catalog:
             return
         groups = set(self._clients.groups_of_topic(config.name, sharing_only=True))
         groups.update(generation_of(self._store.rows, config.name).groups)
+        groups.update(topic_groups.groups_of(self._store.rows, config.name))
         queues = new_queues(self._store, config)
         for command in encode_initial_offsets(self._store, config.name, queues, groups):
             with contextlib.suppress(DLedgerError):

@@ -1,29 +1,31 @@
-"""The oldest message in each queue that some consumer group has not acknowledged.
+"""The consumer groups that a topic waits for, and the oldest message that they have not acked.
+
+The groups are those in `broker.replicated.topic_groups`, whether online or not. A group that has
+just subscribed counts while its row is on the way. Below the feature level of that table, every
+group with offsets in the topic counts. A retry topic also waits for its own group, and a
+dead-letter topic for the replay. Broadcasting groups never count: their offsets are unknown.
 
 The committed offset is enough for every kind of consumer: pull and push consumers commit their
 lowest unacknowledged offset, and popping stores a lower bound of the in-flight offsets.
-
-A topic's consumer groups are those that have offsets in it or subscribe to it, except:
-
-* broadcasting groups, whose offsets the broker does not know;
-* deleted groups, even if their offsets remain;
-* groups that are online and subscribe to other topics only.
-
-A retry topic also waits for its own group, and a dead-letter topic for the replay.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Set
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
+from broker.replicated import topic_groups
+from broker.replicated.feature_levels import Level
 from dledger.codes import REPLAY_GROUP
 from dledger.model import TopicConfig
+from store.state import keys
 from store.state.state_store import StateStore
 
 GROUPS_PER_ITERATION: Final = 50  # between yields to the event loop
@@ -41,42 +43,75 @@ class Unconsumed(NamedTuple):
     group: str | None
 
 
-class Consumption:
-    """An index of consumer groups by topic. Create one with `load` for each pass over the topics.
+def has_group_table(store: StateStore) -> bool:
+    """Return whether the broker group has reached the feature level of `topic_groups`."""
+    return store.level >= Level.FIFTH_RELEASE
 
-    The groups are those at the time of loading. Their offsets are read on each call.
+
+def waits_for(store: StateStore, topic: str, group: str) -> bool:
+    """Return whether a topic waits for a consumer group that has offsets in it."""
+    return not has_group_table(store) or bool(topic_groups.sources_of(store.rows, topic, group))
+
+
+def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
+    """Return the groups of one topic, without the implicit one of a retry or dead-letter topic.
+
+    Cost: a scan of the online groups, and without the table also of all consumer offsets.
+    """
+    store = context.store
+    groups = set(context.clients.groups_of_topic(topic, sharing_only=True))
+    if has_group_table(store):
+        return groups.union(topic_groups.groups_of(store.rows, topic))
+    return groups.union(
+        group
+        for group in store.groups_with_offsets()
+        if any(name == topic for name, _ in store.consumer_offsets(group))
+    )
+
+
+class Consumption:
+    """The consumer groups of all topics. Create one with `load` for each pass over the topics.
+
+    The table and the offsets are read on each call.
     """
 
-    def __init__(self, store: StateStore, groups: Mapping[str, Set[str]]) -> None:
+    def __init__(self, store: StateStore, unlisted: Mapping[str, Set[str]]) -> None:
+        """`unlisted` holds the groups, by topic, that count even if the table lacks them."""
         self._store = store
-        self._groups = groups
+        self._unlisted = unlisted
 
     @classmethod
     async def load(cls, context: BrokerContext) -> Consumption:
-        """Index the consumer groups of all topics.
+        """Collect the groups that the table may lack.
 
-        Cost: one scan of all consumer offsets, which yields to the event loop.
+        Cost: a scan of the online groups. Without the table, also one of all consumer offsets,
+        which yields to the event loop.
         """
-        store, clients = context.store, context.clients
+        store = context.store
         groups: defaultdict[str, set[str]] = defaultdict(set)
-        for number, group in enumerate(store.groups_with_offsets(), 1):
-            if store.group(group) is not None:
-                for topic in {topic for topic, _ in store.consumer_offsets(group)}:
-                    if not clients.has_left(group, topic):
-                        groups[topic].add(group)
+        with_offsets = () if has_group_table(store) else store.groups_with_offsets()
+        for number, group in enumerate(with_offsets, 1):
+            for topic, _ in store.consumer_offsets(group):
+                groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        for group, topic in clients.shared_subscriptions():
+        for group, topic in context.clients.shared_subscriptions():
             groups[topic].add(group)
         return cls(store, groups)
 
     def groups_of(self, topic: str) -> Set[str]:
         """Return the consumer groups that a topic waits for."""
-        groups = self._groups.get(topic, frozenset())
+        groups = {*topic_groups.groups_of(self._store.rows, topic), *self._unlisted.get(topic, ())}
         if system_topics.is_dead_letter_topic(topic):
             return groups | {REPLAY_GROUP}
         owner = system_topics.group_of_retry_topic(topic)
         return groups if owner is None else groups | {owner}
+
+    def own_groups_of(self, topic: str) -> Set[str]:
+        """Return the consumer groups that have used a topic in this broker group."""
+        listed = topic_groups.groups_of(self._store.rows, topic)
+        own = {group for group, sources in listed.items() if topic_groups.HERE in sources}
+        return own.union(self._unlisted.get(topic, ()))
 
     def first_unconsumed(self, topic: TopicConfig, queue_id: int) -> Unconsumed:
         """Return the lowest offset, within the queue's bounds, that a group has yet to acknowledge.
@@ -103,17 +138,26 @@ class Consumption:
         return min(max(self._store.consumer_offset(group, topic.name, queue_id) or 0, low), high)
 
     def _first_within_limit(self, topic: TopicConfig, queue_id: int, start: int, stop: int) -> int:
-        """Return the lowest offset from `start` on at which the backlog is within the limits."""
-        policy = policy_of(topic)
+        """Return the lowest offset from `start` on at which the backlog is within the limits.
+
+        Cost: the index knows the size of each extent, so units are read only from the extent in
+        which the limit in bytes is reached.
+        """
+        policy, queue = policy_of(topic), (topic.topic_id, queue_id)
         if policy.backlog_messages_max is not None:
             start = max(start, stop - policy.backlog_messages_max)
         bytes_left = policy.backlog_bytes_max
-        while bytes_left is not None and stop > start:
-            count = min(stop - start, _UNITS_PER_READ)
-            units = self._store.read_units(topic.topic_id, queue_id, stop - count, count)
-            for unit in reversed(units):
-                bytes_left -= unit.size_bytes
-                if bytes_left < 0:
-                    return stop
-                stop -= 1
+        if bytes_left is None:
+            return start
+        for extent in reversed(list(self._store.index.extents(queue, start, stop))):
+            if extent.size_bytes <= bytes_left:
+                bytes_left -= extent.size_bytes
+                continue
+            for end in range(extent.stop, extent.first, -_UNITS_PER_READ):
+                first = max(extent.first, end - _UNITS_PER_READ)
+                units = self._store.read_unit_bytes(*queue, first, end - first)
+                sizes = [size for _, size, _ in keys.UNIT.iter_unpack(units)]
+                if (size_bytes := sum(sizes)) > bytes_left:
+                    return end - bisect_right(list(accumulate(reversed(sizes))), bytes_left)
+                bytes_left -= size_bytes
         return start

@@ -22,13 +22,14 @@ from broker.replicated.offset_resets import ResetOffsets
 from broker.runtime.consumer_activity import GroupQueue, Period
 from broker.runtime.message_reader import MessageReader
 from dledger.codes import DEAD_LETTER_PREFIX
-from dledger.errors import DLedgerError
+from dledger.errors import DiskFailureError, DLedgerError, InvariantError
 from dledger.model import TopicConfig
 from dledger.offset_history import EventKind, OffsetEvent
 from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
 
+TASK: Final = "record-deletions"
 CHANGES_MAX: Final = 8  # periods of one queue within `CHANGES_WINDOW_MS`
 CHANGES_WINDOW_MS: Final = 60_000
 FILTER_LENGTH_MAX: Final = 4096
@@ -174,7 +175,13 @@ class HistoryRecorder:
             topic = store.topic_by_id(topic_id)
             group = None if topic is None else _owner(topic.name)
             if topic is not None and group is not None:
-                stored_ms = reader.store_timestamp(topic_id, queue_id, minimum - 1)
+                try:
+                    stored_ms = reader.store_timestamp(topic_id, queue_id, minimum - 1)
+                except (InvariantError, DiskFailureError):
+                    raise
+                except DLedgerError as error:  # an unreadable message must not prevent deleting
+                    self._context.tasks.health.record_failure(TASK, error)
+                    continue
                 if stored_ms is not None:
                     event = OffsetEvent(EventKind.TRIMMED, stored_ms, 0, minimum)
                     found.append((GroupQueue(group, topic.name, queue_id), event))
@@ -186,11 +193,9 @@ class HistoryRecorder:
         for queue, event in events:
             if self._context.store.group(queue.group) is not None:
                 by_topic.setdefault((queue.group, queue.topic), []).append((queue.queue_id, event))
-        try:
+        with self._context.tasks.health.attempt(TASK):
             for (group, topic), some in islice(by_topic.items(), DELETIONS_MAX):
                 self.propose(group, topic, some)
-        except DLedgerError as error:
-            logger.info("cannot record deleted messages in offset history: reason=%s", error)
 
 
 def is_skip(context: BrokerContext, group: str, topic_id: int, queue_id: int, target: int) -> bool:

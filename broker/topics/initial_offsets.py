@@ -32,15 +32,6 @@ def new_queues(store: StateStore, wanted: TopicConfig) -> dict[int, int]:
     return found
 
 
-def groups_with_offsets(store: StateStore, topic: str) -> set[str]:
-    """Return the consumer groups that have committed offsets in a topic."""
-    return {
-        group
-        for group in store.groups_with_offsets()
-        if any(name == topic for name, _ in store.consumer_offsets(group))
-    }
-
-
 def encode_initial_offsets(
     store: StateStore, topic: str, queues: dict[int, int], groups: Iterable[str]
 ) -> list[bytes]:

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Collection
+from typing import Final
 
 import msgspec
 
@@ -22,7 +22,9 @@ from broker.context import BrokerContext
 from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.bulk_changes import PartlyDoneError
-from broker.topics.initial_offsets import encode_initial_offsets, groups_with_offsets, new_queues
+from broker.task_health import FATAL_ERRORS
+from broker.topics.consumption import awaited_groups
+from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from broker.topics.remote_topics import remote_consumer_groups, topic_route
 from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.model import TopicConfig
@@ -30,20 +32,11 @@ from dledger.remoting.client import RemotingClient
 
 logger = logging.getLogger(__name__)
 
+TASK: Final = "remove-queues"
 CHECK_S: Final = 10.0
 # A producer may use a stale route for 30 s and then still have a send in flight.
 QUIET_S: Final = 60.0
 QUEUES_PER_ITERATION: Final = 10_000
-
-
-class _Consumed(NamedTuple):
-    """The offset up to which all consumer groups except `absent` have consumed a queue.
-
-    The `absent` consumer groups currently subscribe to other topics only.
-    """
-
-    offset: int
-    absent: frozenset[str]
 
 
 class TopicChanges:
@@ -54,8 +47,8 @@ class TopicChanges:
         self._client = client
         # By topic ID: the sum of the draining queues' end offsets, and when it last changed.
         self._quiet: dict[int, tuple[int, float]] = {}
-        # Removed queues known to be consumed, by (topic ID, queue ID).
-        self._consumed: dict[tuple[int, int], _Consumed] = {}
+        # The end offsets of the removed queues that were found consumed, by (topic ID, queue ID).
+        self._consumed: dict[tuple[int, int], int] = {}
 
     async def put(self, config: TopicConfig) -> None:
         """Create or update a topic. Surplus queues are removed once they are consumed.
@@ -99,14 +92,9 @@ class TopicChanges:
         """Check the removed and draining queues periodically, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            if self._context.raft.is_serving:
-                try:
+            with self._context.tasks.health.attempt(TASK):
+                if self._context.raft.is_serving:
                     await self.check_queues()
-                except DLedgerError as error:
-                    logger.info(
-                        "cannot finish reducing the queue counts of topics, will retry: reason=%s",
-                        error,
-                    )
 
     async def check_queues(self) -> None:
         """Remove drained queues and restore removed queues that have unconsumed messages."""
@@ -115,7 +103,8 @@ class TopicChanges:
         self._consumed = {q: at for q, at in self._consumed.items() if store.topic_by_id(q[0])}
         for config in list(store.topics.values()):
             if config.read_queue_goal:
-                await self._finish(config.name)
+                await self._reporting(self._finish(config.name))
+                await asyncio.sleep(0)
         strayed: dict[str, int] = {}
         for number, (topic_id, queue_id) in enumerate(list(store.queues), 1):
             topic = store.topic_by_id(topic_id)
@@ -124,7 +113,16 @@ class TopicChanges:
             if number % QUEUES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         for name, count in strayed.items():
-            await self._restore_queues(name, count)
+            await self._reporting(self._restore_queues(name, count))
+
+    async def _reporting(self, change: Awaitable[None]) -> None:
+        """Await the change of one topic, whose failure must not hold up the others."""
+        try:
+            await change
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            self._context.tasks.health.record_failure(TASK, error)
 
     async def _restore_queues(self, name: str, count: int) -> None:
         topic = self._context.store.topic(name)
@@ -149,9 +147,9 @@ class TopicChanges:
         wanted = [commands.encode_put_topic(config)]
         queues = new_queues(store, config)
         if queues:
-            groups = self._consumers(config.name).union(
-                generation_of(store.rows, config.name).groups
-            )
+            groups = self._consumers(config.name)
+            if store.topic(config.name) is None:
+                groups.update(generation_of(store.rows, config.name).groups)
             if len(queues) == config.read_queue_count:
                 own = self._context.config
                 groups |= await remote_consumer_groups(
@@ -208,29 +206,12 @@ class TopicChanges:
             return False
         queue = (topic.topic_id, queue_id)
         low, high = self._context.store.queue_bounds(*queue)
-        if low == high or self._stays_consumed(topic.name, queue, high):
+        if low == high or self._consumed.get(queue) == high:
             return False
-        groups = self._consumers(topic.name)
-        if not self._is_consumed(topic, queue_id, groups):
+        if not self._is_consumed(topic, queue_id, self._consumers(topic.name)):
             return True
-        known = groups_with_offsets(self._context.store, topic.name)
-        absent = {g for g in known - groups if not self._is_consumed(topic, queue_id, [g])}
-        self._consumed[queue] = _Consumed(high, frozenset(absent))
+        self._consumed[queue] = high
         return False
-
-    def _stays_consumed(self, topic: str, queue: tuple[int, int], high: int) -> bool:
-        """Return whether a queue that was found fully consumed earlier is still consumed.
-
-        That holds if it has no new messages and no consumer group has subscribed to the topic
-        again.
-        """
-        known = self._consumed.get(queue)
-        has_left = self._context.clients.has_left
-        return (
-            known is not None
-            and known.offset == high
-            and all(has_left(group, topic) for group in known.absent)
-        )
 
     def _is_consumed(self, topic: TopicConfig, queue_id: int, groups: Collection[str]) -> bool:
         """Return whether a queue is empty or all of `groups` (at least one) have consumed it."""
@@ -240,11 +221,7 @@ class TopicChanges:
         return low == high or (bool(groups) and all((at or 0) >= high for at in positions))
 
     def _consumers(self, topic: str) -> set[str]:
-        clients = self._context.clients
-        stored = groups_with_offsets(self._context.store, topic)
-        return {group for group in stored if not clients.has_left(group, topic)}.union(
-            clients.groups_of_topic(topic, sharing_only=True)
-        )
+        return awaited_groups(self._context, topic)
 
 
 def _with_goal(wanted: TopicConfig, existing: TopicConfig) -> TopicConfig:

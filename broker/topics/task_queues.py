@@ -1,29 +1,34 @@
-"""Recognition of Celery and Taskiq queues, which are kept until consumed by default. Leader only.
+"""Marking of Celery and Taskiq queues, which are kept until consumed by default. Leader only.
 
-The broker recognizes a queue by its newest message. That also covers queues whose workers are away,
-clients of older versions, and users who may send tasks but not change topics. A topic whose
-`keep.until.consumed` attribute is set, to either value, is left as it is.
+The adapters state that a message is a task with the property `TASK_PROPERTY`, which needs no
+permission beyond sending. Each pass looks for it in the newest message of a topic.
+
+Adapters of earlier releases set no property, so their tasks are recognized by the body: once in
+the newest message of a topic, and in unconsumed messages when retention is about to delete them.
+
+A topic whose `keep.until.consumed` attribute is set, to either value, is never inspected.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 import msgspec
 
-from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level
-from broker.topics.automatic_attributes import encode_with_attribute
-from broker.topics.consumption import Consumption
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
+from broker.topics.consumption import awaited_groups
+from dledger.codes import TASK_PROPERTY
+from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored, inflate
 from dledger.model import TopicConfig
-from dledger.retention import KEEP_UNTIL_CONSUMED
 
-logger = logging.getLogger(__name__)
+TASK: Final = "mark-task-queues"
+STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 
 _EXCHANGE_SUFFIX: Final = "%exchange"  # see `dledger.celery.routing`
 # Taskiq's serializers all write the names of these fields.
@@ -42,7 +47,7 @@ class _KombuEnvelope(msgspec.Struct):
 
 
 def is_task(message: ReceivedMessage) -> bool:
-    """Return whether a message is a Celery or Taskiq task. No I/O."""
+    """Return whether a message has the body of a Celery or Taskiq task. No I/O."""
     body = message.body
     try:
         envelope = msgspec.json.decode(body.partition(b"\n")[0], type=_KombuEnvelope)
@@ -53,65 +58,88 @@ def is_task(message: ReceivedMessage) -> bool:
     return "task" in (envelope.headers or {})
 
 
+def sample(offsets: range, count_max: int) -> list[int]:
+    """Return all offsets, or `count_max` (at least 2) evenly spaced ones including both ends."""
+    if len(offsets) <= count_max:
+        return list(offsets)
+    return [offsets[n * (len(offsets) - 1) // (count_max - 1)] for n in range(count_max)]
+
+
+@contextmanager
+def skip_topic_on_error(context: BrokerContext, task: str, topic: str) -> Iterator[None]:
+    """Report and suppress the failure to read or mark one topic."""
+    try:
+        yield
+    except (InvariantError, DiskFailureError, NotLeaderError):
+        raise
+    except DLedgerError as error:
+        context.tasks.health.record_failure(task, f"topic {topic}: {error}")
+
+
 class TaskQueues:
     """Marker of task queues as kept until consumed."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._others: set[int] = set()  # IDs of the topics found to hold other messages
+        self._ends: dict[int, list[int]] = {}  # by topic ID: the queues' ends when last inspected
+        self._yielded_s = 0.0
 
     async def mark(self) -> None:
-        """Inspect the topics that are not classified yet. Call before each retention pass.
+        """Inspect the newest message of each unmarked topic that has grown.
 
-        Raises:
-            DLedgerError: A queue may be unmarked. The call can be retried.
+        A failure is only reported: `keep_if_tasks` decides before anything is deleted.
         """
         context, store = self._context, self._context.store
-        if not context.raft.is_serving or store.level < Level.FOURTH_RELEASE:
-            return
-        self._others = set(filter(store.topic_by_id, self._others))
-        consumption: Consumption | None = None
-        for name in list(store.topics):
-            topic = store.topic(name)
-            if topic is None or not self._is_unclassified(topic):
-                continue
-            message = self._newest(topic)
-            if message is None:
-                continue
-            if not (inflate(message) and is_task(message)):
-                self._others.add(topic.topic_id)
-            elif not topic.name.endswith(_EXCHANGE_SUFFIX):
-                await self._keep(topic)
-            else:
-                # An exchange stores tasks only for the queues that are bound to it.
-                consumption = consumption or await Consumption.load(context)
-                if consumption.groups_of(topic.name):
-                    await self._keep(topic)
-            await asyncio.sleep(0)
+        with context.tasks.health.attempt(TASK):
+            self._ends = {key: ends for key, ends in self._ends.items() if store.topic_by_id(key)}
+            for name in store.topics:
+                if not context.raft.is_serving or store.level < Level.FOURTH_RELEASE:
+                    return
+                if (topic := store.topic(name)) is not None and self._may_hold_tasks(topic):
+                    with skip_topic_on_error(context, TASK, name):
+                        await self._inspect_newest(topic)
+                await self._pace()
 
-    def _is_unclassified(self, topic: TopicConfig) -> bool:
-        config = self._context.config
-        return not (
-            topic.topic_id in self._others
-            or KEEP_UNTIL_CONSUMED in topic.attributes
-            or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
-            or system_topics.is_system_topic(
-                topic.name, cluster_name=config.cluster_name, broker_name=config.broker_name
-            )
+    async def keep_if_tasks(self, topic: TopicConfig, queue_id: int, offsets: list[int]) -> bool:
+        """Mark an unmarked topic if one of these messages is a task. Return whether one is.
+
+        Raises:
+            DLedgerError: A message is unreadable, or the topic could not be marked.
+        """
+        for offset in offsets if self._may_hold_tasks(topic) else ():
+            if self._is_task_at(topic, queue_id, offset, by_body=True):
+                await keep_until_consumed(self._context, topic, "it is a task queue")
+                return True
+            await self._pace()
+        return False
+
+    async def _inspect_newest(self, topic: TopicConfig) -> None:
+        store, known = self._context.store, self._ends.get(topic.topic_id)
+        bounds = [store.queue_bounds(topic.topic_id, n) for n in range(topic.read_queue_count)]
+        for queue_id, (low, high) in enumerate(bounds):
+            if low < high and (known is None or known[queue_id : queue_id + 1] != [high]):
+                if self._is_task_at(topic, queue_id, high - 1, by_body=known is None):
+                    await keep_until_consumed(self._context, topic, "it is a task queue")
+                self._ends[topic.topic_id] = [end for _, end in bounds]
+                return
+
+    def _may_hold_tasks(self, topic: TopicConfig) -> bool:
+        """An exchange stores tasks only for the queues that are bound to it."""
+        return is_undecided(self._context, topic) and (
+            not topic.name.endswith(_EXCHANGE_SUFFIX)
+            or bool(awaited_groups(self._context, topic.name))
         )
 
-    def _newest(self, topic: TopicConfig) -> ReceivedMessage | None:
-        """Return the newest message of a topic's first queue that has any."""
-        store = self._context.store
-        for queue_id in range(topic.read_queue_count):
-            low, high = store.queue_bounds(topic.topic_id, queue_id)
-            if low < high:
-                [unit] = store.read_units(topic.topic_id, queue_id, high - 1, 1)
-                stored = self._context.log.read(unit.physical_offset, unit.size_bytes)
-                return decode_stored(stored, decompress=False)
-        return None
+    def _is_task_at(self, topic: TopicConfig, queue_id: int, offset: int, *, by_body: bool) -> bool:
+        [unit] = self._context.store.read_units(topic.topic_id, queue_id, offset, 1)
+        stored = self._context.log.read(unit.physical_offset, unit.size_bytes)
+        message = decode_stored(stored, decompress=False)
+        if TASK_PROPERTY in message.properties:
+            return True
+        return by_body and inflate(message) and is_task(message)
 
-    async def _keep(self, topic: TopicConfig) -> None:
-        command = encode_with_attribute(self._context, topic, KEEP_UNTIL_CONSUMED, "true")
-        await self._context.raft.submit(command)
-        logger.info("task queue is now kept until consumed: topic=%s", topic.name)
+    async def _pace(self) -> None:
+        clock = self._context.clock
+        if clock.monotonic() - self._yielded_s > STEP_S:
+            await asyncio.sleep(0)
+            self._yielded_s = clock.monotonic()

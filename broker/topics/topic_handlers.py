@@ -31,7 +31,7 @@ from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.catalog import check_capacity
-from broker.topics.initial_offsets import groups_with_offsets
+from broker.topics.consumption import awaited_groups
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
@@ -222,7 +222,7 @@ class TopicProcessor:
         requires=[on_topic(USE), checks("lists the groups that the user may see")],
     )
     def consumers(self, connection: Connection, command: Command) -> None:
-        """Respond with the consumer groups that subscribe to a topic or have offsets in it."""
+        """Respond with the consumer groups that subscribe to a topic or that it waits for."""
         header = command.header(QueryTopicConsumersHeader)
         groups = self._consumers(header.topic, sharing_only=header.sharing_only)
         may = self._context.may
@@ -254,7 +254,7 @@ class TopicProcessor:
 
     def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
         online = self._context.clients.groups_of_topic(topic, sharing_only=sharing_only)
-        return groups_with_offsets(self._context.store, topic).union(online)
+        return awaited_groups(self._context, topic).union(online)
 
     def _topic(self, name: str) -> TopicConfig:
         topic = self._context.store.topic(name)

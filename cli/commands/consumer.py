@@ -1,4 +1,4 @@
-"""`dledger consumer list|progress|reset|clone|delete`."""
+"""`dledger consumer list|progress|reset|clone|release|delete`."""
 
 from __future__ import annotations
 
@@ -245,6 +245,29 @@ def delete(
             f"the consumer group's members are online ({members}) and will create it "
             "again; stop them, then delete it again"
         )
+
+
+@app.command("release")
+def release(
+    group: Annotated[str, typer.Option("--group", help="Consumer group.")],
+    topic: Annotated[str, typer.Option("--topic", help="The topic that it no longer consumes.")],
+    yes: YesOption = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Stop keeping a topic's messages for a consumer group, until it uses the topic again."""
+    if not yes and not confirm(f"Let retention delete what {group} has not consumed of {topic}?"):
+        print_notice(f"{topic} was not released")
+        raise typer.Abort
+    was_waiting = run_admin(
+        nameserver, lambda admin: admin.retention().release(topic, group), changes=True
+    )
+    if json_output:
+        print_json({"group": group, "topic": topic, "released": was_waiting})
+    elif was_waiting:
+        print_line(f"{topic} no longer waits for {group}")
+    else:
+        print_line(f"{topic} was not waiting for {group}")
 
 
 class Offset(NamedTuple):

@@ -237,11 +237,12 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
 
     async def operation(
         admin: AsyncAdmin,
-    ) -> tuple[dict[str, TopicConfig], list[QueueBounds], list[str]]:
-        settings = await admin.topic(name)
-        return settings, await admin.bounds(name), await admin.topic_consumers(name)
+    ) -> tuple[dict[str, TopicConfig], list[QueueBounds], list[str], list[str]]:
+        settings, waiting = await admin.topic(name), await admin.retention().waiting_for(name)
+        awaited = sorted(set[str]().union(*waiting.values()))
+        return settings, await admin.bounds(name), await admin.topic_consumers(name), awaited
 
-    settings, bounds, consumers = run_admin(nameserver, operation)
+    settings, bounds, consumers, awaited = run_admin(nameserver, operation)
     if json_output:
         print_json(
             {
@@ -257,6 +258,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
                     for entry in bounds
                 ],
                 "consumer_groups": consumers,
+                "waits_for": awaited,
             }
         )
         return
@@ -284,6 +286,8 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
         ],
     )
     print_line(f"consumer groups: {', '.join(consumers) or 'none'}")
+    if any(policy_of(config).keep_until_consumed for config in settings.values()):
+        print_line(f"keeps messages for: {', '.join(awaited) or 'its first consumer group'}")
 
 
 @app.command("delete")

@@ -36,7 +36,9 @@ def _describe(loss: PendingLoss) -> str:
             f"starting {when}: {command_line('dlq show', owner)}"
         )
     remedy = command_line("topic update", loss.topic, keep_until_consumed=True)
+    release = command_line("consumer release", group=loss.group, topic=loss.topic)
     return (
         f"consumer group {loss.group} will lose unconsumed messages of {loss.topic} {when} "
-        f"({loss.count:,} are waiting): let it catch up, delete the group, or run {remedy}"
+        f"({loss.count:,} are waiting): let it catch up, or run {remedy}; if the group no longer "
+        f"needs the topic, run {release}"
     )

@@ -163,6 +163,7 @@ async def _settings(admin: AsyncAdmin, name: str) -> tuple[dict[str, str], bool]
     """
     try:
         configs, policies = await asyncio.gather(admin.topic(name), admin.retention().get(name))
+        waiting = await admin.retention().waiting_for(name)
     except BrokerResponseError as error:
         return {"Unknown": error.remark}, False
     found = {
@@ -171,6 +172,8 @@ async def _settings(admin: AsyncAdmin, name: str) -> tuple[dict[str, str], bool]
         "Retention": [describe_policy(policy) for policy in policies.values()],
         "Quota": [_quota(config.attributes) for config in configs.values()],
     }
+    if any(policy.keep_until_consumed for policy in policies.values()):
+        found["Kept for"] = [", ".join(each) or "the first group" for each in waiting.values()]
     texts = {label: " / ".join(sorted(set(values))) for label, values in found.items()}
     return texts, any(config.is_lite for config in configs.values())
 

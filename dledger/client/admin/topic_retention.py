@@ -12,6 +12,9 @@ from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
 from dledger.remoting.admin_headers import topic_header
+from dledger.remoting.bodies import decode_group_list
+from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
+from dledger.remoting.headers import QueryTopicConsumersHeader
 from dledger.retention import RetentionPolicy
 
 if TYPE_CHECKING:
@@ -98,6 +101,49 @@ class TopicRetention:
             await self._session.call_leader(name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
         await fan_out(names, change)
+
+    async def waiting_for(self, topic: str) -> dict[str, list[str]]:
+        """Return the sorted names of the consumer groups that a topic waits for, by broker group.
+
+        Their unacknowledged messages are the topic's backlog, and outlive the retention if the
+        topic is kept until consumed. Groups that the user may not see are left out.
+        """
+        header, found = QueryTopicConsumersHeader(topic=topic, sharing_only=True), {}
+        for name in await self._admin.topic(topic):
+            try:
+                response = await self._session.call_leader(
+                    name, RequestCode.GET_TOPIC_GROUPS, header
+                )
+            except BrokerResponseError as error:
+                if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                    raise
+                response = await self._session.call_leader(
+                    name, RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, header
+                )
+            found[name] = decode_group_list(response.body)
+        return found
+
+    async def release(self, topic: str, group: str) -> bool:
+        """Stop keeping a topic's messages for a consumer group. Return whether it was waited for.
+
+        The group keeps its offsets and its other topics. The topic waits for it again as soon as it
+        subscribes, commits or pops. The topic need not exist. The call can be repeated.
+
+        Raises:
+            BrokerResponseError: A member of the group still subscribes to the topic, or a broker
+                group is not upgraded.
+
+        Durability:
+            On return, a majority of each broker group has committed the change.
+        """
+        header, released = ReleaseTopicHeader(topic=topic, group=group), []
+
+        async def release(name: str) -> None:
+            response = await self._session.call_leader(name, RequestCode.RELEASE_TOPIC, header)
+            released.append(response.ext.get(EXT_RELEASED) == "1")
+
+        await fan_out(sorted((await self._admin.cluster()).brokers), release)
+        return any(released)
 
     async def _check_support(self, broker_name: str) -> None:
         """Reject a broker that would store the attributes but ignore them."""

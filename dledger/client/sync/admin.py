@@ -120,6 +120,8 @@ class SyncTopicRetention:
 
     get = blocking(TopicRetention.get)
     set = blocking(TopicRetention.set)
+    waiting_for = blocking(TopicRetention.waiting_for)
+    release = blocking(TopicRetention.release)
 
 
 class SyncUsers:

@@ -19,7 +19,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
 
     Attributes:
         topics, groups: The topics and consumer groups by name, without the built-in ones.
-        consumers: The consumer groups that have offsets in each topic.
+        consumers: The consumer groups that each topic waits for.
         request_modes: The request modes that an operator has set.
         settings: The effective settings that should be equal in all broker groups.
         live_settings: The settings that were changed at run time.

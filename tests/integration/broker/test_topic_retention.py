@@ -78,6 +78,8 @@ async def test_the_slowest_group_that_still_consumes_holds_the_queue(tmp_path):
         assert await first() == (1, "deleted")
         await client.call(Code.DELETE_SUBSCRIPTION_GROUP, {"groupName": "deleted"})
         await client.heartbeat("c", "gone", {"other": "*"})
+        assert await first() == (2, "gone")
+        await client.call(Code.RELEASE_TOPIC, {"topic": "t", "group": "gone"})
         assert await first() == (3, "offline")
         popper = Popper(client, "t")
         handles = [handle for _, handle in await popper.pop(count=4)]

@@ -52,16 +52,27 @@ def test_subscriptions_follow_the_newest_version_and_vanish_when_unlisted():
     assert clients.groups_of_topic("u") == []
 
 
-def test_a_group_has_left_a_topic_when_no_member_subscribes_to_it():
+def test_a_group_has_the_topics_of_all_its_members():
     clients = registry()
-    assert not clients.has_left("g", "t"), "nobody is online"
-    join(clients, identity(1, "c1"), topics=())
-    assert not clients.has_left("g", "t"), "nothing was said yet"
-    join(clients, identity(1, "c1"), topics=("u",))
-    assert clients.has_left("g", "t")
-    assert not clients.has_left("g", "u")
-    join(clients, identity(2, "c2"), topics=("t",))
-    assert not clients.has_left("g", "t")
+    join(clients, identity(1, "c1"), topics=("t",))
+    join(clients, identity(2, "c2"), topics=("u",))
+    assert not join(clients, identity(1, "c1"), topics=("t",))
+    assert clients.shared_subscriptions() == [("g", "t"), ("g", "u")]
+    clients.connection_lost(1)
+    assert clients.shared_subscriptions() == [("g", "u")]
+
+
+def test_a_member_that_has_left_leaves_no_trace():
+    clients = registry()
+    join(clients, identity(1, "c1"))
+    other = ("CONSUME_ACTIVELY", "BROADCASTING", "CONSUME_FROM_FIRST_OFFSET")
+    newer = [Subscribed("t", 2, "B")]
+    clients.register_consumer(identity(2, "c2"), "g", kind=other, subscriptions=newer, now_ms=1)
+    group = clients.consumer_group("g")
+    assert [group.subscription_of(n, "t").expression for n in (1, 2, 3)] == ["*", "B", "B"]
+    clients.unregister(2, "c2", consumer_group="g")
+    assert group.subscriptions == {"t": Subscribed("t")}
+    assert (group.consume_type, group.message_model, group.consume_from) == KIND
 
 
 def test_closing_one_of_two_connections_of_a_client_keeps_the_client():

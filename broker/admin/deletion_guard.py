@@ -1,0 +1,120 @@
+"""The last check before retention deletes messages. Serving leader only.
+
+Retention decides from this broker group's state. Before its decision is replicated, the guard
+gathers the facts that this state may lack, and lowers the new minimum offsets accordingly:
+
+* An unmarked topic may be a task queue (`task_queues`).
+* Another broker group may keep the topic, or know further consumer groups (`peer_groups`).
+* The offsets in a parent of lite topics may date from before it was kept (`lite.sweeper`).
+
+If a fact cannot be established, the topic concerned loses nothing in this pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final
+
+from broker.admin.peer_groups import Heard, PeerGroups, may_span
+from broker.context import BrokerContext
+from broker.lite.sweeper import LiteSweeper
+from broker.messages.retention_policy import policy_of
+from broker.replicated.feature_levels import Level
+from broker.topics.automatic_attributes import is_undecided
+from broker.topics.consumption import Consumption
+from broker.topics.task_queues import TaskQueues, sample, skip_topic_on_error
+from dledger.model import TopicConfig
+from store.state.index_buffer import Queue
+
+TASK: Final = "check-deletions"
+# A pass inspects about this many unconsumed messages. If more expire, it takes a sample.
+INSPECTED_MAX: Final = 32_768
+INSPECTED_PER_QUEUE_MIN: Final = 8
+
+Minimums = list[tuple[Queue, int]]
+
+
+class DeletionGuard:
+    """Reviewer of the minimum offsets that retention is about to replicate."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        task_queues: TaskQueues,
+        peers: PeerGroups,
+        sweeper: LiteSweeper,
+    ) -> None:
+        self._context = context
+        self._task_queues = task_queues
+        self._peers = peers
+        self._sweeper = sweeper
+
+    async def review(self, minimums: Minimums, first_stored: Callable[[Queue], int]) -> Minimums:
+        """Return the minimums, lowered wherever they would delete a message that must stay.
+
+        `first_stored` returns a queue's first offset whose message the log still has.
+        """
+        context, store = self._context, self._context.store
+        limits: dict[Queue, int] = {}
+        wanted: defaultdict[int, dict[int, range]] = defaultdict(dict)
+        for queue, minimum in minimums if store.level >= Level.FOURTH_RELEASE else ():
+            topic = store.topic_by_id(queue[0])
+            if topic is not None and self._needs_review(topic):
+                limits[queue] = first_stored(queue)
+                wanted[queue[0]][queue[1]] = range(limits[queue], minimum)
+        with context.tasks.health.attempt(TASK):
+            if wanted:
+                heard, consumption = await self._peers.ask(), await Consumption.load(context)
+                count_max = max(INSPECTED_PER_QUEUE_MIN, INSPECTED_MAX // len(limits))
+                for topic_id, queues in wanted.items():
+                    if (topic := store.topic_by_id(topic_id)) is not None:
+                        with skip_topic_on_error(context, TASK, topic.name):
+                            limits |= await self._limits(
+                                topic, queues, heard, consumption, count_max
+                            )
+                    await asyncio.sleep(0)
+        lowered = ((queue, min(minimum, limits.get(queue, minimum))) for queue, minimum in minimums)
+        return [(queue, at) for queue, at in lowered if at > store.queue_bounds(*queue)[0]]
+
+    def _needs_review(self, topic: TopicConfig) -> bool:
+        is_kept = policy_of(topic).keep_until_consumed and (may_span(topic) or topic.is_lite)
+        return is_kept or is_undecided(self._context, topic)
+
+    async def _limits(
+        self,
+        topic: TopicConfig,
+        queues: dict[int, range],
+        heard: Heard,
+        consumption: Consumption,
+        count_max: int,
+    ) -> dict[Queue, int]:
+        """Return the highest safe minimum of a topic's queues; nothing if none may be raised."""
+        if topic.name in heard.unknown:
+            return {}
+        if not policy_of(topic).keep_until_consumed:
+            if topic.name in heard.kept:
+                return {}
+            for queue_id, expired in queues.items():
+                start = max(expired.start, consumption.first_unconsumed(topic, queue_id).offset)
+                offsets = sample(range(start, expired.stop), count_max)
+                if await self._task_queues.keep_if_tasks(topic, queue_id, offsets):
+                    return {}
+            return {(topic.topic_id, queue_id): each.stop for queue_id, each in queues.items()}
+        return await self._consumed(topic, queues, heard, consumption)
+
+    async def _consumed(
+        self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
+    ) -> dict[Queue, int]:
+        """Return the offsets up to which every known group has consumed a kept topic."""
+        if topic.is_lite and not await self._sweeper.ensure_kept(topic):
+            return {}
+        groups = heard.groups[topic.name].union(consumption.groups_of(topic.name))
+        return {
+            (topic.topic_id, queue_id): max(
+                expired.start,
+                min((consumption.position(each, topic, queue_id) for each in groups), default=0),
+            )
+            for queue_id, expired in queues.items()
+        }

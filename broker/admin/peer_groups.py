@@ -1,0 +1,193 @@
+"""What the other broker groups know about a topic's consumer groups. Serving leader only.
+
+A consumer group may never have reached this broker group: the topic came here while the group was
+offline, or the group started while this broker group was down. So the leader asks all others,
+periodically and before it deletes messages, and stores their answers in `topic_groups`.
+
+A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it.
+Tools and automatic creation bring a topic to a broker group without its attributes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+
+from broker.access.permissions import SERVERS
+from broker.context import BrokerContext
+from broker.handler_registry import HandledBy, handles
+from broker.messages.retention_policy import policy_of
+from broker.other_groups import OlderVersionError, OtherGroups
+from broker.replicated import topic_groups
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.task_health import FATAL_ERRORS
+from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
+from broker.topics.consumption import Consumption, has_group_table
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import RequestCode as Code
+from dledger.errors import DLedgerError
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
+from dledger.remoting.bodies.topic_groups import TopicGroups
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+
+TASK: Final = "exchange-topic-groups"
+INTERVAL_S: Final = 10.0
+TIMEOUT_S: Final = 2.0
+TOPICS_PER_ITERATION: Final = 100
+PAIRS_PER_COMMAND: Final = 200
+
+Answer = dict[str, TopicGroups]  # by topic
+
+
+class Heard(NamedTuple):
+    """The result of asking all other broker groups.
+
+    Attributes:
+        groups: The consumer groups that they wait for, by topic.
+        kept: The topics that one of them keeps until consumed.
+        unknown: The topics that a broker group which did not respond may have.
+    """
+
+    groups: defaultdict[str, set[str]]
+    kept: set[str]
+    unknown: set[str]
+
+
+def may_span(topic: TopicConfig) -> bool:
+    """Return whether a topic's consumer groups may be known to other broker groups only."""
+    return not (topic.is_lite or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)))
+
+
+class PeerGroups:
+    """Both sides of the exchange of consumer groups between broker groups."""
+
+    def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
+        self._context = context
+        self._others = others
+        self._asking = asyncio.Lock()  # an older answer must not replace a newer one
+        # By other broker group: the kept topics that it did not have when it last responded.
+        self._absent: dict[str, set[str]] = {}
+
+    @handles(Code.EXCHANGE_TOPIC_GROUPS, at=HandledBy.LEADER, requires=[SERVERS])
+    async def answer(self, connection: Connection, command: Command) -> None:
+        """Respond with the consumer groups of the requested topics and of all kept ones."""
+        self._others.check_target(command)
+        wanted = set(decode_body(command.body, list[str]))
+        await self._context.raft.read_barrier()
+        consumption, answer = await Consumption.load(self._context), Answer()
+        for number, topic in enumerate(self._context.store.topics.values(), 1):
+            is_kept = policy_of(topic).keep_until_consumed
+            if may_span(topic) and (is_kept or topic.name in wanted):
+                groups = sorted(consumption.own_groups_of(topic.name))
+                answer[topic.name] = TopicGroups(is_kept, groups)
+            if number % TOPICS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        connection.reply(command, body=encode_body(answer))
+
+    async def run(self) -> None:
+        """Ask the other broker groups periodically while this replica leads, until cancelled."""
+        context = self._context
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if context.raft.is_serving and context.store.level >= Level.FOURTH_RELEASE:
+                await self.ask()
+            else:
+                context.tasks.health.record_success(TASK)
+
+    async def ask(self) -> Heard:
+        """Ask all other broker groups about the kept topics, and store what they say.
+
+        The result does not depend on whether storing succeeds.
+        """
+        context, health = self._context, self._context.tasks.health
+        async with self._asking:
+            kept = {
+                topic.name
+                for topic in context.store.topics.values()
+                if may_span(topic) and policy_of(topic).keep_until_consumed
+            }
+            heard = Heard(defaultdict(set), set(), set(kept))
+            with health.attempt(TASK):
+                answers = await self._ask_all(kept)
+                heard.unknown.clear()
+                for name, answer in answers.items():
+                    if isinstance(answer, DLedgerError):
+                        if doubtful := kept - self._absent.get(name, set()):
+                            heard.unknown.update(doubtful)
+                            health.record_failure(TASK, _stalled(name, answer))
+                        continue
+                    self._absent[name] = kept - answer.keys()
+                    for topic, found in answer.items():
+                        heard.groups[topic].update(found.groups)
+                        heard.kept.update([topic] if found.is_kept else [])
+                for name, answer in answers.items():
+                    if not isinstance(answer, DLedgerError):
+                        await self._store(name, answer)
+            return heard
+
+    async def _ask_all(self, topics: Collection[str]) -> dict[str, Answer | DLedgerError]:
+        names = await self._others.names()
+        self._absent = {name: self._absent[name] for name in names if name in self._absent}
+        answers = await asyncio.gather(*(self._ask_one(name, topics) for name in names))
+        return dict(zip(names, answers, strict=True))
+
+    async def _ask_one(self, name: str, topics: Collection[str]) -> Answer | DLedgerError:
+        call = self._others.call
+        try:
+            try:
+                code = Code.EXCHANGE_TOPIC_GROUPS
+                return decode_body(
+                    await call(name, code, sorted(topics), timeout_s=TIMEOUT_S), Answer
+                )
+            except OlderVersionError:
+                body = await call(name, Code.GET_METADATA, None, timeout_s=TIMEOUT_S)
+                return _answer_from(decode_body(body, Metadata), topics)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            return error
+
+    async def _store(self, source: str, answer: Mapping[str, TopicGroups]) -> None:
+        context, store = self._context, self._context.store
+        for number, (name, found) in enumerate(answer.items(), 1):
+            topic = store.topic(name)
+            if topic is not None and has_group_table(store):
+                await self._store_groups(source, name, set(found.groups))
+            if topic is not None and found.is_kept and is_undecided(context, topic):
+                await keep_until_consumed(context, topic, f"broker group {source} keeps it")
+            if number % TOPICS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+
+    async def _store_groups(self, source: str, topic: str, groups: set[str]) -> None:
+        listed = topic_groups.groups_of(self._context.store.rows, topic)
+        known = {group for group, sources in listed.items() if source in sources}
+        # A group that has used the topic here stays until a command removes it here.
+        own = {group for group, sources in listed.items() if topic_groups.HERE in sources}
+        added = [(topic, group) for group in sorted(groups - known - own)]
+        removed = [(topic, group) for group in sorted(known - groups)]
+        for at in range(0, max(len(added), len(removed)), PAIRS_PER_COMMAND):
+            some = slice(at, at + PAIRS_PER_COMMAND)
+            change = topic_groups.ChangeTopicGroups(added[some], removed[some], source)
+            await self._context.raft.submit(encode_entry(change))
+
+
+def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
+    """Return the answer of a broker group whose version has no table: the groups with offsets."""
+    return {
+        name: TopicGroups(is_kept, metadata.consumers.get(name, []))
+        for name, topic in metadata.topics.items()
+        for is_kept in [policy_of(topic).keep_until_consumed]
+        if may_span(topic) and (is_kept or name in wanted)
+    }
+
+
+def _stalled(name: str, error: DLedgerError) -> str:
+    return (
+        f"consumed messages of kept topics stay until broker group {name} names its consumer "
+        f"groups: {error}; if it is gone for good, run `dledger broker-group forget`"
+    )

@@ -1,0 +1,145 @@
+"""The table of the consumer groups that each topic waits for. No I/O.
+
+A group enters when it subscribes to the topic, commits an offset, pops or binds. It leaves only by
+a command: when it is released from the topic, or when the group or the topic is deleted. The table
+goes by names, because a group can subscribe before the topic exists.
+
+A group may also be listed because another broker group waits for it (`broker.admin.peer_groups`).
+Such a row names its sources, and is never reported to other broker groups. Otherwise two of them
+could keep restoring a released group from each other.
+
+Rows in `pop`. One name is hashed, because two names can exceed the size of a key:
+
+    "w", hash of the topic, group -> msgpack Sources
+    "W", hash of the group, topic -> empty: index by group
+
+Requires `Level.FIFTH_RELEASE`. Raising the level fills the table from the consumer offsets.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from broker.replicated.feature_levels import Level
+from store.state.feature_tables import POP, RowChanges, RowReader
+from store.state.write_batch import ConsumerOffset, WriteBatch
+
+HERE: Final = ""  # the source of a group that has used the topic in this broker group
+_HASH_BYTES: Final = 16
+_NAME_AT: Final = 1 + _HASH_BYTES
+_ROWS_MAX: Final = 1 << 30
+
+Rows = RowReader | RowChanges
+Sources = list[str]  # sorted: `HERE`, and the names of other broker groups
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Sources).decode
+
+
+class ChangeTopicGroups(msgspec.Struct, frozen=True, array_like=True):
+    """Command that adds or removes one source of some rows. Result: None.
+
+    Attributes:
+        added, removed: (topic, consumer group) pairs. A row ends with its last source.
+        source: `HERE`, or the broker group that reported the change.
+    """
+
+    added: list[tuple[_Name, _Name]]
+    removed: list[tuple[_Name, _Name]] = []
+    source: str = HERE
+
+
+class ReleaseTopic(msgspec.Struct, frozen=True, array_like=True):
+    """Command after which a topic no longer waits for a group. Result: whether it did before."""
+
+    topic: _Name
+    group: _Name
+
+
+def groups_of(rows: Rows, topic: str) -> dict[str, Sources]:
+    """Return the consumer groups that a topic waits for."""
+    found = rows.scan(POP, _prefix(b"w", topic), limit=_ROWS_MAX)
+    return {key[_NAME_AT:].decode(): _decode(raw) for key, raw in found}
+
+
+def topics_of(rows: Rows, group: str) -> list[str]:
+    """Return the topics that wait for a consumer group. They need not exist."""
+    found = rows.scan(POP, _prefix(b"W", group), limit=_ROWS_MAX)
+    return [key[_NAME_AT:].decode() for key, _ in found]
+
+
+def sources_of(rows: Rows, topic: str, group: str) -> Sources:
+    """Return why a topic waits for a consumer group; empty if it does not."""
+    raw = rows.get(POP, _prefix(b"w", topic) + group.encode())
+    return [] if raw is None else _decode(raw)
+
+
+def enter(batch: WriteBatch, topic: str, group: str) -> None:
+    """Record that a consumer group uses a topic, unless the topic is missing."""
+    if batch.level >= Level.FIFTH_RELEASE and batch.topic(topic) is not None:
+        _add(batch.rows, topic, group, HERE)
+
+
+def enter_committers(batch: WriteBatch, offsets: Iterable[ConsumerOffset]) -> None:
+    """Record that consumer groups have committed offsets."""
+    for topic, group in dict.fromkeys((each.topic, each.group) for each in offsets):
+        enter(batch, topic, group)
+
+
+def seed(batch: WriteBatch) -> None:
+    """Enter every group that has offsets. Cost: one seek and two rows per topic and group."""
+    for topic, group in batch.topics_with_offsets():
+        enter(batch, topic, group)
+
+
+def apply_change(rows: RowChanges, command: ChangeTopicGroups) -> None:
+    """Add and remove a source."""
+    for topic, group in command.added:
+        _add(rows, topic, group, command.source)
+    for topic, group in command.removed:
+        others = [each for each in sources_of(rows, topic, group) if each != command.source]
+        _put(rows, topic, group, others)
+
+
+def apply_release(rows: RowChanges, command: ReleaseTopic) -> bool:
+    """Remove a group from a topic. Its offsets stay."""
+    was_listed = bool(sources_of(rows, command.topic, command.group))
+    _put(rows, command.topic, command.group, [])
+    return was_listed
+
+
+def drop_topic(rows: RowChanges, topic: str) -> None:
+    """Delete the rows of a deleted topic."""
+    for group in groups_of(rows, topic):
+        _put(rows, topic, group, [])
+
+
+def drop_group(rows: RowChanges, group: str) -> None:
+    """Delete the rows of a deleted consumer group."""
+    for topic in topics_of(rows, group):
+        _put(rows, topic, group, [])
+
+
+def _add(rows: RowChanges, topic: str, group: str, source: str) -> None:
+    sources = sources_of(rows, topic, group)
+    if source not in sources:
+        _put(rows, topic, group, sorted([*sources, source]))
+
+
+def _put(rows: RowChanges, topic: str, group: str, sources: Sources) -> None:
+    key, index_key = _prefix(b"w", topic) + group.encode(), _prefix(b"W", group) + topic.encode()
+    if sources:
+        rows.put(POP, key, _encode(sources))
+        rows.put(POP, index_key, b"")
+    else:
+        rows.delete(POP, key)
+        rows.delete(POP, index_key)
+
+
+def _prefix(kind: bytes, name: str) -> bytes:
+    return kind + hashlib.blake2b(name.encode(), digest_size=_HASH_BYTES).digest()

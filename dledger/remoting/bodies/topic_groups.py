@@ -1,0 +1,28 @@
+"""Bodies of the requests about the consumer groups that topics wait for (dledger extensions)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+EXT_RELEASED: Final = "released"  # in the response of RELEASE_TOPIC: "1" if the topic was waiting
+
+
+class ReleaseTopicHeader(Struct, kw_only=True):
+    """Header of RELEASE_TOPIC."""
+
+    topic: str
+    group: str
+
+
+class TopicGroups(Struct, frozen=True):
+    """One topic in the response of EXCHANGE_TOPIC_GROUPS.
+
+    Attributes:
+        is_kept: Whether the responding broker group keeps the topic until it is consumed.
+        groups: The consumer groups that have used the topic there.
+    """
+
+    is_kept: bool
+    groups: list[str]

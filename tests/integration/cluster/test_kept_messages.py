@@ -1,0 +1,225 @@
+"""Messages that are kept until consumed outlive their retention, whatever else happens."""
+
+import json
+import sys
+
+import pytest
+from celery import Celery
+
+from broker.admin import deletion_guard
+from cli.main import run
+from dledger import Admin, LiteConsumer, Message, Producer, SimpleConsumer
+from dledger.codes import TASK_PROPERTY
+from dledger.codes import RequestCode as Code
+from dledger.errors import StoreError
+from dledger.model import TopicConfig
+from dledger.remoting.admin_headers import topic_header
+from dledger.testing import LocalCluster, server_loader
+from tests.support.waiting import wait_until
+
+OLD_TASK = json.dumps({"headers": {"task": "mail"}, "properties": {"delivery_info": {}}}).encode()
+
+
+class Scene:
+    """A cluster with an admin and a producer."""
+
+    def __init__(self, cluster, admin, producer):
+        self.cluster, self.admin, self.producer = cluster, admin, producer
+
+    def broker(self, name="broker-a"):
+        return self.cluster._hosts[f"{name}-0"]._broker
+
+    def on_loop(self, name, make):
+        return self.cluster._hosts[f"{name}-0"]._loop.run(make(self.broker(name)))
+
+    def create(self, topic, groups=("broker-a",), **settings):
+        self.cluster.create_topic(topic, queue_count=1, groups=list(groups))
+        self.admin.retention().set(topic, **settings)
+
+    def fill(self, topic, count=3):
+        with Producer("p", nameserver=self.cluster.nameserver) as producer:
+            for queue in self.admin.queues(topic):
+                producer.send_batch([Message(topic, b"x")] * count, queue=queue)
+
+    def member(self, group, topic):
+        return SimpleConsumer(group, subscriptions={topic: "*"}, nameserver=self.cluster.nameserver)
+
+    def consume_all(self, group, topic):
+        for queue in self.admin.queues(topic):
+            self.admin.set_committed(group, queue, self.admin.offset_max(queue))
+
+    def left(self, topic):
+        return [each.offset_max - each.offset_min for each in self.admin.bounds(topic)]
+
+    def read_lite(self, group, parent, name):
+        place = {"nameserver": self.cluster.nameserver}
+        with LiteConsumer(group, parent, lite_topics=name, **place) as consumer:
+            messages = consumer.receive(wait_s=5)
+            consumer.ack_all(messages)
+            return [message.body for message in messages]
+
+
+@pytest.fixture(scope="module")
+def scene():
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Producer("p", nameserver=cluster.nameserver) as producer,
+    ):
+        yield Scene(cluster, admin, producer)
+
+
+def test_a_group_holds_a_topic_until_it_is_released(scene, capsys):
+    scene.create("orders", keep_until_consumed=True)
+    scene.create("mails")
+    with scene.member("shop", "orders") as member:
+        member.receive(1, wait_s=0)
+    scene.fill("orders")
+    scene.consume_all("audit", "orders")
+    with scene.member("shop", "mails") as member:
+        member.receive(1, wait_s=0)
+        scene.cluster.advance(days=4)
+        assert scene.left("orders") == [3]
+        assert scene.admin.retention().waiting_for("orders") == {"broker-a": ["audit", "shop"]}
+        place = ["--nameserver", scene.cluster.nameserver]
+        run(["consumer", "release", "--group", "shop", "--topic", "orders", "--yes", *place])
+        run(["topic", "show", "orders", *place])
+    output = capsys.readouterr().out
+    assert "orders no longer waits for shop" in output
+    assert "keeps messages for: audit\n" in output
+    scene.cluster.advance(seconds=1)
+    assert scene.left("orders") == [0]
+
+
+@pytest.mark.parametrize("way", ["admin", "mqadmin", "automatic"])
+def test_a_topic_is_kept_in_a_broker_group_that_it_reaches_later(scene, way):
+    topic = f"spread-{way}"
+    scene.create(topic, keep_until_consumed=True)
+    scene.consume_all("billing", topic)
+    bare = TopicConfig(name=topic, read_queue_count=1, write_queue_count=1)
+    if way == "admin":
+        scene.cluster.create_topic(topic, queue_count=1)
+    elif way == "mqadmin":
+        session, header = scene.admin._inner._session, topic_header(bare, "")
+        scene.admin._loop.run(session.call_leader("broker-b", Code.UPDATE_AND_CREATE_TOPIC, header))
+    else:
+
+        async def create(broker):
+            broker._services.catalog.ensure_topic_soon(bare)
+
+        scene.on_loop("broker-b", create)
+    wait_until(lambda: len(scene.admin.queues(topic)) == 2, "both broker groups have the topic")
+    scene.fill(topic)
+    scene.consume_all("shipping", topic)
+    scene.cluster.advance(days=4)
+    assert scene.left(topic) == [3, 3]
+    assert scene.admin.retention().release(topic, "billing")
+    scene.cluster.advance(seconds=1)
+    assert scene.left(topic) == [0, 0]
+
+
+def test_a_group_that_began_while_a_broker_group_was_down_is_waited_for_there(scene):
+    cluster, both = scene.cluster, ("broker-a", "broker-b")
+    scene.create("missed", both, keep_until_consumed=True)
+    scene.fill("missed")
+    first = scene.admin.queues("missed")[0]
+    cluster.advance(days=4)
+    cluster.stop("broker-b-0")
+    scene.admin.set_committed("late", first, 0)
+    cluster.stop("broker-a-0")
+    cluster.restart("broker-b-0")
+    wait_until(lambda: scene.broker("broker-b").raft.is_serving, "broker-b serves")
+    scene.admin.set_committed("quick", first._replace(broker_name="broker-b"), 3)
+
+    async def kept(broker):
+        await broker.time_skipper._retention.run_once()
+        return broker.store.queue_bounds(broker.store.topic("missed").topic_id, 0)
+
+    assert scene.on_loop("broker-b", kept) == (0, 3), "broker-a may know other groups"
+    cluster.restart("broker-a-0")
+    cluster.wait_until_serving()
+    assert scene.on_loop("broker-b", kept) == (0, 3)
+    assert scene.admin.retention().waiting_for("missed")["broker-b"] == ["late", "quick"]
+    scene.admin.delete_group("late")
+    assert scene.on_loop("broker-b", kept) == (3, 3)
+
+
+@pytest.mark.parametrize("is_kept_at_first", [True, False])
+def test_a_lite_topic_waits_for_a_group_although_another_has_read_it(scene, is_kept_at_first):
+    parent, retention = f"inboxes-{is_kept_at_first}", scene.admin.retention()
+    scene.admin.create_topic(parent, lite=True, broker_names=["broker-a"])
+    retention.set(parent, keep_until_consumed=is_kept_at_first, retention_s=3600)
+    for name in ("alice", "bob"):
+        scene.producer.send(Message(parent, name.encode()).with_lite_topic(name))
+    assert scene.read_lite("gateway", parent, "bob") == [b"bob"]
+    for name in ("alice", "bob"):
+        assert scene.read_lite("support", parent, name) == [name.encode()]
+    scene.cluster.advance(seconds=1)
+    retention.set(parent, keep_until_consumed=True)
+    for _ in range(2):
+        scene.cluster.advance(hours=2)
+    assert scene.read_lite("gateway", parent, "alice") == [b"alice"]
+    for _ in range(2):
+        scene.cluster.advance(hours=2)
+    assert scene.left(parent) == [0]
+
+
+@pytest.mark.parametrize("limit", [{"backlog_messages_max": 3}, {"backlog_bytes_max": 35_000}])
+def test_a_stuck_lite_topic_does_not_fill_the_backlog_of_its_parent(scene, limit):
+    parent, place = f"stuck-{next(iter(limit))}", {"nameserver": scene.cluster.nameserver}
+    scene.admin.create_topic(parent, lite=True, broker_names=["broker-a"])
+    scene.admin.retention().set(parent, **limit)
+    with LiteConsumer("workers", parent, lite_topics="*", **place) as consumer:
+        for name in ("stuck", "stuck", *["quick"] * 8):
+            scene.producer.send(Message(parent, bytes(10_000)).with_lite_topic(name))
+            messages = consumer.receive(wait_s=5 * (name == "quick"), invisible_s=3600)
+            consumer.ack_all([each for each in messages if each.lite_topic == "quick"])
+    assert scene.left(parent) == [10]
+
+
+def test_tasks_of_earlier_releases_are_found_among_other_messages(scene):
+    for topic, body in (("mixed", OLD_TASK), ("plain", b"x")):
+        scene.create(topic)
+        scene.fill(topic, 500)
+        scene.cluster.advance(seconds=1)
+        scene.producer.send(Message(topic, body))
+        scene.fill(topic, 500)
+    scene.cluster.advance(days=4)
+    assert (scene.left("mixed"), scene.left("plain")) == ([1001], [0])
+
+
+def test_the_adapters_state_that_a_message_is_a_task(scene):
+    scene.create("stated")
+    with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
+        app.send_task("job", queue="stated")
+    with scene.member("stated", "stated") as member:
+        [task] = member.receive(1, wait_s=10)
+    scene.create("opaque")
+    scene.fill("opaque")
+    scene.cluster.advance(seconds=1)
+    properties = {TASK_PROPERTY: task.properties[TASK_PROPERTY]}
+    scene.producer.send(Message("opaque", b"\0", properties=properties))
+    scene.cluster.advance(seconds=1)
+    assert scene.admin.retention().get("opaque")["broker-a"].keep_until_consumed
+
+
+def test_an_unreadable_message_holds_only_its_own_topic(scene, monkeypatch):
+    def decode(stored, **options):
+        if b"unreadable" in bytes(stored):
+            raise StoreError("cannot read")
+        return original(stored, **options)
+
+    task_queues = sys.modules[f"{server_loader.__name__}.broker.topics.task_queues"]
+    original, health = task_queues.decode_stored, scene.broker()._services.context.tasks.health
+    monkeypatch.setattr(task_queues, "decode_stored", decode)
+    for topic in ("unreadable", "healthy"):
+        scene.create(topic)
+        scene.fill(topic)
+    for _ in range(3):
+        scene.cluster.advance(days=4)
+    assert (scene.left("unreadable"), scene.left("healthy")) == ([3], [0])
+    assert "topic unreadable" in health.failing()[deletion_guard.TASK]
+    monkeypatch.undo()
+    scene.cluster.advance(seconds=1)
+    assert scene.left("unreadable") == [0]
+    assert deletion_guard.TASK not in health.failing()
