@@ -110,11 +110,9 @@ class DeletionGuard:
         """Return the offsets up to which every known group has consumed a kept topic."""
         if topic.is_lite and not await self._sweeper.ensure_kept(topic):
             return {}
-        groups = heard.groups[topic.name].union(consumption.groups_of(topic.name))
-        return {
-            (topic.topic_id, queue_id): max(
-                expired.start,
-                min((consumption.position(each, topic, queue_id) for each in groups), default=0),
-            )
-            for queue_id, expired in queues.items()
-        }
+        limits = {}
+        for queue_id, expired in queues.items():
+            others = (consumption.position(g, topic, queue_id) for g in heard.groups[topic.name])
+            offset = min([consumption.first_unconsumed(topic, queue_id).offset, *others])
+            limits[topic.topic_id, queue_id] = max(expired.start, offset)
+        return limits

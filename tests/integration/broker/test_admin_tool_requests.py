@@ -164,7 +164,7 @@ async def test_topic_and_consume_stats_report_rates_and_offsets(tmp_path):
         assert body["brokerAddr"] == client.address
 
 
-def test_consume_stats_omit_topics_that_a_group_unsubscribed_from(tmp_path):
+def test_consume_stats_omit_topics_that_a_group_was_released_from(tmp_path):
     async def lags(client, topic=""):
         ext = {"consumerGroup": "g", "topic": topic}
         answer = await client.call(RequestCode.GET_CONSUME_STATS, ext)
@@ -178,6 +178,8 @@ def test_consume_stats_omit_topics_that_a_group_unsubscribed_from(tmp_path):
                 await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, ext)
             assert await lags(client) == ["t", "u"]
             await client.heartbeat("c", "g", {"u": "*"})
+            assert await lags(client) == ["t", "u"]
+            await client.call(RequestCode.RELEASE_TOPIC, {"topic": "t", "group": "g"})
             assert (await lags(client), await lags(client, "t")) == (["u"], ["t"])
 
     asyncio.run(run())
