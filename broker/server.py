@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 
+from broker.admin.deletion_guard import DeletionGuard
 from broker.admin.retention_schedule import RetentionSchedule
 from broker.append.write_gate import transfer_leadership_when_full
 from broker.cluster.leader_address import SharedAddress
@@ -630,6 +631,11 @@ class Broker:
         snapshotter = Snapshotter(services.stores, self._maintenance)
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s), "snapshots")
+        self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")
+        task_queues = TaskQueues(services.context)
+        guard = DeletionGuard(
+            services.context, task_queues, services.peer_groups, services.lite_sweeper
+        )
         retention = Retention(
             services.context,
             services.stores,
@@ -637,6 +643,7 @@ class Broker:
             self._maintenance,
             self._fs,
             PeerStatusClient(services.client, services.context.address_of).wall_clocks,
+            review=guard.review,
         )
-        self._retention = RetentionSchedule(retention, TaskQueues(services.context))
+        self._retention = RetentionSchedule(retention, task_queues)
         self._tasks.spawn(self._retention.run(self.config.timing.retention_check_s), "retention")

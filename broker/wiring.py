@@ -10,6 +10,7 @@ from functools import partial
 from broker.access.authorizer import make_authorizer
 from broker.ack_and_send import AckAndSendProcessor
 from broker.admin.dead_letters import DeadLetterProcessor
+from broker.admin.peer_groups import PeerGroups
 from broker.admin.replicas import ReplicaProcessor
 from broker.admin.settings import SettingsProcessor
 from broker.admin.users import AccessProcessor
@@ -84,6 +85,8 @@ from broker.topics.catalog import Catalog
 from broker.topics.deletion_cleanup import DeletionCleanup
 from broker.topics.group_handlers import GroupProcessor
 from broker.topics.queue_changes import TopicChanges
+from broker.topics.release_handlers import ReleaseProcessor
+from broker.topics.subscribers import Subscribers
 from broker.topics.topic_handlers import TopicProcessor
 from broker.transactions.service import TransactionProcessor, TransactionService
 from dledger.clock import Clock
@@ -116,6 +119,7 @@ class Services:
     catalog: Catalog
     live: LiveSettings
     topics: TopicChanges
+    peer_groups: PeerGroups
     commits: OffsetCommits
     encoder: MessageEncoder
     timers: TimerDelivery
@@ -267,7 +271,8 @@ def make_services(
         cluster_name=config.cluster_name, store_host=store_host, new_unique_key=unique_keys
     )
     resets = ResetProcessor(context, catalog, reader, commits)
-    clients = ClientProcessor(context, catalog)
+    subscribers = Subscribers(context, catalog, client)
+    clients = ClientProcessor(context, catalog, subscribers)
     producers = RemoteProducers(context, clients, client)
     delays = Delays(config.timers, store, context.clock, broker_name=config.broker_name)
     timers = TimerDelivery(
@@ -291,6 +296,7 @@ def make_services(
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
+    peer_groups = PeerGroups(context, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(
@@ -320,6 +326,9 @@ def make_services(
         clients,
         TopicProcessor(context, reader, topics),
         GroupProcessor(context),
+        ReleaseProcessor(context),
+        subscribers,
+        peer_groups,
         QueryProcessor(context, reader),
         InfoProcessor(context),
         ReplicaProcessor(context),
@@ -369,6 +378,7 @@ def make_services(
         catalog=catalog,
         live=live,
         topics=topics,
+        peer_groups=peer_groups,
         commits=commits,
         encoder=encoder,
         timers=timers,

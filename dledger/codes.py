@@ -150,6 +150,10 @@ class RequestCode(IntEnum):
     LIST_LITE_TOPICS = 30_095
     DELETE_DEAD_LETTERS = 30_144
     GET_RETENTION_RISKS = 30_145
+    GET_TOPIC_GROUPS = 30_146
+    RELEASE_TOPIC = 30_147
+    ADD_TOPIC_GROUPS = 30_148
+    EXCHANGE_TOPIC_GROUPS = 30_149
     GET_METADATA = 30_150
     COPY_USERS = 30_151
     IMPORT_USERS = 30_152
@@ -300,6 +304,8 @@ RETRY_PREFIX = "%RETRY%"
 TTL_PROPERTY = "DL_TTL_MS"
 # A message's deduplication id. The broker removes the property before it stores the message.
 DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
+# The user property that marks a message as a task, so that its topic is kept until consumed.
+TASK_PROPERTY = "DL_TASK"
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
 # registered, and the broker groups whose queues are left out of producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"

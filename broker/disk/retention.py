@@ -56,6 +56,10 @@ _EXPENDABLE_TOPICS: Final = (
     "RMQ_SYS_TRANS_OP_HALF_TOPIC",
 )
 
+Review = Callable[
+    [list[tuple[Queue, int]], Callable[[Queue], int]], Awaitable[list[tuple[Queue, int]]]
+]
+
 
 def age_boundary(segments: Sequence[DatedSegment], expired_ms: int) -> int:
     """Return the end of the oldest segments whose messages were stored before a time, or 0.
@@ -99,8 +103,14 @@ class Retention:
         maintenance: Maintenance,
         fs: FileSystem,
         wall_clocks: Callable[[Iterable[str]], Awaitable[list[int]]],
+        *,
+        review: Review | None = None,
     ) -> None:
-        """`wall_clocks` fetches the wall clock times of other replicas."""
+        """`wall_clocks` fetches the wall clock times of other replicas.
+
+        `review` may lower the new minimum offsets; see `broker.admin.deletion_guard`.
+        """
+        self._review = review
         self._context = context
         self._stores = stores
         self._wall_clocks = wall_clocks
@@ -179,6 +189,8 @@ class Retention:
         # The cluster's retention goes by segments. Only moved messages outlive their segment.
         old = max(old, min(expired[retentions[0]], store.retained_offset))
         minimums = await self._minimums(policies, unconsumed, expired, old, forced)
+        if self._review is not None:
+            minimums = await self._review(minimums, lambda q: self._positions.first_from(q, 0))
         await trim_queues(context, minimums, reason)
         # Compacting up to an expiry boundary moves only the messages of longer-lived topics.
         limits = (max(old, forced), *expired.values(), target)

@@ -27,6 +27,7 @@ from broker.replicated import (
     pop_leases,
     queue_locks,
     request_modes,
+    topic_groups,
     transaction_table,
     users,
 )
@@ -45,6 +46,8 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     metadata_commands.PutGroup: CommandType.PUT_GROUP,
     metadata_commands.DeleteGroup: CommandType.DELETE_GROUP,
     metadata_commands.CommitOffsets: CommandType.COMMIT_OFFSETS,
+    topic_groups.ChangeTopicGroups: CommandType.CHANGE_TOPIC_GROUPS,
+    topic_groups.ReleaseTopic: CommandType.RELEASE_TOPIC,
     metadata_commands.TrimQueues: CommandType.TRIM_QUEUES,
     metadata_commands.TrimLog: CommandType.TRIM_LOG,
     metadata_commands.CheckDigest: CommandType.DIGEST,

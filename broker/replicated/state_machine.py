@@ -30,6 +30,7 @@ from broker.replicated import (
     request_modes,
     timer_commands,
     topic_generations,
+    topic_groups,
     transaction_table,
     users,
 )
@@ -88,6 +89,8 @@ ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] 
     group_clock.TimeSeen: group_clock.apply_time,
     live_settings.PutSettings: live_settings.apply_settings,
     users.ChangeAccess: users.apply_access,
+    topic_groups.ChangeTopicGroups: topic_groups.apply_change,
+    topic_groups.ReleaseTopic: topic_groups.apply_release,
 }
 _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], object]]] = {
     offset_resets.ResetOffsets: offset_resets.apply_reset,
@@ -449,6 +452,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
                 # Before the deletion, while the queues' end offsets can still be read.
                 end_generation(batch, topic)
             topic_deleted(batch, topic.topic_id)
+            topic_groups.drop_topic(batch.rows, name)
             return batch.delete_topic(name)
         case PutGroup(config, only_create):
             group = batch.group(config.name)
@@ -459,6 +463,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case DeleteGroup(name, delete_offsets):
             if delete_offsets:
                 group_deleted(batch, name)
+            topic_groups.drop_group(batch.rows, name)
             existed = batch.delete_group(name, delete_offsets=delete_offsets)
             if existed:
                 effects.groups.append(name)
@@ -466,6 +471,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case CommitOffsets():
             # A commit that raced with an offset reset must not undo the reset.
             stored = batch.put_consumer_offsets(without_stale_commits(batch, offsets_of(command)))
+            topic_groups.enter_committers(batch, offsets_of(command))
             effects.offsets_stored += stored
             return stored
         case TrimQueues(minimums):
@@ -478,7 +484,10 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case RaiseLevel(level):
             # Stop rather than apply later entries with an outdated meaning.
             check_level(level)
+            is_seeding = batch.level < Level.FIFTH_RELEASE <= level
             batch.raise_level(level)
+            if is_seeding:
+                topic_groups.seed(batch)
             return None
         case TrimLog(physical_offset):
             # Only record the boundary. Each replica deletes files later, when it is safe.
