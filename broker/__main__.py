@@ -130,7 +130,15 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
         loop.add_signal_handler(number, stopping.set)
     broker = make_broker(config)
     manager = ServiceManager()
-    await broker.start()
+    # A start can wait for peers to repair the log, so a signal must be able to end it.
+    starting = asyncio.ensure_future(broker.start())
+    stopped = asyncio.ensure_future(stopping.wait())
+    await asyncio.wait({starting, stopped}, return_when=asyncio.FIRST_COMPLETED)
+    if broker.is_repairing:
+        starting.cancel()
+        await asyncio.wait({starting})
+        return 0
+    await starting
     manager.ready()
     background = (
         asyncio.ensure_future(manager.report(lambda: _describe(broker))),
@@ -147,7 +155,6 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD, 20, 20)
-    stopped = asyncio.ensure_future(stopping.wait())
     failed = asyncio.ensure_future(broker.wait_failed())
     await asyncio.wait({stopped, failed}, return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()

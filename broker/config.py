@@ -179,6 +179,8 @@ class StoreSection:
         snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
             applied, longer if the broker is idle or the state is large. Snapshots are used after a
             machine crash and for replicas that are far behind.
+        scrub_bytes_per_s: Rate at which each replica reads its log in the background, to find and
+            repair damage; 0: never.
     """
 
     segment_bytes: int = 256 * 1024 * 1024
@@ -190,6 +192,7 @@ class StoreSection:
     retention_bytes: int = 0
     retention_free_bytes: int = 64 * 1024 * 1024
     snapshot_interval_s: float = 300.0
+    scrub_bytes_per_s: int = 4 * 1024 * 1024
 
     def __post_init__(self) -> None:
         _between("segment_bytes", self.segment_bytes, 64 * 1024, 2 * 1024**3)
@@ -200,7 +203,7 @@ class StoreSection:
                 raise ConfigError(
                     name, getattr(self, name), ("must be greater than 0 and at most 1000000")
                 )
-        for name in ("retention_bytes", "retention_free_bytes"):
+        for name in ("retention_bytes", "retention_free_bytes", "scrub_bytes_per_s"):
             _at_least(name, getattr(self, name), 0)
         _between("map_bytes", self.map_bytes, 1024 * 1024, 1 << 40)
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from broker.access.authorizer import Authorizer
 from broker.forwarding import SENDS, Forwarder
 from broker.handler_registry import Handle, HandleAsync, HandledBy, Route
+from broker.runtime.repair_wait import retry_during_repair
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode
@@ -18,12 +20,26 @@ from dledger.errors import (
     NotLeaderError,
     OffsetOutOfRangeError,
     PermissionDeniedError,
+    RepairPendingError,
     RequestError,
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
+
+# Requests that wait if they need a damaged record, because their handlers can safely run again.
+_REPEATABLE = frozenset(
+    {
+        RequestCode.PULL_MESSAGE,
+        RequestCode.LITE_PULL_MESSAGE,
+        RequestCode.POP_MESSAGE,
+        RequestCode.PEEK_MESSAGE,
+        RequestCode.VIEW_MESSAGE_BY_ID,
+        RequestCode.SEARCH_OFFSET_BY_TIMESTAMP,
+        RequestCode.GET_EARLIEST_MESSAGE_STORE_TIME,
+    }
+)
 
 
 class Dispatcher:
@@ -77,7 +93,19 @@ class Dispatcher:
         try:
             route.handle(connection, command)
         except Exception as error:
-            self._fail(connection, command, error, route.handled_by)
+            fail = partial(self._fail, connection, command, handled_by=route.handled_by)
+            if isinstance(error, RepairPendingError) and command.code in _REPEATABLE:
+                again = partial(self._handle_again, route, connection, command)
+                retry_during_repair(self._tasks, again, fail)
+            else:
+                fail(error)
+
+    def _handle_again(self, route: Route, connection: Connection, command: Command) -> None:
+        if route.handled_by is HandledBy.LEADER and not self._is_serving():
+            raise NotLeaderError
+        if not connection.is_closing:
+            self._apply_deferred()
+            route.handle(connection, command)
 
     def redirect(self, connection: Connection, command: Command) -> None:
         """Forward a request to the leader, or reject it. It must have had no effect here."""

@@ -116,6 +116,11 @@ class LogView(Protocol):
         """Size of the log on disk."""
         ...
 
+    @property
+    def index_rebuild_count(self) -> int:
+        """How many missing or damaged index files of segments were rebuilt."""
+        ...
+
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
         """Return the index and term of the entry that contains a physical offset."""
         ...

@@ -16,7 +16,7 @@ from broker.append.write_gate import transfer_leadership_when_full
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
 from broker.cluster.peer_status import PeerStatusClient
-from broker.cluster.raft_setup import make_raft, raise_level
+from broker.cluster.raft_setup import make_raft, make_repair_only_node, raise_level
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.delays.upkeep import TimerUpkeep
@@ -33,6 +33,9 @@ from broker.handler_registry import routes_of
 from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
 from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
+from broker.repair.repairer import Repairer
+from broker.repair.scrubber import Scrubber
+from broker.repair.startup import repair_closed_log
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
@@ -52,7 +55,13 @@ from broker.wiring import (
 )
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
-from dledger.errors import ConfigError, DiskFailureError, DLedgerError, StoreError
+from dledger.errors import (
+    ConfigError,
+    CorruptRecordError,
+    DiskFailureError,
+    DLedgerError,
+    StoreError,
+)
 from dledger.message import UniqueKeyGenerator
 from dledger.raft.engine import Engine
 from dledger.raft.node import RaftNode
@@ -78,6 +87,9 @@ class Broker:
     """One broker replica. Call `start`, optionally `wait_failed`, and then `stop`, each once.
 
     Implements `remoting.server.Handler` and `RaftListener`.
+
+    Attributes:
+        is_repairing: Whether `start` is waiting for peers to repair the log.
     """
 
     def __init__(
@@ -111,6 +123,7 @@ class Broker:
             transport_class: The Raft transport. Tests pass a subclass that can cut links.
         """
         self.config = config
+        self.is_repairing = False
         self._clock = clock or SystemClock()
         self._fs = fs or OsFileSystem()
         self._random = random or random_module.Random()
@@ -207,18 +220,18 @@ class Broker:
     async def start(self) -> None:
         """Open the log and state, listen for clients and join the Raft group.
 
-        On failure, everything opened so far is closed.
+        If the log is damaged, first wait until a peer has repaired it. On failure or cancellation,
+        everything opened so far is closed.
 
         Raises:
             ConfigError: An address cannot be bound or resolved.
             DataDirectoryLockedError: Another process is using the data directory.
-            CorruptRecordError: The log is corrupt. Nothing was modified.
+            CorruptRecordError: The log is damaged, and no peer can repair it.
             StoreError: The data directory cannot be used.
         """
         config = self.config
-        stores: Stores | None = None
+        stores, repair_count = await self._open_repaired_stores()
         try:
-            stores = self._open_stores()
             # Bind before starting Raft: a replica that clients cannot reach must not lead.
             await self._server.start(config.listen_host, config.port)
             has_users = config.access.credentials is not None
@@ -238,6 +251,8 @@ class Broker:
                 await self._metrics.start(config.listen_host, config.metrics_port, self.acceptor)
             free_bytes_min = config.store.disk_free_min_bytes
             indexer = Indexer(stores.log, stores.store, self._maintenance, self._fs, free_bytes_min)
+            services.context.counters.log_repairs = repair_count
+            self._spawn_repair(services)
             await self._start_raft(services)
         except BaseException as error:
             await self._stop_listening(0)
@@ -246,10 +261,9 @@ class Broker:
                 await self._metrics.stop()
                 await self._services.client.close()
             self._maintenance.close()
-            if stores is not None:
-                if isinstance(error, DiskFailureError):
-                    stores.store.distrust()
-                stores.close(clean=self._failure is None and not isinstance(error, StoreError))
+            if isinstance(error, DiskFailureError):
+                stores.store.distrust()
+            stores.close(clean=self._failure is None and not isinstance(error, StoreError))
             raise
         self._tasks.spawn(indexer.run(), "indexer")
         self._spawn_housekeeping(services)
@@ -378,6 +392,21 @@ class Broker:
             self._failed.set()
             if self._services is not None and isinstance(error, DiskFailureError):
                 self._services.store.distrust()
+
+    async def _open_repaired_stores(self) -> tuple[Stores, int]:
+        """Open the stores. Return them and the number of repairs that the log needed first."""
+        config, count = self.config, 0
+        make_node = partial(make_repair_only_node, config, self._transport_class, self._random)
+        while True:
+            try:
+                return self._open_stores(), count
+            except CorruptRecordError as error:
+                self.is_repairing = True
+                try:
+                    directory = config.data_directory / "log"
+                    count += await repair_closed_log(error, self._fs, directory, make_node)
+                finally:
+                    self.is_repairing = False
 
     def _open_stores(self) -> Stores:
         return open_stores(
@@ -604,6 +633,23 @@ class Broker:
     def _on_client_connection_lost(self, connection: ClientConnection) -> None:
         if self._services is not None:
             self._services.registrar.connection_lost(connection.address)
+
+    def _spawn_repair(self, services: Services) -> None:
+        log, raft, counters = services.log, services.raft, services.context.counters
+        repairer = Repairer(log, raft, counters, self._tasks.health, self._on_fatal)
+        self._tasks.spawn(repairer.run(), "log-repair")
+        if bytes_per_s := self.config.store.scrub_bytes_per_s:
+            scrubber = Scrubber(
+                log,
+                raft,
+                repairer,
+                fs=self._fs,
+                directory=self.config.data_directory / "log",
+                maintenance=self._maintenance,
+                counters=counters,
+                health=self._tasks.health,
+            )
+            self._tasks.spawn(scrubber.run(bytes_per_s), "log-scrub")
 
     def _spawn_leadership(self, services: Services) -> None:
         config, gate = self.config, services.context.gate

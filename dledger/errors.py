@@ -132,7 +132,7 @@ class Corruption(Enum):
 class CorruptRecordError(StoreError):
     """A stored record is damaged, and the damage is not a torn write at the end of the log.
 
-    The replica refuses to serve. Its log must be rebuilt from its peers.
+    It could not be repaired, so the replica refuses to serve and must be rebuilt from its peers.
     """
 
     def __init__(self, path: str, physical_offset: int, reason: Corruption) -> None:
@@ -143,6 +143,19 @@ class CorruptRecordError(StoreError):
         self.path = path
         self.physical_offset = physical_offset
         self.reason = reason
+
+
+class RepairPendingError(StoreError):
+    """A read found a damaged record, which the replica is fetching from a peer."""
+
+    retryable = True
+
+    def __init__(self, physical_offset: int) -> None:
+        super().__init__(
+            f"the log is damaged at physical offset {physical_offset} and awaits repair from "
+            "another replica; retry later"
+        )
+        self.physical_offset = physical_offset
 
 
 class StoreClosedError(StoreError):

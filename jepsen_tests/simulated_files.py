@@ -210,6 +210,14 @@ class SimulatedFileSystem:
         """Read up to `size_bytes` at `position`."""
         return bytes(self._inode(file).data[position : position + size_bytes])
 
+    def read_uncached(self, path: Path, position: int, size_bytes: int) -> bytes:
+        """Read up to `size_bytes` at `position` of a file that is not open."""
+        file = self.open(path)
+        try:
+            return self.read(file, position, size_bytes)
+        finally:
+            self.close(file)
+
     def sync(self, file: int) -> None:
         """Make a file's content and length durable."""
         path, inode = self._opened(file)

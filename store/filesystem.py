@@ -89,6 +89,10 @@ class FileSystem(Protocol):
         """Read `size_bytes` bytes, or fewer at the end of the file."""
         ...
 
+    def read_uncached(self, path: Path, position: int, size_bytes: int) -> bytes:
+        """Read from the disk itself, leaving the page cache as it is, where that is possible."""
+        ...
+
     def sync(self, file: int) -> None:
         """Make content and length durable. After a failure, the on-disk state is unknown."""
         ...
@@ -180,6 +184,15 @@ class OsFileSystem:
         """Read `size_bytes` bytes, or fewer at the end of the file."""
         return os.pread(file, size_bytes, position)
 
+    def read_uncached(self, path: Path, position: int, size_bytes: int) -> bytes:
+        """Read from the disk itself, leaving the page cache as it is, where that is possible."""
+        try:
+            return _read_aligned(path, getattr(os, "O_DIRECT", 0), position, size_bytes)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # the file system has no direct I/O
+                raise
+        return _read_aligned(path, 0, position, size_bytes)
+
     def sync(self, file: int) -> None:
         """Make content and length durable."""
         durable_io.sync_file(file)
@@ -212,6 +225,19 @@ class OsFileSystem:
     def lock(self, path: Path) -> FileLock:
         """Acquire an exclusive lock without blocking, or raise `DataDirectoryLockedError`."""
         return _OsFileLock(path)
+
+
+def _read_aligned(path: Path, flags: int, position: int, size_bytes: int) -> bytes:
+    """Read whole pages into a page-aligned buffer, as direct I/O requires, and return the range."""
+    skipped = position % mmap.PAGESIZE
+    page_count = -(-(skipped + size_bytes) // mmap.PAGESIZE)
+    file = durable_io.open_file(path, os.O_RDONLY | flags)
+    try:
+        with mmap.mmap(-1, page_count * mmap.PAGESIZE) as buffer:
+            read_bytes = os.preadv(file, [buffer], position - skipped)
+            return buffer[skipped : min(read_bytes, skipped + size_bytes)]
+    finally:
+        os.close(file)
 
 
 class _OsMapping:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 
 from broker.config import BrokerConfig, parse_address
-from broker.disk.join_marker import read_joining
+from broker.disk.join_marker import Joining, read_joining
 from broker.disk.snapshot_install import Installer
 from broker.replicated.commands import encode_raise_level
 from broker.replicated.feature_levels import NEWEST
@@ -24,6 +24,7 @@ from dledger.errors import DLedgerError, StoreError
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.node import RaftNode
+from dledger.raft.repair_only_node import RepairOnlyNode
 from dledger.raft.transport import TcpTransport, TransportConfig
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
 from store.log.commit_log import CommitLog
@@ -98,7 +99,48 @@ def make_raft(
         StoreError: The data directory belongs to another replica or cannot be written.
         ReplicaRemovedError: This replica was removed from its broker group.
     """
-    transport = transport_class(
+    joining = _own_joining(config)
+    configured = first_configuration(config)
+    return RaftNode(
+        replica_id=config.replica_id,
+        bootstrap=configured if joining is None else _to_raft_configuration(joining.configuration),
+        config=config.raft,
+        log=log,
+        machine=machine,
+        transport=_make_transport(config, transport_class, random),
+        clock=clock,
+        random=random,
+        on_fatal=on_fatal,
+        snapshots=installer,
+        engine_class=engine_class,
+        incarnation=0 if joining is None else joining.incarnation,
+        level=NEWEST,
+        configured=configured,
+    )
+
+
+def make_repair_only_node(
+    config: BrokerConfig,
+    transport_class: type[TcpTransport],
+    random: random_module.Random,
+    members: bytes,
+) -> RepairOnlyNode:
+    """Build the node of a replica whose log cannot be opened. Raises like `make_raft`."""
+    joining, configured = _own_joining(config), first_configuration(config)
+    return RepairOnlyNode(
+        replica_id=config.replica_id,
+        members=members,
+        bootstrap=configured if joining is None else _to_raft_configuration(joining.configuration),
+        configured=configured,
+        transport=_make_transport(config, transport_class, random),
+        level=NEWEST,
+    )
+
+
+def _make_transport(
+    config: BrokerConfig, transport_class: type[TcpTransport], random: random_module.Random
+) -> TcpTransport:
+    return transport_class(
         TransportConfig(
             cluster_name=config.cluster_name,
             group_name=config.broker_name,
@@ -109,29 +151,16 @@ def make_raft(
         ),
         random,
     )
+
+
+def _own_joining(config: BrokerConfig) -> Joining | None:
     joining = read_joining(config.data_directory)
     if joining is not None and joining.replica_id != config.replica_id:
         raise StoreError(
             f"data directory {config.data_directory} was prepared for replica "
             f"{joining.replica_id}, not for {config.replica_id}"
         )
-    configured = first_configuration(config)
-    return RaftNode(
-        replica_id=config.replica_id,
-        bootstrap=configured if joining is None else _to_raft_configuration(joining.configuration),
-        config=config.raft,
-        log=log,
-        machine=machine,
-        transport=transport,
-        clock=clock,
-        random=random,
-        on_fatal=on_fatal,
-        snapshots=installer,
-        engine_class=engine_class,
-        incarnation=0 if joining is None else joining.incarnation,
-        level=NEWEST,
-        configured=configured,
-    )
+    return joining
 
 
 async def raise_level(raft: RaftNode, store: StateStore) -> None:

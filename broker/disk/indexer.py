@@ -23,7 +23,7 @@ from broker.replicated.command_types import CommandType
 from broker.replicated.messages_command import decode_messages
 from broker.replicated.move_command import index_move
 from broker.replicated.state_machine import Entry, messages_of
-from dledger.errors import DiskFailureError, DiskFullError
+from dledger.errors import DiskFailureError, DiskFullError, RepairPendingError
 from dledger.runtime.start_progress import StartProgress
 from store.filesystem import FileSystem
 from store.log.commit_log import CommitLog
@@ -158,8 +158,9 @@ class Indexer:
     def _catch_up(self, _durable_index: int = 0) -> None:
         index = self._store.index
         if index.last_index < self._store.applied_index:
-            for step in _missing(self._log, self._store):
-                index.add(*step)
+            with contextlib.suppress(RepairPendingError):  # the next call continues
+                for step in _missing(self._log, self._store):
+                    index.add(*step)
 
     async def run(self) -> None:
         """Call `run_once` every second, forever."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from functools import partial
 
@@ -11,7 +12,7 @@ from broker.disk.old_snapshot import convert_prepared
 from broker.disk.stores import Stores
 from broker.replicated.command_types import CommandType
 from broker.replicated.feature_levels import Level
-from dledger.errors import DiskFullError
+from dledger.errors import DiskFullError, RepairPendingError
 from store.state.lmdb_env import CopyAbortedError
 from store.state.snapshots import SnapshotInfo
 
@@ -53,11 +54,12 @@ class Snapshotter:
             began = loop.time()
             while not is_due:
                 await asyncio.sleep(min(interval_s, POLL_S))
-                is_due = self._is_due(is_time=loop.time() - began >= interval_s)
+                with contextlib.suppress(RepairPendingError):
+                    is_due = self._is_due(is_time=loop.time() - began >= interval_s)
             is_due = False
             try:
                 await self.take()
-            except DiskFullError as error:
+            except (DiskFullError, RepairPendingError) as error:
                 logger.warning("snapshot failed, will retry: error=%s", error)
                 await asyncio.sleep(min(interval_s, _RETRY_S))
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, cast
 
 from broker.access.permissions import SUB, on_group, on_topic
@@ -30,11 +31,12 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.lite_commands import PopLite, is_blocked, lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
+from broker.runtime.repair_wait import retry_during_repair
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
-from dledger.errors import DLedgerError, FlowControlError, OffsetOutOfRangeError
+from dledger.errors import DLedgerError, FlowControlError, OffsetOutOfRangeError, RepairPendingError
 from dledger.lite import WILDCARD
 from dledger.message import stored_reconsume_times
 from dledger.model import QueueUnit
@@ -241,7 +243,14 @@ class LiteDelivery:
             if error is not None:
                 respond(pop.connection, pop.command, error, self._redirect)
                 return
-            pop_ms, delivered = cast("_Result", result)
+            try:
+                deliver(*cast("_Result", result))
+            except RepairPendingError:
+                again = partial(deliver, *cast("_Result", result))
+                fail = partial(pop.connection.reply_error, pop.command)
+                retry_during_repair(context.tasks, again, fail)
+
+        def deliver(pop_ms: int, delivered: Iterable[tuple[int, int]]) -> None:
             body = [
                 redelivered(stored, earlier)
                 for offset, earlier in delivered

@@ -381,6 +381,23 @@ class BrokerMetrics(Collector):
             context.config.limits.dedup_ids_max,
         )
         yield _gauge("dledger_groups", "Consumer groups.", len(context.store.groups))
+        yield _counter(
+            "dledger_log_repairs", "Damaged ranges of the log repaired.", counters.log_repairs
+        )
+        yield _gauge(
+            "dledger_log_damaged_records", "Log records that await repair.", counters.log_damaged
+        )
+        yield _counter(
+            "dledger_log_index_rebuilds",
+            "Missing or damaged index files of log segments that were rebuilt.",
+            context.log.index_rebuild_count,
+        )
+        yield _counter(
+            "dledger_log_scrubbed_bytes", "Log bytes checked by the scrub.", counters.scrubbed_bytes
+        )
+        yield _counter(
+            "dledger_log_scrub_passes", "Completed checks of the whole log.", counters.scrub_passes
+        )
         yield _counter("dledger_forwarded", "Requests forwarded to the leader.", counters.forwarded)
         yield _counter(
             "dledger_deduplicated",

@@ -199,6 +199,11 @@ class InfoProcessor:
             "consumerGroupsOnline": clients.consumer_group_count,
             "forwarded": counters.forwarded,
             "deduplicated": counters.deduplicated,
+            "logRepairs": counters.log_repairs,
+            "logDamagedRecords": counters.log_damaged,
+            "logIndexRebuilds": context.log.index_rebuild_count,
+            "logScrubbedBytes": counters.scrubbed_bytes,
+            "logScrubPasses": counters.scrub_passes,
             "quotaRefused": context.quotas.refused,
             "subscriptionDifferences": len(context.clients.differences()),
         }

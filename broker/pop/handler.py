@@ -16,6 +16,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from broker.access.permissions import SUB, on_group, on_topic
@@ -53,6 +54,7 @@ from broker.replicated.pop_table import RunKey, queue_key, queue_row
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.long_polls import LongPolls, ParkedPull
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.repair_wait import retry_during_repair
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
@@ -63,6 +65,7 @@ from dledger.errors import (
     FlowControlError,
     InvalidParameterError,
     InvariantError,
+    RepairPendingError,
     TopicNotFoundError,
 )
 from dledger.message import (
@@ -456,7 +459,7 @@ class PopProcessor:
                 visible_ms = self._context.group_clock.now_ms() + request.invisible_ms
                 self._wake_at(request, visible_ms)
                 # Retention may have deleted a message since it was selected.
-                self._guarded(lambda given: self._respond(given, scan, popped.pop_ms), request)
+                self._guarded(lambda given: self._deliver(given, scan, popped.pop_ms), request)
             else:
                 # All messages were filtered out or the offset changed: scan from the new cursor.
                 self._guarded(self._run, request)
@@ -569,6 +572,15 @@ class PopProcessor:
             self._wake_soon(queue_ref[1], queue_ref[2])
 
     # --- responses ------------------------------------------------------------------------------
+
+    def _deliver(self, request: PopRequest, scan: QueueScan, pop_ms: int) -> None:
+        """Respond with leased messages. An error would hide them until their lease ends."""
+        respond = partial(self._respond, request, scan, pop_ms)
+        try:
+            respond()
+        except RepairPendingError:
+            fail = partial(request.connection.reply_error, request.command)
+            retry_during_repair(self._context.tasks, respond, fail)
 
     def _respond(self, request: PopRequest, scan: QueueScan, pop_ms: int) -> None:
         found = [(queue_id, choice) for queue_id, choice in scan.found if choice.messages]

@@ -46,6 +46,7 @@ from dledger.errors import (
     FlowControlError,
     NotLeaderError,
     PermissionDeniedError,
+    RepairPendingError,
     RequestError,
     TopicNotFoundError,
 )
@@ -547,11 +548,14 @@ class PullProcessor:
         except DLedgerError as error:
             pull.connection.reply_error(pull.command, error)
             return
-        outcome = self._evaluate(pull, pull.offset)
-        if outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms is not None:
-            self._park(pull, pull.offset)
-        else:
-            self._respond(pull, outcome)
+        try:
+            outcome = self._evaluate(pull, pull.offset)
+            if outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms is not None:
+                self._park(pull, pull.offset)
+            else:
+                self._respond(pull, outcome)
+        except RepairPendingError as error:
+            pull.connection.reply_error(pull.command, error)
 
     async def _dead_letter_expired(
         self, pull: Pull, outcome: Outcome, expiry: ExpiryFilter

@@ -204,6 +204,10 @@ class Counters:
     Attributes:
         forwarded: Requests forwarded to the leader.
         deduplicated: Messages recognized as duplicates and not stored again.
+        log_repairs: Damaged ranges of the log that were repaired with the help of a peer.
+        log_damaged: Damaged records that await repair now.
+        scrubbed_bytes: Bytes of the log that the scrub has checked.
+        scrub_passes: Completed passes of the scrub over the log.
         unread_deleted: Messages deleted before being consumed, by topic and consumer group.
         expired: Messages skipped or dead-lettered after their TTL, by topic and consumer group.
         backlog_refusals: Sends refused because of a topic's backlog, by topic.
@@ -213,6 +217,10 @@ class Counters:
 
     forwarded: int = 0
     deduplicated: int = 0
+    log_repairs: int = 0
+    log_damaged: int = 0
+    scrubbed_bytes: int = 0
+    scrub_passes: int = 0
     unread_deleted: dict[tuple[str, str], int] = field(default_factory=dict)
     expired: dict[tuple[str, str], int] = field(default_factory=dict)
     backlog_refusals: dict[str, int] = field(default_factory=dict)

@@ -43,6 +43,9 @@ a voter of its own configuration, because it transfers leadership before it is r
 that is being removed never receives the entry that removes it, so it can still be elected if that
 entry is not committed.
 
+Damage. A step that needs a damaged entry is dropped like a lost message, and repeated once the
+entry is repaired (`RepairPendingError`). A damaged entry never counts as absent or conflicting.
+
 Applying. Committed entries are applied in time-limited batches, so that a backlog of millions after
 a reboot does not block the event loop. Followers delay applying to form larger batches, since a
 state transaction costs far more than a small entry. The leader does the same for proposals that
@@ -58,7 +61,13 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from dledger.clock import Clock
-from dledger.errors import ChangeRefusedError, DiskFullError, DLedgerError, invariant
+from dledger.errors import (
+    ChangeRefusedError,
+    DiskFullError,
+    DLedgerError,
+    RepairPendingError,
+    invariant,
+)
 from dledger.raft.config import RaftConfig
 from dledger.raft.interfaces import EngineHost, LogStorage
 from dledger.raft.member_configuration import (
@@ -204,8 +213,12 @@ class Engine(SyncObjAdapter):
         """Handle a message from a peer. Ignore unknown peers."""
         self._freeze_time()
         peer = self._peers.get(peer_id)
-        if peer is not None:
+        if peer is None:
+            return
+        try:
             self._on_message(peer, message)
+        except RepairPendingError:
+            return  # the peer repeats its message
 
     def _on_message(self, node: Peer, message: dict[str, Any]) -> None:
         type_ = message["type"]
@@ -688,7 +701,11 @@ class Engine(SyncObjAdapter):
         if not entries and progress.acked >= log.first_index:
             # Anchor the heartbeat at an acknowledged entry, so it passes the consistency check.
             next_index = progress.acked + 1
-        previous_term = log.term_at(next_index - 1)
+        try:
+            previous_term = log.term_at(next_index - 1)
+            read = log.read_records(next_index, self._config.append_bytes_max) if entries else None
+        except RepairPendingError:
+            return False
         invariant(
             previous_term is not None, "the leader's log lacks an entry", index=next_index - 1
         )
@@ -705,9 +722,9 @@ class Engine(SyncObjAdapter):
             message["unapplied"] = self.unapplied()
         if progress.applied < self._apply_barrier_index:
             message["awaited"] = self._apply_barrier_index
-        if not entries:
+        if read is None:
             return self._host.send(node.id, message)
-        records, last_index = log.read_records(next_index, self._config.append_bytes_max)
+        records, last_index = read
         message["records"] = records
         if not self._host.send(node.id, message):
             return False
@@ -1095,7 +1112,7 @@ class Engine(SyncObjAdapter):
             before = self.last_applied
             self._apply(may_wait=False)
             if self.last_applied == before:
-                return  # the disk is full
+                return  # the disk is full, or an entry awaits repair
 
     def _apply_soon(self) -> None:
         """Schedule this follower to apply its committed entries.
@@ -1133,7 +1150,10 @@ class Engine(SyncObjAdapter):
             self._host.wake_within(self._apply_at - began)
             return
         count = min(ready - applied, self._apply_batch_sizer.count)
-        entries = self._log.read_entries(applied + 1, count, self._config.apply_bytes_max)
+        try:
+            entries = self._log.read_entries(applied + 1, count, self._config.apply_bytes_max)
+        except RepairPendingError:
+            return
         invariant(entries, "a committed entry is not in the log", index=applied + 1)
         if not self._host.apply(entries):
             return
@@ -1252,7 +1272,10 @@ class Engine(SyncObjAdapter):
             self._drop_outgoing(node.id)
             self._probe_first_index(node)
             return False
-        records, _ = self._log.read_records(first, 1)
+        try:
+            records, _ = self._log.read_records(first, 1)
+        except RepairPendingError:
+            return False
         # Send the latest committed configuration. Later ones follow in the log.
         self._commit_configuration()
         return self._host.send(
@@ -1390,7 +1413,10 @@ class Engine(SyncObjAdapter):
         the result is True, the snapshot's configuration has been stored.
         """
         [first] = self._log.decode_records(memoryview(record))
-        held = self._log.term_at(first.index) == first.term
+        try:
+            held = self._log.term_at(first.index) == first.term
+        except RepairPendingError:
+            return False
         incoming = self._incoming
         if held or first.index <= self.commit_index or incoming is None:
             return False

@@ -38,7 +38,8 @@ class LogEntry(Protocol):
 class LogStorage(Protocol):
     """A replica's persistent Raft state: log entries, current term and vote.
 
-    Call every method on the event loop. Syncs run in the background.
+    Call every method on the event loop. Syncs run in the background. A method that reads
+    entries can raise `RepairPendingError`; it has then changed nothing.
     """
 
     record_header_bytes: int
@@ -291,6 +292,32 @@ class RaftTransport(Protocol):
 
     def buffered_bytes(self, peer_id: str) -> int:
         """Return the number of bytes in the peer's send buffer."""
+        ...
+
+    def peer_level(self, peer_id: str) -> int | None:
+        """Return the feature level that a connected peer supports, or None."""
+        ...
+
+
+class RepairLink(Protocol):
+    """The connections over which replicas exchange records to repair their logs.
+
+    Attributes:
+        on_repair_message: Receives the sender's ID and each message of the `REPAIR_TYPES`.
+    """
+
+    on_repair_message: Callable[[str, dict[str, Any]], None] | None
+
+    def peer_ids(self) -> list[str]:
+        """Return the IDs of the other replicas."""
+        ...
+
+    def peer_level(self, peer_id: str) -> int | None:
+        """Return the feature level that a connected peer supports, or None."""
+        ...
+
+    def send(self, peer_id: str, message: dict[str, Any]) -> bool:
+        """Send a message. Return False if it was dropped."""
         ...
 
 

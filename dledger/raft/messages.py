@@ -71,7 +71,18 @@ _FIELDS: dict[str, dict[str, type | tuple[type, ...]]] = {
         "position": int,
         "first_index": int,
     },
+    "repair_request": {"damage": list},
+    "repair_response": {
+        "damage": list,
+        "has_before": bool,
+        "has_after": bool,
+        "commit_index": int,
+        "leader_term": int,
+    },
 }
+
+# Messages that bypass the engine. See `RepairLink`.
+REPAIR_TYPES = frozenset({"repair_request", "repair_response"})
 
 # Optional fields, which the first release neither sends nor reads.
 _LATER_FIELDS: dict[str, dict[str, type]] = {

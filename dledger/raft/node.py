@@ -55,6 +55,7 @@ from dledger.raft.leadership_transfer import LeadershipTransfer
 from dledger.raft.member_configuration import Configuration, encode_entry
 from dledger.raft.membership import Membership
 from dledger.raft.membership_changes import MembershipChanges
+from dledger.raft.messages import REPAIR_TYPES
 from dledger.raft.pysyncobj_adapter import CANDIDATE, LEADER
 from dledger.raft.quorum_logger import QuorumLogger
 
@@ -331,6 +332,7 @@ class RaftNode(SnapshotHost):
         self._clock = clock
         self._on_fatal = on_fatal
         self._snapshots = snapshots
+        self.on_repair_message: Callable[[str, dict[str, Any]], None] | None = None
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
         self._barriers = ReadBarriers()
@@ -770,6 +772,16 @@ class RaftNode(SnapshotHost):
         if self._timer is None or self._tick_at < self._timer_at:
             self._set_timer()
 
+    # --- RepairLink -------------------------------------------------------------------------
+
+    def peer_ids(self) -> list[str]:
+        """Return the IDs of the other replicas."""
+        return list(self._membership.peers())
+
+    def peer_level(self, peer_id: str) -> int | None:
+        """Return the feature level that a connected peer supports, or None."""
+        return self._transport.peer_level(peer_id)
+
     # --- Peer admission ---------------------------------------------------------------------
 
     def admit(self, peer: Identity) -> None:
@@ -836,7 +848,10 @@ class RaftNode(SnapshotHost):
             return
         try:
             self._notice_pause()
-            self._engine.receive(peer_id, message)
+            if message["type"] not in REPAIR_TYPES:
+                self._engine.receive(peer_id, message)
+            elif self.on_repair_message is not None:
+                self.on_repair_message(peer_id, message)
         except ProtocolError:
             raise  # the peer is at fault; the transport closes the connection
         except Exception as error:

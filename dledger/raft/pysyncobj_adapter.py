@@ -53,8 +53,7 @@ class LogJournal(Journal):  # type: ignore[misc]
         if item == -1:
             return (b"", log.last_index, log.last_term)
         if item == 0:
-            first = log.first_index
-            return (b"", first, log.term_at(first) or 0)
+            return (b"", log.first_index, 0)  # the library uses only the index
         raise InvariantError(
             f"pysyncobj requested journal item {item!r}: only 0 and -1 are supported"
         )

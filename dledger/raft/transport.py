@@ -289,6 +289,11 @@ class TcpTransport:
         outgoing = self._outgoing.get(peer_id)
         return 0 if outgoing is None else outgoing.buffered_bytes()
 
+    def peer_level(self, peer_id: str) -> int | None:
+        """Return the feature level in the hello of a peer's current connection, or None."""
+        incoming = self._incoming.get(peer_id)
+        return None if incoming is None else incoming.level
+
     async def _keep_connected(self, peer_id: str) -> None:
         failures = 0
         while True:
@@ -561,6 +566,7 @@ class _Incoming(asyncio.Protocol):
         self._hello = bytearray()
         self._transport: Any = None
         self.peer_id: str | None = None
+        self.level = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
@@ -598,7 +604,9 @@ class _Incoming(asyncio.Protocol):
         if len(self._hello) < 4 + size:
             return b""
         certificate = self._transport.get_extra_info("peercert")
-        self.peer_id = self._owner.check_hello(bytes(self._hello[4 : 4 + size]), certificate)
+        hello = bytes(self._hello[4 : 4 + size])
+        self.peer_id = self._owner.check_hello(hello, certificate)
+        self.level = decode_hello(hello).level
         rest = bytes(self._hello[4 + size :])
         self._hello.clear()
         self._owner.replace(self.peer_id, self)

@@ -18,6 +18,8 @@ from dledger.testing.server_loader import Broker, BrokerConfig, NameserverConfig
 
 logger = logging.getLogger(__name__)
 
+REPAIR_WAIT_S = 1.0
+
 T = TypeVar("T")
 
 
@@ -83,6 +85,8 @@ class ReplicaHost:
         self._loop: BackgroundLoop | None = None
         self._broker: Broker | None = None
         self._watch: asyncio.Task[None] | None = None
+        self._starting: asyncio.Task[None] | None = None
+        self._start_failure: BaseException | None = None  # of a start that `start` did not await
         self._resumed = threading.Event()
         self._is_paused = False
         self._resumed.set()
@@ -93,14 +97,14 @@ class ReplicaHost:
     @property
     def state(self) -> ReplicaState:
         """The replica's run state."""
-        if self._broker is None or self._broker.failure is not None:
+        if self._broker is None or self.failure is not None:
             return ReplicaState.DOWN
         return ReplicaState.PAUSED if self._is_paused else ReplicaState.RUNNING
 
     @property
     def failure(self) -> BaseException | None:
         """The error that stopped the replica, or None."""
-        return None if self._broker is None else self._broker.failure
+        return None if self._broker is None else self._broker.failure or self._start_failure
 
     @property
     def serving_term(self) -> int | None:
@@ -132,6 +136,8 @@ class ReplicaHost:
 
     def start(self) -> None:
         """Start the replica from its data directory.
+
+        A replica that needs an unreachable peer to repair its log starts in the background.
 
         Raises:
             ConfigError: A port is in use.
@@ -187,16 +193,32 @@ class ReplicaHost:
 
     async def _make(self) -> Broker:
         broker = Broker(self.config, clock=self._clock, transport_class=self._transport_class)
-        await broker.start()
-        self._watch = asyncio.create_task(self._end_when_failed(broker))
+        self._start_failure = None
+        starting = self._starting = asyncio.create_task(broker.start())
+        while not starting.done():
+            await asyncio.wait({starting}, timeout=REPAIR_WAIT_S)
+            if broker.is_repairing:
+                break
+        else:
+            starting.result()
+        self._watch = asyncio.create_task(self._end_when_failed(broker, starting))
         return broker
 
-    async def _end_when_failed(self, broker: Broker) -> None:
+    async def _end_when_failed(self, broker: Broker, starting: asyncio.Task[None]) -> None:
         """Stop the broker after a fatal error, as its own process would."""
-        failure = await broker.wait_failed()
+        try:
+            await starting
+        except DLedgerError as error:
+            self._start_failure = error
+        failure = self._start_failure or await broker.wait_failed()
         logger.error("replica failed: replica=%s error=%s", self.config.replica_id, failure)
         with contextlib.suppress(DLedgerError):
             await broker.stop()
+
+    async def _stop(self, broker: Broker, *, orderly: bool) -> None:
+        if self._starting is not None and self._starting.cancel():
+            await asyncio.wait({self._starting})
+        await (broker.stop() if orderly else broker.crash())
 
     def _end(self, *, orderly: bool) -> None:
         broker, loop = self._broker, self._loop
@@ -204,7 +226,7 @@ class ReplicaHost:
         if broker is None or loop is None:
             return
         try:
-            loop.run(broker.stop() if orderly else broker.crash())
+            loop.run(self._stop(broker, orderly=orderly))
         finally:
             loop.stop()
             self._broker = self._loop = None

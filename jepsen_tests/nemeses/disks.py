@@ -214,8 +214,7 @@ class PowerNemesis(Nemesis):
 class BitFlipNemesis(Nemesis):
     """Log corruption (F11): one bit flips in the log of a stopped follower.
 
-    The replica must detect the corruption, report its position and refuse to start. The bit is then
-    restored, as a rebuild from its peers would do, and the replica must recover.
+    The replica must detect the corruption and repair it from a peer before it starts.
     """
 
     name = "F11"
@@ -235,25 +234,37 @@ class BitFlipNemesis(Nemesis):
             context.cluster.start(replica)
             raise HarnessError(f"cannot flip a bit: the log in {directory} is too short")
         path, position, mask = flipped
-        injection.details["flip"] = (str(path), position, mask)
+        injection.details["flip"] = (str(path), position, mask, _byte_at(path, position))
         injection.proof["flipped"] = f"{path.name} at {position}"
         context.cluster.start(replica)
         return injection
 
     def end(self, context: NemesisContext, injection: Injection) -> None:
-        """Record whether the replica refused to start, then restore the bit and restart it."""
+        """Record whether the replica repaired the bit. Otherwise restore it and restart."""
         replica = injection.targets[0]
-        path, position, mask = injection.details.pop("flip")
+        path, position, mask, damaged = injection.details.pop("flip")
         code = _wait_exit_or_serving(context, replica)
+        is_repaired = _byte_at(Path(path), position) != damaged
         injection.proof["exitCode"] = code
-        injection.proof["said"] = context.cluster.log_tail(replica).splitlines()[-1:]
-        if code is None:
-            responds = context.cluster.wall_offset_ms(replica) is not None
-            injection.proof["started with a flipped bit"] = responds
-            context.cluster.kill(replica)
-        _xor(Path(path), position, mask)
-        context.cluster.start(replica)
-        injection.took_effect = code == 1
+        injection.proof["repaired"] = is_repaired
+        if code is not None or not is_repaired:
+            injection.proof["said"] = context.cluster.log_tail(replica).splitlines()[-1:]
+            if code is None:
+                context.cluster.kill(replica)
+            if not is_repaired:
+                _xor(Path(path), position, mask)
+            context.cluster.start(replica)
+        injection.took_effect = code is None and is_repaired
+
+
+def _byte_at(path: Path, position: int) -> int | None:
+    """Return a byte of a file, or None if retention has deleted the file."""
+    try:
+        with path.open("rb") as file:
+            file.seek(position)
+            return file.read(1)[0]
+    except FileNotFoundError:
+        return None
 
 
 def _wait_exit_or_serving(context: NemesisContext, replica: str) -> int | None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from broker.runtime.message_reader import MessageReader
 from broker.system_topics import CARRIER_TOPICS
-from dledger.errors import CorruptRecordError, DLedgerError
+from dledger.errors import CorruptRecordError, DLedgerError, RepairPendingError
 from dledger.message import Message, decode_stored
 from jepsen_tests.history import Append, Read, Value, make_value, queue_name
 from jepsen_tests.sim.broker_client import (
@@ -38,6 +38,7 @@ from jepsen_tests.sim.workloads import KINDS
 from jepsen_tests.sim.world import LivenessError, World, definite
 from nameserver.server import NameserverConfig, NameserverServer
 
+REPAIR_BOUND_S = 10.0
 QUEUES_MAX = 8
 FLOOD_BODY_BYTES = 6_000  # large enough to fill segments for retention to delete
 
@@ -267,14 +268,36 @@ class BrokerClients(Clients):
         world = self.world
         digests = {}
         for host in world.healthy():
+            if host.damaged:
+                await self._wait_for_repairs(host)
+        for host in world.healthy():
             try:
                 digests[host.name] = self._read_all(host)
-            except CorruptRecordError as error:
+            except (CorruptRecordError, RepairPendingError) as error:
                 if not host.damaged:
                     raise
-                host.refused = str(error)  # a sealed segment is verified only when read
+                host.refused = str(error)
         if len(set(digests.values())) > 1:
             world.oracle.violated("state-digest", f"replicas differ: {digests}")
+
+    async def _wait_for_repairs(self, host: Host) -> None:
+        """Read a damaged replica's whole log, until it is repaired or the replica has stopped."""
+        world, index = self.world, 0
+        deadline = world.loop.time() + REPAIR_BOUND_S
+        while not host.refused and host.app.log is not None:
+            log = host.app.log
+            try:
+                entries = log.read_entries(max(index, log.first_index), 1000, 1 << 20)
+            except CorruptRecordError:
+                return  # it has no peers
+            except RepairPendingError as error:
+                if world.loop.time() > deadline:
+                    raise LivenessError(f"{host.name}: {error}") from error
+                await asyncio.sleep(0.05)
+                continue
+            if not entries:
+                return
+            index = entries[-1].index + 1
 
     def _read_all(self, host: Host) -> str:
         """Read every queue of a replica and return its state digest."""

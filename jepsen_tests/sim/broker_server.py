@@ -235,6 +235,7 @@ class BrokerServer:
     """The server process of one broker."""
 
     broker_class: type[SimulatedBroker] = SimulatedBroker
+    repairs_log = True
 
     def __init__(self, world: World, host: Host) -> None:
         self.world = world

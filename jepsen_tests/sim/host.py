@@ -15,7 +15,9 @@ from jepsen_tests.sim.file_faults import needs_space, no_space_error
 from jepsen_tests.sim.loop import PROCESS, HostClock, Process, VirtualLoop
 from jepsen_tests.sim.network import Network
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
+from store.log.config import StoreConfig
 from store.log.group_commit import SyncSource, SyncWork, run_work
+from store.log.raw_records import RawRecords
 
 IDLE_S = 0.2
 CAPACITY_BYTES = 1 << 30
@@ -300,6 +302,17 @@ class Host:
         self.boots += 1
         self.disk.replace(self.disk.files.power_loss(self.random))
         self.disk.crash_in = 0
+
+    def log_files(self) -> RawRecords:
+        """Return the log's records, on a copy of the disk that injects no faults."""
+        files = SimulatedFileSystem()
+        directory = Path("/log")
+        files.make_directory(directory)
+        for path in self.disk.files._names:
+            if path.name.isdigit():
+                content = self.disk.files.content(path)
+                files.write(files.create(directory / path.name, len(content)), 0, [content])
+        return RawRecords(files, directory, StoreConfig().record_bytes_max)
 
     def flip_bit(self, random: Random) -> str:
         """Flip a random bit in the log and return its location, or "" if there is none."""

@@ -69,6 +69,7 @@ class ListMachine:
 class RaftServer:
     """One replica's process."""
 
+    repairs_log = False
     node_class: type[RaftNode] = RaftNode
     machine_class: type[ListMachine] = ListMachine
 

@@ -399,6 +399,8 @@ class _Machine:
 class StockServer:
     """One node's process."""
 
+    repairs_log = False
+
     def __init__(self, world: World, host: Host) -> None:
         self.world = world
         self.host = host

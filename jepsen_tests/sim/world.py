@@ -36,6 +36,7 @@ class Server(Protocol):
 
     node: Any  # RaftNode, None until it is open
     log: Any
+    repairs_log: bool  # from its peers
 
     async def run(self) -> None:
         """Open the stores and serve until the process must exit."""
@@ -174,6 +175,8 @@ class World:
             pass  # expected: the edited [[replicas]] is rejected, then restored
         elif isinstance(error, CorruptRecordError) and host.damaged:
             host.refused = str(error)
+            if host.app.repairs_log and (peer := self._peer_with_copy(host, error.physical_offset)):
+                self.oracle.violated("not-repaired", f"{peer} has a copy for {host.name}: {error}")
         elif isinstance(error, DiskFullError):
             pass
         elif isinstance(error, StoreError) and (host.disk.failed or host.disk.refused):
@@ -182,6 +185,18 @@ class World:
             self.oracle.violated("process-ended", f"{host.name}: {type(error).__name__}: {error}")
         self.kill(host)
         self.restart_later(host, 0.5)
+
+    def _peer_with_copy(self, host: Host, offset: int) -> str | None:
+        """Return a running peer with a record that differs only by the host's flipped bits."""
+        for peer in self.hosts.values():
+            if peer is host or not peer.is_running or peer.name in self.outside:
+                continue
+            if (record := peer.log_files().record_at(offset)) is not None:
+                local = host.log_files().read(offset, len(record))
+                flipped = int.from_bytes(local) ^ int.from_bytes(record)
+                if 0 < flipped.bit_count() <= len(host.damaged):
+                    return peer.name
+        return None
 
     def kill(self, host: Host) -> None:
         """Kill a host's process."""

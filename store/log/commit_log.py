@@ -24,8 +24,10 @@ from pathlib import Path
 
 from dledger.clock import Clock, SystemClock
 from dledger.errors import (
+    CorruptRecordError,
     DiskFailureError,
     DiskFullError,
+    RepairPendingError,
     StoreClosedError,
     StoreError,
     invariant,
@@ -45,6 +47,7 @@ from store.log.preallocation import (
     headroom_bytes,
     margin_bytes,
 )
+from store.log.raw_records import RawRecords
 from store.log.reader import LogReader
 from store.log.record import (
     HEADER_BYTES,
@@ -56,7 +59,7 @@ from store.log.record import (
 )
 from store.log.recovery import remove_segment
 from store.log.reset import reset_files
-from store.log.segment import Segment, SegmentRange, segment_name
+from store.log.segment import Segment, SegmentRange, Span, segment_name
 from store.log.tail_cache import TailCache
 from store.log.verify import VerifyReport, open_error, verify_directory
 from store.log.vote_file import Vote, load_vote, recover_vote, save_vote
@@ -71,6 +74,11 @@ class LogHealth:
         self._directory = directory
         self._group = group
         self.is_closed = False
+        self.index_rebuild_count = 0
+
+    def count_index_rebuild(self) -> None:
+        """Count an index file that had to be rebuilt."""
+        self.index_rebuild_count += 1
 
     def check(self) -> None:
         """Raise if the log is not writable.
@@ -242,6 +250,7 @@ class ActiveSegment:
             self._reader.mark_recently_used(active)
         segment = Segment(self._fs, path, base, record_bytes_max=self._config.record_bytes_max)
         segment.begin(file, capacity)
+        segment.on_index_rebuilt = self._health.count_index_rebuild
         self._segments.append(segment)
         self.segment = segment
         logger.info(
@@ -330,6 +339,11 @@ class CommitLog:
     """A replica's log. Implements the `LogStorage` protocol of `dledger.raft`.
 
     Create instances with `open`. Not thread-safe: call all methods on the event loop.
+
+    Attributes:
+        on_damage: Called when a read finds a damaged record. If it returns True, the record will be
+            repaired, and the read raises `RepairPendingError` instead of `CorruptRecordError`.
+        truncation_count: How often entries were removed from the end, or the log was replaced.
     """
 
     record_header_bytes = HEADER_BYTES
@@ -361,6 +375,8 @@ class CommitLog:
         self._offset_end = 0
         self._vote = Vote(0, None)
         self._members: bytes | None = None
+        self.on_damage: Callable[[CorruptRecordError], bool] = lambda _error: False
+        self.truncation_count = 0
 
     @classmethod
     def open(
@@ -442,6 +458,8 @@ class CommitLog:
 
     def _adopt(self, found: recovery.ScanResult, vote: Vote, members: bytes | None) -> None:
         self._segments.extend(found.segments)
+        for segment in found.segments:
+            segment.on_index_rebuilt = self._health.count_index_rebuild
         if found.segments:
             self._active.segment = found.segments[-1]
             self._offset_end = found.segments[-1].end
@@ -609,6 +627,7 @@ class CommitLog:
         Blocks the event loop for a few syncs. Raft truncates only after a leader change.
 
         Raises:
+            CorruptRecordError: An entry that would be kept is damaged. The log is unchanged.
             DiskFailureError: The log has failed permanently.
 
         Durability: on return, no crash can restore the deleted entries, and the rest are synced.
@@ -621,8 +640,12 @@ class CommitLog:
         # The sync above has left the worker idle, so it can neither raise the mark nor use a
         # descriptor that the truncation closes.
         target = self._reader.segment_of_index(index)
-        offset = target.base + target.bounds(index)[0]
-        term, runs = self.term_at(index - 1), target.term_runs_before(index)
+        try:
+            offset = target.base + target.bounds(index)[0]
+            term, runs = self.term_at(index - 1), target.term_runs_before(index)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
+        self.truncation_count += 1
         with self._health.fatal_errors("truncation"):
             # Invariant: the mark never exceeds the end of the log, so lower it first. In the other
             # order, a crash between the steps would leave a log that ends below its mark, which
@@ -663,8 +686,10 @@ class CommitLog:
             self._reader.close()
             reset_files(self._fs, self._directory, self._config, self._mark, record)
             found = recovery.open_log(self._fs, self._directory, self._config, self._mark)
+        self.truncation_count += 1
         self._segments.extend(found.segments)
         self._active.segment = found.segments[-1]
+        self._active.segment.on_index_rebuilt = self._health.count_index_rebuild
         self._offset_end = found.segments[-1].end
         self._last_index, self._last_term = found.last_index, found.last_term
         self._group.restart(self._last_index, self._offset_end)
@@ -802,7 +827,10 @@ class CommitLog:
         """Return the term of an entry, or None if the entry is not in the log."""
         if index == self._last_index and index:
             return self._last_term
-        return self._reader.term_at(index)
+        try:
+            return self._reader.term_at(index)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
         """Return consecutive entries from `first`, or none if `first` is not in the log.
@@ -818,14 +846,20 @@ class CommitLog:
         Raises:
             CorruptRecordError: A stored record is damaged.
         """
-        return self._reader.read_entries(first, count_max, bytes_max)
+        try:
+            return self._reader.read_entries(first, count_max, bytes_max)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
 
     def read_records(self, first: int, bytes_max: int) -> tuple[list[bytes | memoryview], int]:
         """Return the encoded records from index `first` on, and the index of the last.
 
         Return `([], first - 1)` if `first` is not in the log. Otherwise behave like `read_entries`.
         """
-        return self._reader.read_records(first, bytes_max)
+        try:
+            return self._reader.read_records(first, bytes_max)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:
         """Return a byte range that lies within one segment, usually within one record.
@@ -837,11 +871,48 @@ class CommitLog:
             OffsetOutOfRangeError: The range is outside the log or spans segments.
             CorruptRecordError: A record in the range is damaged.
         """
-        return self._reader.read(physical_offset, size_bytes)
+        try:
+            return self._reader.read(physical_offset, size_bytes)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
 
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
         """Return (index, term) of the record that contains `physical_offset`, or None."""
-        return self._reader.locate(physical_offset)
+        try:
+            return self._reader.locate(physical_offset)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
+
+    def _read_error(self, error: CorruptRecordError) -> StoreError:
+        return RepairPendingError(error.physical_offset) if self.on_damage(error) else error
+
+    # --- scrub and repair -----------------------------------------------------------------------
+
+    def span(self, first: int, last: int, bytes_max: int) -> Span:
+        """Return the place of entries from `first` to at most `last`, within one segment.
+
+        Raises:
+            CorruptRecordError: The segment is damaged and has no index file.
+        """
+        return self._reader.span(first, last, bytes_max)
+
+    def last_in_segment(self, index: int) -> int:
+        """Return the last index of the segment that contains the entry `index`."""
+        return self._reader.segment_of_index(index).last_index
+
+    def raw_records(self) -> RawRecords:
+        """Return access to the segment files that exist now. Write only within `repairing`."""
+        self._health.check()
+        return RawRecords(self._fs, self._directory, self._config.record_bytes_max)
+
+    def repairing(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which a failed write or sync fails the log."""
+        return self._health.fatal_errors("repair")
+
+    @property
+    def index_rebuild_count(self) -> int:
+        """How many missing or damaged index files were rebuilt."""
+        return self._health.index_rebuild_count
 
     # --- inspection and shutdown ----------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dledger.errors import OffsetOutOfRangeError
 from store.log.record import LogEntry
 from store.log.record_cache import RecordCache
-from store.log.segment import Segment
+from store.log.segment import Segment, Span
 from store.log.tail_cache import TailCache
 
 _RECORD_CACHE_BYTES = 4 << 20
@@ -47,9 +47,8 @@ class LogReader:
         if not self._contains(index):
             return None
         segment = self.segment_of_index(index)
-        term = segment.term_at(index)
         self.mark_recently_used(segment)
-        return term
+        return segment.term_at(index)
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
         """See `CommitLog.read_entries`."""
@@ -57,10 +56,9 @@ class LogReader:
         if cached or not self._contains(first):
             return cached
         segment = self.segment_of_index(first)
-        last = min(segment.last_within(first, bytes_max), first + max(count_max, 1) - 1)
-        entries = segment.entries(first, last)
         self.mark_recently_used(segment)
-        return entries
+        last = min(segment.last_within(first, bytes_max), first + max(count_max, 1) - 1)
+        return segment.entries(first, last)
 
     def read_records(self, first: int, bytes_max: int) -> tuple[list[bytes | memoryview], int]:
         """See `CommitLog.read_records`."""
@@ -70,10 +68,9 @@ class LogReader:
         if not self._contains(first):
             return [], first - 1
         segment = self.segment_of_index(first)
-        last = segment.last_within(first, bytes_max)
-        data = segment.read(first, last)
         self.mark_recently_used(segment)
-        return [data], last
+        last = segment.last_within(first, bytes_max)
+        return [segment.read(first, last)], last
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:
         """See `CommitLog.read`."""
@@ -102,6 +99,12 @@ class LogReader:
         self.mark_recently_used(segment)
         index = segment.index_at(physical_offset)
         return index, segment.term_at(index)
+
+    def span(self, first: int, last: int, bytes_max: int) -> Span:
+        """See `CommitLog.span`."""
+        segment = self.segment_of_index(first)
+        self.mark_recently_used(segment)
+        return segment.span(first, min(last, segment.last_within(first, bytes_max)))
 
     def segment_of_index(self, index: int) -> Segment:
         """Return the segment that contains `index`, which must be in the log."""

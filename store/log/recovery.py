@@ -5,7 +5,7 @@ Let `M` be the durable mark, the offset up to which the log is known to be synce
 valid record.
 
 * `p < M`: synced bytes were lost or changed. This is corruption, regardless of any records after
-  `p`. Recovery raises `CorruptRecordError`, and the replica must be rebuilt.
+  `p`. Recovery raises `CorruptRecordError`, and the record must be repaired from a peer.
 * `p >= M`: the tail is torn and is truncated at `p`, even if valid records follow. Unsynced
   pages reach the disk in any order, and this replica confirms only synced records. (With
   flush="async" it confirms earlier, and accepts this loss.)
@@ -17,7 +17,7 @@ After a failed sync, Linux marks the pages as clean, keeps serving them to reade
 success to the next process that syncs.
 
 Only segments that reach the mark are scanned, usually just the newest. Older segments were synced
-and sealed before the mark passed them. Their records are validated on first read, or by `verify`.
+and sealed before the mark passed them. Their records are validated when they are read.
 The space after the end of the log is always zeroed, so that remains of an old tail can never be
 mistaken for records.
 """
@@ -35,9 +35,9 @@ from store.durable_io import NO_SPACE_ERRNOS
 from store.filesystem import FileSystem
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
-from store.log.index_file import SUFFIX, TEMPORARY_SUFFIX
+from store.log.index_file import SUFFIX, TEMPORARY_SUFFIX, load_index
 from store.log.preallocation import PAGE_BYTES, SMALL_SEGMENT_BYTES
-from store.log.record import HEADER, HEADER_BYTES, MAGIC, ScanStop, find_record
+from store.log.record import HEADER, HEADER_BYTES, ScanStop, check_record, find_record
 from store.log.segment import Segment, parse_segment_name, segment_name
 
 logger = logging.getLogger(__name__)
@@ -157,7 +157,7 @@ def scan_log(
             break  # only a segment that ends below the mark is known to be sealed
         trusted += 1
     for position in range(trusted):
-        _accept_sealed(fs, segments[position], segments[position + 1].base)
+        _accept_sealed(fs, segments[position], segments[position + 1].base, config)
     found.scanned_from = trusted
     _scan_from(found, trusted, config, mark_offset, progress)
     if trusted and not segments[trusted].count:
@@ -168,7 +168,7 @@ def scan_log(
     for position in range(trusted):
         segment, follower = segments[position], segments[position + 1]
         segment.count = follower.first_index - segment.first_index
-        if segment.count <= 0 or follower.first_term < segment.first_term:
+        if segment.count <= 0 or 0 < follower.first_term < segment.first_term:
             raise CorruptRecordError(str(follower.path), follower.base, Corruption.BAD_SEQUENCE)
     return found
 
@@ -345,34 +345,38 @@ def _scan_sealed(found: ScanResult, segment: Segment) -> None:
     found.last_index, found.last_term = scanner.index, scanner.term
 
 
-def _read_header(fs: FileSystem, segment: Segment) -> bytes:
+def _read_first_record(fs: FileSystem, segment: Segment, record_bytes_max: int) -> memoryview:
+    """Return as many bytes as the first header announces, unverified."""
     file = fs.open(segment.path)
     try:
-        return fs.read(file, 0, HEADER_BYTES)
+        data = fs.read(file, 0, HEADER_BYTES)
+        if len(data) == HEADER_BYTES:
+            data = fs.read(file, 0, min(HEADER_BYTES + HEADER.unpack(data)[2], record_bytes_max))
+        return memoryview(data)
     finally:
         fs.close(file)
 
 
-def _accept_sealed(fs: FileSystem, segment: Segment, end: int) -> None:
-    """Accept a sealed segment after checking only its size and its first header.
-
-    The header's checksum is not verified, so `Segment.term_at` never uses this term.
-    """
+def _accept_sealed(fs: FileSystem, segment: Segment, end: int, config: StoreConfig) -> None:
+    """Accept a sealed segment after checking only its size and its first index."""
     length = end - segment.base
     path = str(segment.path)
     # Invariant: a sealed segment ends exactly where the next segment begins.
     if segment.capacity < length:
-        raise CorruptRecordError(path, segment.base + segment.capacity, Corruption.MISSING_SEGMENT)
+        scanner, _ = segment.scan(index=0, term=0)
+        raise CorruptRecordError(path, segment.base + scanner.position, Corruption.MISSING_SEGMENT)
     if segment.capacity > length:
         raise CorruptRecordError(path, end, Corruption.BAD_LENGTH)
-    header = _read_header(fs, segment)
-    if len(header) < HEADER_BYTES:
+    record = _read_first_record(fs, segment, config.record_bytes_max)
+    if len(record) < HEADER_BYTES:
         raise CorruptRecordError(path, segment.base, Corruption.TRUNCATED_HEADER)
-    magic, _, _, _, offset, index, term = HEADER.unpack(header)
-    if magic != MAGIC:
-        raise CorruptRecordError(path, segment.base, Corruption.BAD_MAGIC)
-    if offset != segment.base or not index:
-        raise CorruptRecordError(path, segment.base, Corruption.BAD_SEQUENCE)
+    index, term = HEADER.unpack_from(record)[5:]
+    if (defect := check_record(record, segment.base, index)) is not None:
+        # With the first index from the index file, the repair can wait until after the start.
+        indexed = load_index(fs, segment.path, segment.base, length)
+        if indexed is None:
+            raise CorruptRecordError(path, segment.base, defect.corruption)
+        index, term = indexed[0], 0
     segment.length = length
     segment.first_index = index
     segment.first_term = term

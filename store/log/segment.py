@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from array import array
 from bisect import bisect_right
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -52,6 +53,17 @@ class SegmentRange(NamedTuple):
     last_index: int
 
 
+class Span(NamedTuple):
+    """Consecutive records of a segment file, at a position in it and at a physical offset."""
+
+    path: Path
+    position: int
+    size_bytes: int
+    offset: int
+    first_index: int
+    last_index: int
+
+
 class Segment:
     """A segment file, which is active, being sealed, or sealed.
 
@@ -62,6 +74,7 @@ class Segment:
         first_index: Log index of the first record. Undefined while `count` is 0.
         count: Number of records.
         file: Descriptor for writing, or None once sealed.
+        on_index_rebuilt: Called after a missing or damaged index file was rebuilt.
     """
 
     def __init__(self, fs: FileSystem, path: Path, base: int, *, record_bytes_max: int) -> None:
@@ -74,6 +87,7 @@ class Segment:
         self.first_term = 0
         self.file: int | None = None
         self.term_runs: list[tuple[int, int]] | None = None  # None: read terms from the headers
+        self.on_index_rebuilt: Callable[[], None] = lambda: None
         self._fs = fs
         self._record_bytes_max = record_bytes_max
         self._positions: array[int] | None = None
@@ -207,6 +221,11 @@ class Segment:
         if limit >= self.length:
             return self.last_index
         return max(index, self.first_index + bisect_right(positions, limit) - 2)
+
+    def span(self, first: int, last: int) -> Span:
+        """Return the place of the records [first, last]."""
+        start, stop = self.bounds(first)[0], self.bounds(last)[1]
+        return Span(self.path, start, stop - start, self.base + start, first, last)
 
     def term_at(self, index: int) -> int:
         """Return the term of a record in this segment.
@@ -344,6 +363,7 @@ class Segment:
         data = encode_index(self.base, self.first_index, self.length, positions)
         self._is_indexed = save_index(self._fs, self.path, data)
         logger.warning("rebuilt a missing or damaged index file: segment=%s", self.path)
+        self.on_index_rebuilt()
         return positions
 
     def _scan_positions(self) -> array[int]:

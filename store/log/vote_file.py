@@ -11,6 +11,7 @@ from typing import NamedTuple
 from dledger.errors import Corruption, CorruptRecordError, invariant
 from store.filesystem import FileSystem
 from store.log.atomic_file import read_file, replace_file
+from store.log.bit_correction import correct_one_bit
 
 logger = logging.getLogger(__name__)
 
@@ -70,10 +71,10 @@ def decode_vote(data: bytes) -> Vote | Corruption:
 
 
 def load_vote(fs: FileSystem, directory: Path) -> Vote | None:
-    """Return the stored vote, or None if the file does not exist.
+    """Return the stored vote, or None if the file does not exist. Repair one flipped bit.
 
     Raises:
-        CorruptRecordError: The file is damaged. A crash cannot cause this, because the file is
+        CorruptRecordError: The file has more damage. A crash cannot cause this, because the file is
             replaced atomically. A replica that has lost its vote could vote twice in a term.
     """
     data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
@@ -81,7 +82,11 @@ def load_vote(fs: FileSystem, directory: Path) -> Vote | None:
         return None
     found = decode_vote(data)
     if isinstance(found, Corruption):
-        raise CorruptRecordError(str(directory / FILE_NAME), 0, found)
+        found = correct_one_bit(data, decode_vote)
+        if isinstance(found, Corruption):
+            raise CorruptRecordError(str(directory / FILE_NAME), 0, found)
+        logger.warning("corrected a flipped bit; check this disk: file=%s", directory / FILE_NAME)
+        save_vote(fs, directory, found)
     return found
 
 

@@ -236,32 +236,29 @@ def make_leader(cluster: LocalCluster, name: str) -> None:
     raise AssertionError(f"{name} never led")
 
 
-def test_a_flipped_bit_stops_one_replica_and_reports_the_offset(
-    cluster: LocalCluster,
-) -> None:
+def wait_repaired(cluster: LocalCluster, name: str, segment: Path, intact: bytes) -> None:
+    wait_until(lambda: segment.read_bytes().startswith(intact))
+    cluster.wait(whole)
+    log = cluster.log_path(name).read_text()
+    assert f"file={segment} physical_offset=" in log
+    assert "repaired damage in the commit log" in log
+    assert "Traceback" not in log
+
+
+def test_a_flipped_bit_in_the_newest_segment_is_repaired_at_startup(cluster: LocalCluster) -> None:
     fill(cluster, 300, 1000)
     leader = wait_leader(cluster)
     cluster.kill(leader)
     [segment] = segments(cluster, leader)
-    flip_bit(segment, len(segment.read_bytes().rstrip(b"\0")) // 2)
-    damaged = segment.read_bytes()
-    pid = cluster.start_one(leader)
-    wait_until(lambda: cluster.pid(leader) is None)
-    log = cluster.log_path(leader).read_text()
-    [line] = [line for line in log.splitlines() if line.startswith("error:")]
-    assert str(segment) in line
-    assert "physical offset" in line
-    assert "Traceback" not in log
-    assert cluster._supervisor.exit_code(pid) == 1
-    assert segment.read_bytes() == damaged, "nothing was changed"
-    with Load(cluster.nameserver, "u") as load:
-        load.wait_acknowledged(100)
-    load.check()
-    with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
-        assert consumer.offset_max(QUEUE) == 300
+    data = segment.read_bytes().rstrip(b"\0")
+    flip_bit(segment, len(data) // 2)
+    cluster.start_one(leader)
+    wait_repaired(cluster, leader, segment, data[: len(data) // 2 + 1])
+    make_leader(cluster, leader)
+    assert asyncio.run(read_numbers(cluster.nameserver, QUEUE)) == list(range(300))
 
 
-def test_a_flipped_bit_in_a_segment_without_an_index_file_stops_the_start(
+def test_a_flipped_bit_in_a_segment_without_an_index_file_is_repaired_at_startup(
     cluster: LocalCluster,
 ) -> None:
     fill(cluster, 8000, 1000)
@@ -269,33 +266,25 @@ def test_a_flipped_bit_in_a_segment_without_an_index_file_stops_the_start(
     wait_until(lambda: len(segments(cluster, victim)) > 2)
     cluster.kill(victim)
     segment = segments(cluster, victim)[0]
-    flip_bit(segment, segment.stat().st_size // 2)
+    intact = segment.read_bytes()
+    flip_bit(segment, len(intact) // 2)
     cluster.start_one(victim)
-    wait_until(lambda: cluster.pid(victim) is None)
-    log = cluster.log_path(victim).read_text()
-    assert str(segment) in log
-    assert "Traceback" not in log
+    wait_repaired(cluster, victim, segment, intact)
 
 
-def test_a_flipped_bit_in_an_old_segment_is_found_when_it_is_read(cluster: LocalCluster) -> None:
-    """The consumer still gets correct data."""
+def test_a_flipped_bit_in_an_old_segment_is_repaired_when_it_is_read(cluster: LocalCluster) -> None:
     fill(cluster, 8000, 1000)
     victim = followers(cluster, wait_leader(cluster))[0]
     cluster.kill(victim)  # empties its cache
     cluster.start_one(victim)
     cluster.wait(whole)
-    segment = segments(cluster, victim)[0]
-    flip_bit(segment, segment.stat().st_size // 2)
     make_leader(cluster, victim)
-    pid = cluster.pid(victim)
-    assert pid is not None
+    segment, pid = segments(cluster, victim)[0], cluster.pid(victim)
+    intact = segment.read_bytes()
+    flip_bit(segment, len(intact) // 2)
     assert asyncio.run(read_numbers(cluster.nameserver, QUEUE)) == list(range(8000))
-    wait_until(lambda: cluster.pid(victim) is None)
-    assert cluster._supervisor.exit_code(pid) == 1
-    [line] = [line for line in cluster.log_path(victim).read_text().splitlines() if "CRIT" in line]
-    assert str(segment) in line
-    assert "physical offset" in line
-    assert wait_leader(cluster) != victim
+    wait_repaired(cluster, victim, segment, intact)
+    assert cluster.pid(victim) == pid
 
 
 # --- full disk ----------------------------------------------------------------------------------

@@ -130,10 +130,7 @@ def test_a_corrupt_replica_fails_to_start_and_is_rebuilt(tmp_path: Path) -> None
         with Traffic(cluster) as traffic:
             victim = a_follower(cluster, log_bytes=8000)
             cluster.kill(victim)
-            [segment] = (tmp_path / victim / "log").glob("[0-9]" * 20)
-            data = bytearray(segment.read_bytes())
-            data[2000] ^= 1
-            segment.write_bytes(data)
+            (tmp_path / victim / "log" / "vote").write_bytes(bytes(2048))  # no peer can repair it
             cluster.start_one(victim)
             wait_until(lambda: victim in cluster.failures(), "the corrupt replica refuses")
             assert "corrupt record" in cluster.failures()[victim]

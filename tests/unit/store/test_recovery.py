@@ -372,7 +372,7 @@ def test_verify_reports_progress_and_a_torn_tail(copy: Path) -> None:
     assert report.problem is None and report.torn_tail_at == 300 * 1040
 
 
-def test_a_damaged_vote_is_rejected(copy: Path) -> None:
+def test_a_vote_is_corrected_after_one_flipped_bit_and_rejected_after_two(copy: Path) -> None:
     log = CommitLog.open(copy, CONFIG, sync_worker=ManualSyncWorker())
     log.save_vote(12, "broker-a-2")
     log.close()
@@ -380,6 +380,10 @@ def test_a_damaged_vote_is_rejected(copy: Path) -> None:
     good = vote.read_bytes()
     for position in range(18 + len("broker-a-2")):
         flip(vote, position)
+        CommitLog.open(copy, CONFIG, sync_worker=ManualSyncWorker()).close()
+        assert vote.read_bytes() == good
+        flip(vote, position)
+        flip(vote, (position + 1) % 28)
         with pytest.raises(CorruptRecordError, match="vote"):
             CommitLog.open(copy, CONFIG)
         vote.write_bytes(good)

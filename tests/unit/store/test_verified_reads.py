@@ -73,3 +73,24 @@ def test_the_cache_evicts_the_least_recently_used_record() -> None:
     cache.get(1)
     cache.add(3, BODY)
     assert [cache.get(index) for index in (1, 2, 3)] == [BODY, None, BODY]
+
+
+@pytest.mark.parametrize("name", ["members", "durable.mark"])
+def test_a_small_file_survives_a_flipped_bit(log: CommitLog, tmp_path: Path, name: str) -> None:
+    log.save_members(b"three replicas")
+    log.close()
+    for position in range(24):
+        path = tmp_path / name
+        overwrite(path, position, bytes([path.read_bytes()[position] ^ 16]))
+        reopened = CommitLog.open(tmp_path, CONFIG, sync_worker=ManualSyncWorker())
+        assert (reopened.members, reopened.last_index) == (b"three replicas", 199)
+        reopened.close()
+
+
+def test_a_damaged_first_header_does_not_shift_indexes(log: CommitLog, tmp_path: Path) -> None:
+    log.close()
+    overwrite(tmp_path / segment_name(0), 31, b"\x03")
+    reopened = CommitLog.open(tmp_path, CONFIG, sync_worker=ManualSyncWorker())
+    assert reopened.first_index == 1
+    assert READS["entries"](reopened) == BODY
+    reopened.close()

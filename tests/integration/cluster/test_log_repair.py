@@ -1,0 +1,230 @@
+"""Replicas repair each other's logs. Real sockets and files, with the replicas in threads."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from broker.replicated.feature_levels import Level
+from dledger import Admin, Message, Producer, PullConsumer, SimpleConsumer
+from dledger.errors import CorruptRecordError, DLedgerError
+from dledger.testing import LocalCluster, server_loader
+from store.log.commit_log import CommitLog
+from store.log.group_commit import ManualSyncWorker
+from store.log.record import HEADER_BYTES, MAGIC_BYTES
+from tests.support.waiting import wait_until
+
+# The cluster runs its own copies of the server's modules.
+raft_setup = import_module(f"{server_loader.__name__}.broker.cluster.raft_setup")
+exchange, repairer, scrubber, startup = (
+    import_module(f"{server_loader.__name__}.broker.repair.{name}")
+    for name in ("exchange", "repairer", "scrubber", "startup")
+)
+
+SETTINGS = {"store": {"segment_bytes": 64 << 10, "tail_cache_bytes": 0}}
+BODIES = [b"<%03d>" % number + b"x" * 3000 for number in range(90)]
+
+
+class Group:
+    """A broker group with `BODIES` in several segments."""
+
+    def __init__(self, cluster: LocalCluster, home: Path) -> None:
+        self.cluster = cluster
+        self.home = home
+        cluster.create_topic("t", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for body in BODIES:
+                producer.send(Message("t", body))
+        for name in cluster.replicas():
+            wait_until(lambda name=name: self.find(name, len(BODIES) - 1))
+
+    def log(self, name: str) -> Path:
+        [directory] = self.home.glob(f"*/{name}/log")
+        return directory
+
+    def find(self, name: str, number: int) -> tuple[Path, int] | None:
+        """Return the segment and position of the record with a message, if its body is intact."""
+        for path in sorted(self.log(name).glob("[0-9]" * 20)):
+            data = path.read_bytes()
+            if (at := data.find(BODIES[number])) >= 0:
+                return path, data.rindex(MAGIC_BYTES, 0, at)
+        return None
+
+    def flip(self, name: str, number: int, byte: int = 1500) -> Path:
+        path, start = self.find(name, number)
+        overwrite(path, start + byte, bytes([path.read_bytes()[start + byte] ^ 1]))
+        return path
+
+    def pull_all(self) -> list[bytes]:
+        with PullConsumer("g", nameserver=self.cluster.nameserver) as consumer:
+            [queue] = consumer.queues("t")
+            consumer.seek(queue, 0)
+            found: list[bytes] = []
+            while batch := consumer.pull(queue, timeout_s=0):
+                found += [message.body for message in batch]
+            return found
+
+    def info(self, name: str, field: str) -> int:
+        with Admin(nameserver=self.cluster.nameserver) as admin:
+            return int(admin.broker_runtime_info(self.cluster.address(name))[field])
+
+    def followers(self) -> list[str]:
+        leader = self.cluster.leader()
+        return [name for name in self.cluster.replicas() if name != leader]
+
+    def is_running(self) -> bool:
+        return all(self.cluster.state(name) == "running" for name in self.cluster.replicas())
+
+
+def overwrite(path: Path, position: int, data: bytes) -> None:
+    with path.open("r+b") as file:
+        file.seek(position)
+        file.write(data)
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 3600)
+    monkeypatch.setattr(repairer, "GIVE_UP_AFTER_S", 0.3)
+
+
+@pytest.fixture
+def group(tmp_path: Path) -> Iterator[Group]:
+    with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:
+        yield Group(cluster, tmp_path)
+
+
+def test_a_pull_waits_for_the_repair(group: Group) -> None:
+    leader = group.cluster.leader()
+    for number, byte in ((3, 1500), (30, 0), (50, 10), (70, HEADER_BYTES - 1)):
+        group.flip(leader, number, byte)
+    assert group.pull_all() == BODIES
+    assert group.info(leader, "logRepairs") == 4
+    assert group.is_running()
+
+
+def test_a_pop_waits_for_the_repair_with_its_lease(group: Group) -> None:
+    group.flip(group.cluster.leader(), 3)
+    nameserver = group.cluster.nameserver
+    with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=nameserver) as consumer:
+        assert [message.body for message in consumer.receive(8)] == BODIES[:8]
+
+
+def test_the_scrub_repairs_records_that_nobody_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 0.1)
+    with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:
+        group = Group(cluster, tmp_path)
+        damaged = list(zip(cluster.replicas(), (10, 11, 89), strict=True))
+        for name, number in damaged:
+            group.flip(name, number)
+        wait_until(lambda: all(group.find(*each) for each in damaged))
+        assert group.is_running()
+
+
+def test_all_replicas_restart_with_different_damage(group: Group) -> None:
+    cluster = group.cluster
+    names = cluster.replicas()
+    for name in names:
+        cluster.kill(name)
+    for place, name in enumerate(names):
+        Path(f"{group.flip(name, 10 + 25 * place, 9)}.index").unlink(missing_ok=True)
+        group.flip(name, 87 + place, (1500, 9, HEADER_BYTES - 1)[place])
+    cluster.restart()
+    cluster.wait_until_serving()
+    assert group.pull_all() == BODIES
+    assert group.is_running()
+
+
+def test_a_lost_segment_and_a_zeroed_tail_are_fetched(group: Group) -> None:
+    victim = group.followers()[0]
+    group.cluster.stop(victim)
+    group.find(victim, 40)[0].unlink()
+    path, start = group.find(victim, 88)
+    overwrite(path, start, bytes(path.stat().st_size - start))
+    group.cluster.restart(victim)
+    wait_until(lambda: all(group.find(victim, number) for number in range(len(BODIES))))
+    group.cluster.wait_until_serving()
+    assert group.is_running()
+
+
+def test_a_damaged_entry_that_was_never_committed_is_discarded(group: Group) -> None:
+    victim = group.followers()[0]
+    group.cluster.stop(victim)
+    log = CommitLog.open(group.log(victim), sync_worker=ManualSyncWorker())
+    offset = log.offset_end
+    for _ in range(2):  # as a deposed leader leaves them
+        log.append(log.last_index + 1, log.last_term, b"\x01 never committed")
+    log.close()
+    path = max(group.log(victim).glob("[0-9]" * 20))
+    overwrite(path, offset - int(path.name) + HEADER_BYTES + 2, b"?")
+    leader = group.cluster.kill_leader()
+    group.cluster.restart(leader)
+    group.cluster.leader()
+    group.cluster.restart(victim)
+    wait_until(lambda: b"ever committed" not in path.read_bytes())
+    group.cluster.wait_until_serving()
+    assert group.is_running()
+
+
+def test_a_leader_repairs_what_it_must_replicate(group: Group) -> None:
+    cluster, lagging = group.cluster, group.followers()[0]
+    cluster.stop(lagging)
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        producer.send(Message("t", b"pay 100"))
+    path = max(group.log(cluster.leader()).glob("[0-9]" * 20))
+    overwrite(path, path.read_bytes().index(b"pay 100"), b"pay 900")
+    cluster.restart(lagging)
+    files = group.log(lagging)
+    wait_until(lambda: any(b"pay 100" in each.read_bytes() for each in files.glob("[0-9]" * 20)))
+    assert group.is_running()
+
+
+def test_a_replica_waits_for_the_only_peer_with_a_copy(group: Group) -> None:
+    cluster, leader = group.cluster, group.cluster.leader()
+    also_damaged, intact = group.followers()
+    cluster.stop(intact)
+    group.flip(leader, 3)
+    group.flip(also_damaged, 3)
+    with pytest.raises(DLedgerError, match="awaits repair"):
+        group.pull_all()
+    assert cluster.state(leader) == cluster.state(also_damaged) == "running"
+    cluster.restart(intact)
+    wait_until(lambda: group.find(leader, 3))
+    assert group.pull_all() == BODIES
+
+
+def test_a_start_fails_if_no_peer_has_the_record(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(startup, "GIVE_UP_AFTER_S", 0.1)
+    victim = group.followers()[0]
+    group.cluster.stop(victim)
+    for name in group.cluster.replicas():
+        group.flip(name, 88)
+    with pytest.raises(CorruptRecordError, match="must be rebuilt"):
+        group.cluster.restart(victim)
+        wait_until(lambda: group.cluster.state(victim) == "down")
+        raise group.cluster._host(victim).failure
+    assert sum(group.cluster.state(name) == "running" for name in group.cluster.replicas()) == 2
+
+
+def test_released_peers_are_not_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_setup, "NEWEST", Level.FOURTH_RELEASE)
+    requests: list[object] = []
+    monkeypatch.setattr(exchange.Exchange, "_on_message", lambda *parts: requests.append(parts))
+    with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:
+        group, leader = Group(cluster, tmp_path), cluster.leader()
+        group.flip(leader, 3)
+        with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
+            [queue] = consumer.queues("t")
+            consumer.seek(queue, 3)
+            with contextlib.suppress(DLedgerError):  # unless the next leader responds
+                assert consumer.pull(queue, timeout_s=0)[0].body == BODIES[3]
+        wait_until(lambda: cluster.state(leader) == "down")
+    assert not requests
