@@ -12,7 +12,6 @@ from itertools import chain
 
 from broker.admin.deletion_guard import DeletionGuard
 from broker.admin.retention_schedule import RetentionSchedule
-from broker.append.write_gate import transfer_leadership_when_full
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
 from broker.cluster.peer_status import PeerStatusClient
@@ -20,6 +19,7 @@ from broker.cluster.raft_setup import make_raft, make_repair_only_node, raise_le
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.delays.upkeep import TimerUpkeep
+from broker.disk.disk_budget import DiskBudget
 from broker.disk.indexer import Indexer
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
@@ -51,7 +51,6 @@ from broker.wiring import (
     make_context,
     make_services,
     sample_statistics,
-    watch_disk,
 )
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
@@ -266,8 +265,10 @@ class Broker:
             stores.close(clean=self._failure is None and not isinstance(error, StoreError))
             raise
         self._tasks.spawn(indexer.run(), "indexer")
-        self._spawn_housekeeping(services)
-        self._spawn_leadership(services)
+        peers = PeerStatusClient(services.client, services.context.address_of)
+        budget = DiskBudget(services.context, services.stores, self._fs, peers.disk_report)
+        self._spawn_housekeeping(services, budget)
+        self._spawn_leadership(services, budget)
         self._tasks.spawn(services.transactions.run(), "transactions")
         services.registrar.start()
         logger.info(
@@ -489,6 +490,7 @@ class Broker:
             redirect=dispatcher.redirect,
         )
         dispatcher.connect(routes_of(services.handlers, dispatcher.background), forwarder)
+        context.appender.check_space = context.gate.check_messages
         context.appender.is_awaited = lambda *queue: (
             context.long_polls.has_waiting(*queue)
             or services.pops.has_waiting(*queue)
@@ -651,22 +653,18 @@ class Broker:
             )
             self._tasks.spawn(scrubber.run(bytes_per_s), "log-scrub")
 
-    def _spawn_leadership(self, services: Services) -> None:
-        config, gate = self.config, services.context.gate
-        has_space = PeerStatusClient(services.client, services.context.address_of).has_space
-        leaving = transfer_leadership_when_full(
-            services.raft, lambda: gate.has_space_to_lead, has_space, config.timing.disk_check_s
-        )
-        self._tasks.spawn(leaving, "leave-full-disk")
+    def _spawn_leadership(self, services: Services, budget: DiskBudget) -> None:
+        config = self.config
+        self._tasks.spawn(budget.watch_group(), "disk-space")
         if config.preferred_leader is not None:
             stable_s = config.timing.preferred_leader_stable_s
             preferred = prefer_leader(
-                services.raft, config.preferred_leader, self._clock, stable_s, has_space
+                services.raft, config.preferred_leader, self._clock, stable_s, budget.may_lead
             )
             self._tasks.spawn(preferred, "prefer-leader")
 
-    def _spawn_housekeeping(self, services: Services) -> None:
-        self._tasks.spawn(watch_disk(services.context, self._fs), "watch-disk")
+    def _spawn_housekeeping(self, services: Services, budget: DiskBudget) -> None:
+        self._tasks.spawn(budget.watch_disk(), "watch-disk")
         self._tasks.spawn(expire_clients(services.clients), "expire-clients")
         self._tasks.spawn(sample_statistics(services.context), "statistics")
         self._tasks.spawn(services.topics.run(), "topics")
@@ -676,7 +674,7 @@ class Broker:
         self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
         snapshotter = Snapshotter(services.stores, self._maintenance)
         interval_s = self.config.store.snapshot_interval_s
-        self._tasks.spawn(snapshotter.run(interval_s), "snapshots")
+        self._tasks.spawn(snapshotter.run(interval_s, self._tasks.health), "snapshots")
         self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")
         task_queues = TaskQueues(services.context)
         guard = DeletionGuard(
@@ -687,7 +685,7 @@ class Broker:
             services.stores,
             snapshotter,
             self._maintenance,
-            self._fs,
+            budget,
             PeerStatusClient(services.client, services.context.address_of).wall_clocks,
             review=guard.review,
         )

@@ -91,14 +91,13 @@ from broker.topics.topic_handlers import TopicProcessor
 from broker.transactions.service import TransactionProcessor, TransactionService
 from dledger.clock import Clock
 from dledger.codes import ResponseCode
-from dledger.errors import ConfigError, DiskFailureError, RequestError
+from dledger.errors import ConfigError, RequestError
 from dledger.message import UniqueKeyGenerator, pack_host
 from dledger.net.dns import NAMES
 from dledger.raft.node import RaftNode
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from store.filesystem import FileSystem
 from store.log.commit_log import CommitLog
 from store.state.state_store import StateStore
 
@@ -198,6 +197,7 @@ def make_context(
         raft,
         disk_free_min_bytes=config.store.disk_free_min_bytes,
         pending_bytes_max=limits.pending_bytes_max,
+        log_end=lambda: stores.log.offset_end,
     )
     gate.observe_disk(disk_free_bytes)
     appender_config = AppenderConfig(
@@ -432,22 +432,6 @@ def _make_pop_handlers(
 
 
 EXPIRY_SWEEP_S = 10.0
-
-
-async def watch_disk(context: BrokerContext, fs: FileSystem) -> None:
-    """Measure the free disk space periodically, so that writes stop when it is too low.
-
-    Raises:
-        DiskFailureError: The free space of the data directory cannot be read.
-    """
-    directory = context.config.data_directory
-    while True:
-        await asyncio.sleep(context.config.timing.disk_check_s)
-        try:
-            free_bytes = fs.free_bytes(directory)
-        except OSError as error:
-            raise DiskFailureError(f"{directory}: {error}") from error
-        context.gate.observe_disk(free_bytes)
 
 
 async def expire_clients(clients: ClientProcessor) -> None:

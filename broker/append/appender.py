@@ -262,6 +262,8 @@ class Appender:
         self.group_ms = group_ms or clock.wall_ms
         # Returns whether a consumer is long-polling a queue, given topic ID and queue ID.
         self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
+        # Raises `DiskFullError` if there is no room for this many more bytes of messages.
+        self.check_space: Callable[[int], None] = lambda _size_bytes: None
         self._store_timestamp_ms = 0
         self._waiting: deque[_PendingBatch] = deque()  # the last one may still grow
         self._flush_callbacks: list[Callable[[], None]] = []
@@ -320,6 +322,7 @@ class Appender:
             NotLeaderError: This replica is not the leader, or has not yet applied an entry of its
                 own term.
             FlowControlError: Too many bytes are waiting to be replicated.
+            DiskFullError: The messages would take the space that retention needs.
             MessageRejectedError: The request is too large for one log entry.
             StaleSequenceError: The producer has stored later messages, and it is no longer known
                 whether this request was stored.
@@ -461,6 +464,7 @@ class Appender:
                 f"limits.pending_bytes_max = {config.pending_bytes_max} is reached: "
                 f"{self._pending_bytes} bytes are waiting to be replicated"
             )
+        self.check_space(self._pending_bytes + size)
 
     def append_within(
         self,

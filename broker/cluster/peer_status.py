@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+import msgspec
+
+from broker.append.disk_space import DISK_REPORT_FIELD, EXT_DISK_ONLY, DiskReport
 from dledger.clock import Clock
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
@@ -23,9 +26,19 @@ class PeerStatusClient:
         self._client = client
         self._address_of = address_of
 
-    async def has_space(self, replica_id: str) -> bool:
-        """Return whether a replica has enough disk space to lead; False if it does not respond."""
-        return (await self._runtime_info(replica_id)).get("roomToLead") == "true"
+    async def disk_report(self, replica_id: str) -> DiskReport | None:
+        """Return a replica's latest measurement of its disk, or None if it does not respond."""
+        table = await self._runtime_info(replica_id, {EXT_DISK_ONLY: "1"})
+        try:
+            if DISK_REPORT_FIELD in table:
+                return msgspec.json.decode(table[DISK_REPORT_FIELD], type=DiskReport)
+            return DiskReport(  # a released version
+                free_bytes=int(table["diskFreeBytes"]),
+                offset_end=int(table["commitLogMaxOffset"]),
+                retained_offset=int(table["commitLogMinOffset"]),
+            )
+        except (KeyError, ValueError, msgspec.DecodeError):
+            return None
 
     async def wall_clocks(self, replica_ids: Iterable[str]) -> list[int]:
         """Return the wall times, in ms, of the replicas that respond."""
@@ -57,13 +70,15 @@ class PeerStatusClient:
         error_ms = (clock.monotonic() - began) * 500
         return int(text) - began_ms - error_ms, error_ms
 
-    async def _runtime_info(self, replica_id: str) -> dict[str, str]:
+    async def _runtime_info(
+        self, replica_id: str, ext: dict[str, str] | None = None
+    ) -> dict[str, str]:
         address = self._address_of(replica_id)
         if address is None:
             return {}
         try:
             response = await self._client.request(
-                address, RequestCode.GET_BROKER_RUNTIME_INFO, timeout_s=REQUEST_TIMEOUT_S
+                address, RequestCode.GET_BROKER_RUNTIME_INFO, ext, timeout_s=REQUEST_TIMEOUT_S
             )
             if response.code == ResponseCode.SUCCESS:
                 return decode_kv_table(bytes(response.body))

@@ -31,20 +31,11 @@ COMMAND_BYTES: Final = 128 * 1024
 QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
 TIMERS_PER_COMMAND: Final = 256
 _UNITS_PER_READ: Final = 1024
-_GAIN_BYTES_MIN: Final = 1 << 20
 
 
 def moved_bytes(extents: Iterable[Extent]) -> int:
     """Return the space that messages take in the log once they are moved."""
     return sum(each.size_bytes + (each.stop - each.first) * MESSAGE_HEAD.size for each in extents)
-
-
-def is_worth_moving(size_bytes: int, live_bytes: int, *, is_short: bool) -> bool:
-    """Return whether to compact a part of the log. With a short disk, a smaller gain is enough."""
-    gain_bytes = size_bytes - live_bytes
-    if is_short:
-        return gain_bytes >= min(_GAIN_BYTES_MIN, size_bytes // 8)
-    return gain_bytes >= live_bytes
 
 
 class Compactor:
@@ -62,7 +53,7 @@ class Compactor:
         Args:
             ends: The end offsets of the oldest segments, which should be deleted.
             queues: The queues whose messages must stay.
-            is_short: Whether the disk is short of space.
+            is_short: Whether space is short, so that the caller has chosen `ends` despite the cost.
 
         Raises:
             DLedgerError: As for `RaftNode.submit`.
@@ -76,7 +67,7 @@ class Compactor:
         if empty := [end for end in ends if end <= pinned]:
             yield empty[-1]
             size_bytes = ends[-1] - empty[-1]
-        if pinned == ends[-1] or not is_worth_moving(size_bytes, live_bytes, is_short=is_short):
+        if pinned == ends[-1] or (2 * live_bytes > size_bytes and not is_short):
             return
         logger.info("compacting the log: size_bytes=%d live_bytes=%d", size_bytes, live_bytes)
         for end in ends[len(empty) :]:

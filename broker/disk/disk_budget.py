@@ -1,72 +1,205 @@
-"""How much of a replica's disk the log may use."""
+"""Measurement of the broker group's disks, for the write gate, retention and leadership.
+
+The rules are in `broker.append.disk_space`.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Final
 
+from broker.append.disk_space import DiskReport, GroupSpace, Reserves
 from broker.context import BrokerContext
 from broker.disk.stores import Stores
+from dledger.errors import DiskFailureError
 from store.filesystem import FileSystem
 
 logger = logging.getLogger(__name__)
 
-# Sends to topics that are kept until consumed stop when their backlog has this share of the space.
-# The rest keeps other topics running, and bounds how often the backlog is moved.
+# Messages that cannot be deleted early are refused when they have this share of the space. The
+# rest keeps other topics running, and bounds how often they are moved.
 KEPT_SHARE_MAX: Final = 2 / 3
+TRANSFER_TIMEOUT_S: Final = 1.0
+_DELIVERY_OVERHEAD_BYTES: Final = 128  # the index records of a delivered message
 
 
 class DiskBudget:
-    """The free space that retention maintains, and the space that is left for the log."""
+    """The service that measures this replica's disk and, on the leader, those of the voters."""
 
-    def __init__(self, context: BrokerContext, stores: Stores, fs: FileSystem) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        stores: Stores,
+        fs: FileSystem,
+        fetch_report: Callable[[str], Awaitable[DiskReport | None]],
+    ) -> None:
+        """`fetch_report` returns another replica's measurement, or None if it does not respond."""
         self._context = context
         self._stores = stores
         self._fs = fs
+        self._fetch_report = fetch_report
+        self._reports: dict[str, tuple[float, DiskReport]] = {}  # each with the time of its arrival
+        self._absent_since: dict[str, float] = {}
+        self._kept_bytes = 0
+        self._was_full = False
+        context.gate.measure = self._update_gate
 
-    def usable_bytes(self) -> int:
-        """Return the size to which the log can grow."""
-        return self._stores.log.size_bytes + self._free_bytes() - self._wanted_free_bytes()
+    async def watch_disk(self) -> None:
+        """Measure this replica's disk periodically. Runs forever, and raises like `measure`."""
+        while True:
+            self._update_gate()
+            await asyncio.sleep(self._context.config.timing.disk_check_s)
 
-    def bytes_short(self) -> int:
-        """Return the number of bytes that retention must free on this replica's disk."""
-        if not self._context.config.store.retention_free_bytes:
-            return 0
-        return max(0, self._wanted_free_bytes() - self._free_bytes())
+    async def watch_group(self) -> None:
+        """On the leader, poll the voters, and hand over to a larger disk if short. Runs forever."""
+        context, raft = self._context, self._context.raft
+        while True:
+            committed = raft.commit_index
+            await asyncio.sleep(context.config.timing.disk_check_s)
+            with context.tasks.health.attempt("disk-space"):
+                if raft.is_serving:
+                    await self.poll_peers()
+                    await self._hand_over(committed)
+                else:
+                    self._reports.clear()
+                    self._absent_since.clear()
+                    self._kept_bytes = context.gate.half_bytes = 0
 
-    def must_free_for_followers(self) -> bool:
-        """Return whether followers with full disks block writes, and retention may help."""
+    async def poll_peers(self) -> None:
+        """Fetch the measurements of the connected voters."""
         context = self._context
-        return bool(context.config.store.retention_free_bytes and context.raft.full_replicas)
+        peers = [name for name, is_connected in self._voters().items() if is_connected]
+        reports = await asyncio.gather(*map(self._fetch_report, peers))
+        now = context.clock.monotonic()
+        oldest = now - context.config.timing.retention_wait_s
+        self._reports = {name: each for name, each in self._reports.items() if each[0] >= oldest}
+        for name, report in zip(peers, reports, strict=True):
+            if report is not None:
+                self._reports[name] = now, report
 
-    def is_too_low_for_followers(self) -> bool:
-        """Return whether space is too low to keep extra segments for slow followers.
+    async def may_lead(self, replica_id: str) -> bool:
+        """Return whether another replica has enough space to remain the leader."""
+        await self.poll_peers()
+        return self.measure().may_lead(replica_id)
 
-        The threshold is above the one at which the leader transfers leadership.
+    def measure(self) -> GroupSpace:
+        """Measure this replica's disk, update the write gate, and return what is known.
+
+        Raises:
+            DiskFailureError: The free space of the data directory cannot be read.
         """
-        section = self._context.config.store
-        least = max(section.retention_free_bytes, 4 * section.disk_free_min_bytes)
-        return self._free_bytes() < least
+        context, gate, own = self._context, self._context.gate, self._own_report()
+        space = GroupSpace(
+            own_id=context.config.replica_id,
+            own=own,
+            peers=self._peer_reports(),
+            majority=context.raft.configuration.majority,
+            reserves=self._reserves(),
+            full=frozenset(context.raft.full_replicas),
+        )
+        gate.observe_disk(own.free_bytes)
+        gate.report, gate.limits = own, space.limits()
+        self._stores.log.leave_free(space.reserves.snapshot_bytes)
+        return space
+
+    def is_short(self) -> bool:
+        """Return whether this replica has less free space than it wants."""
+        return self._free_bytes() < self._reserves().wanted
 
     def reserve_for(self, kept_bytes: int) -> None:
-        """Update the write gate for the size of the unconsumed messages that must be kept."""
-        gate, sizes = self._context.gate, (s.end - s.base for s in self._stores.log.segments())
-        # Deleting a segment first needs space for the messages that are moved out of it.
-        gate.reserved_bytes = min(kept_bytes, max(sizes, default=0))
-        is_short = kept_bytes > max(0, KEPT_SHARE_MAX * self.usable_bytes())
+        """Update the write gate for the size of the messages that cannot be deleted early."""
+        gate, self._kept_bytes = self._context.gate, kept_bytes
+        share_bytes = max(0, KEPT_SHARE_MAX * self.measure().usable_bytes())
+        is_short = kept_bytes + gate.half_bytes > share_bytes
         if is_short and not gate.is_disk_short:
             logger.warning(
-                "unconsumed messages fill the disk, sends to topics that are kept until consumed "
-                "are refused: kept_bytes=%d",
+                "unconsumed messages fill the disk; delayed messages, transactions and sends to "
+                "topics that are kept until consumed are refused: kept_bytes=%d",
                 kept_bytes,
             )
         gate.is_disk_short = is_short
 
-    def _free_bytes(self) -> int:
-        return self._fs.free_bytes(self._context.config.data_directory)
+    def _update_gate(self) -> None:
+        free_bytes = self.measure().own.free_bytes
+        was_full, self._was_full = self._was_full, self._context.gate.is_disk_full
+        if self._was_full and not was_full:
+            logger.warning("disk nearly full, sends are refused: free_bytes=%d", free_bytes)
+        elif was_full and not self._was_full:
+            logger.info("disk has space again, sends are accepted: free_bytes=%d", free_bytes)
 
-    def _wanted_free_bytes(self) -> int:
-        """Return the space to keep free, including that for a snapshot and for moving messages."""
-        context = self._context
-        needed_bytes = context.store.snapshot_bytes() + context.gate.reserved_bytes
-        return context.config.store.retention_free_bytes + needed_bytes
+    async def _hand_over(self, committed: int) -> None:
+        """Transfer leadership to a successor that has the entries up to `committed`, if any."""
+        context, raft, space = self._context, self._context.raft, self.measure()
+        progress = raft.peer_progress()
+        for name in space.successors():
+            if name in progress and progress[name]["match_index"] >= committed:
+                logger.warning("this leader's disk is short, transferring leadership: to=%s", name)
+                await raft.transfer_leadership(name, timeout_s=TRANSFER_TIMEOUT_S)
+                return
+        unknown = sorted(name for name, report in space.peers.items() if report is None)
+        if unknown and self.is_short():
+            context.tasks.health.record_failure(
+                "disk-space",
+                f"the leader's disk is short, and the free space of {', '.join(unknown)} is "
+                "unknown: check that each replica runs and can be reached at its client address",
+            )
+
+    def _voters(self) -> dict[str, bool]:
+        """Return whether each other voter is connected. Empty unless this is the leader."""
+        raft = self._context.raft
+        voters, progress = raft.configuration.voters, raft.peer_progress()
+        return {name: bool(each["connected"]) for name, each in progress.items() if name in voters}
+
+    def _peer_reports(self) -> dict[str, DiskReport | None]:
+        """Return the voters that count. One that is away may be restarting, and counts a while."""
+        context, voters = self._context, self._voters()
+        now, wait_s = context.clock.monotonic(), context.config.timing.retention_wait_s
+        absent = self._absent_since = {
+            name: self._absent_since.get(name, now) for name in voters if not voters[name]
+        }
+        return {
+            name: self._reports[name][1] if is_connected and name in self._reports else None
+            for name, is_connected in voters.items()
+            if is_connected or now - absent[name] < wait_s
+        }
+
+    def _own_report(self) -> DiskReport:
+        log, retained = self._stores.log, self._stores.store.retained_offset
+        ends = (segment.end for segment in log.segments() if segment.end <= retained)
+        return DiskReport(
+            free_bytes=self._free_bytes(),
+            offset_end=log.offset_end,
+            retained_offset=max(retained, log.offset_min),
+            preallocated_bytes=log.preallocated_bytes,
+            released_bytes=max(ends, default=log.offset_min) - log.offset_min,
+        )
+
+    def _free_bytes(self) -> int:
+        """Return the free space. A snapshot in the making counts, because it uses its reserve."""
+        directory = self._context.config.data_directory
+        try:
+            free_bytes = self._fs.free_bytes(directory)
+        except OSError as error:
+            raise DiskFailureError(f"{directory}: {error}") from error
+        if self._stores.copying.locked():
+            with contextlib.suppress(OSError):
+                free_bytes += self._stores.snapshots.prepared_file.stat().st_size
+        return free_bytes
+
+    def _reserves(self) -> Reserves:
+        context, store = self._context, self._stores.store
+        sizes = (segment.end - segment.base for segment in self._stores.log.segments())
+        delayed_bytes = store.timers.pending_bytes()
+        if delayed_bytes:
+            delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()
+        return Reserves(
+            unit_bytes=context.config.store.disk_free_min_bytes,
+            retention_free_bytes=context.config.store.retention_free_bytes,
+            snapshot_bytes=store.snapshot_bytes(),
+            move_bytes=min(self._kept_bytes, max(sizes, default=0)),
+            # A half message is copied at its commit, and before that if its segment is deleted.
+            owed_bytes=delayed_bytes + 2 * context.gate.half_bytes,
+        )

@@ -6,8 +6,9 @@ a queue, and tell a message's age. Its current physical offset is higher if it h
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from broker.interfaces import LogView
@@ -45,10 +46,10 @@ class QueuePositions:
             return low
         # Search outwards from the minimum, so that only the oldest index files are read.
         step = 1
-        while low + step < high and self._origin(queue, low + step) < origin:
+        while low + step < high and self.origin(queue, low + step) < origin:
             low, step = low + step, 2 * step
         offsets = range(low + 1, min(low + step, high))
-        return low + 1 + bisect_left(offsets, origin, key=lambda at: self._origin(queue, at))
+        return low + 1 + bisect_left(offsets, origin, key=lambda at: self.origin(queue, at))
 
     def extents_before(
         self, queue: Queue, physical_offset: int, start: int = 0
@@ -56,7 +57,8 @@ class QueuePositions:
         """Yield a queue's messages from `start` on that now lie before a physical offset."""
         index = self._store.index
         low, high = self._store.queue_bounds(*queue)
-        if low == high or self._head_origin(queue, low) >= physical_offset:
+        head = self._heads.get(queue)
+        if head is not None and head[0] == low and head[1] >= physical_offset:
             return
         for extent in index.extents(queue, max(low, start), high):
             covered = index.range_of(extent)
@@ -68,6 +70,21 @@ class QueuePositions:
                 if count:
                     yield extent.within(extent.first, extent.first + count)
 
+    def runs(self, queue: Queue, ends: Sequence[int]) -> Iterator[tuple[int, Extent]]:
+        """Yield a queue's messages before `ends[-1]` in queue order, split at each of `ends`.
+
+        Each run follows the index of the first end that lies after it. The caller may yield to the
+        event loop in between, provided that no segment is deleted.
+        """
+        for extent in list(self.extents_before(queue, ends[-1])):
+            first = extent.first
+            while first < extent.stop:
+                number = bisect_right(ends, self.current(queue, first))
+                rest = range(first, extent.stop)
+                stop = first + bisect_left(rest, ends[number], key=partial(self.current, queue))
+                yield number, extent.within(first, stop)
+                first = stop
+
     def current(self, queue: Queue, offset: int) -> int:
         """Return the current physical offset of an indexed message."""
         return int(keys.UNIT.unpack(self._store.index.read(queue, offset, offset + 1))[0])
@@ -75,10 +92,11 @@ class QueuePositions:
     def _head_origin(self, queue: Queue, low: int) -> int:
         head = self._heads.get(queue)
         if head is None or head[0] != low:
-            head = self._heads[queue] = low, self._origin(queue, low)
+            head = self._heads[queue] = low, self.origin(queue, low)
         return head[1]
 
-    def _origin(self, queue: Queue, offset: int) -> int:
+    def origin(self, queue: Queue, offset: int) -> int:
+        """Return the physical offset at which a message was first appended, or `LOST`."""
         index = self._store.index
         extent = next(index.extents(queue, offset, offset + 1), None)
         if extent is None:

@@ -9,6 +9,7 @@ from typing import Final
 
 from broker import system_topics
 from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
 from broker.replicated import commands
 from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.consumption import Consumption
@@ -47,7 +48,7 @@ async def trim_queues(
     try:
         for at in range(0, len(minimums), step):
             some = minimums[at : at + step]
-            losses, deletions = _losses(context, consumption, some)
+            losses, deletions = await _losses(context, consumption, some)
             deletions += history.trim_events(some)
             await raft.submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
             reported.update(losses)
@@ -57,13 +58,13 @@ async def trim_queues(
         history.deleted(events)
 
 
-def _losses(
+async def _losses(
     context: BrokerContext, consumption: Consumption, minimums: Sequence[tuple[Queue, int]]
 ) -> tuple[Losses, list[tuple[GroupQueue, OffsetEvent]]]:
     """Return the counts of unconsumed messages below the minimums, and their history events."""
     losses: Losses = Counter()
     events = []
-    for (topic_id, queue_id), minimum in minimums:
+    async for (topic_id, queue_id), minimum in paced(minimums):
         topic = context.store.topic_by_id(topic_id)
         if topic is None:
             continue

@@ -1,8 +1,9 @@
 """Retention: the leader decides which messages expire, and each replica deletes its files.
 
-A message expires when it is older than its topic's retention, or when the log is too large or the
-disk nearly full and it is among the oldest. In a topic that is kept until consumed, it must also be
-acknowledged by all consumer groups. The leader proposes three steps:
+A message expires when it is older than its topic's retention. If the log is still too large for its
+size limit or for the disks, the oldest messages expire early (`space_reclaimer`). In a topic that
+is kept until consumed, a message must also be acknowledged by all consumer groups. The leader
+proposes three steps:
 
 1. TRIM_QUEUES raises the minimum offset of every queue with expired messages.
 2. MOVE_MESSAGES copies the remaining messages out of the oldest segments (`compaction`).
@@ -15,11 +16,9 @@ the next leader finishes the job.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Final
 
 from broker import system_topics
@@ -29,9 +28,11 @@ from broker.disk.disk_budget import DiskBudget
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_trimmer import trim_queues
+from broker.disk.queue_walk import TASK, paced, skipping_on_error
 from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.segment_deleter import SegmentDeleter
 from broker.disk.snapshot_scheduler import Snapshotter
+from broker.disk.space_reclaimer import SpaceReclaimer
 from broker.disk.stores import Stores
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
@@ -39,22 +40,22 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
-from broker.transactions.half_message_preservation import preserve_half_messages
+from broker.transactions.half_message_preservation import open_half_bytes, preserve_half_messages
 from dledger.errors import DiskFullError, DLedgerError
 from dledger.retention import FOREVER_MS
-from store.filesystem import FileSystem
 from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
 
-QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
-# The state has its own copy of these topics' messages for as long as they matter.
+# Timers and open transactions refer to these topics' messages directly, not through their queues.
 _EXPENDABLE_TOPICS: Final = (
     system_topics.SCHEDULE_TOPIC,
     system_topics.TIMER_TOPIC,
     "RMQ_SYS_TRANS_HALF_TOPIC",
     "RMQ_SYS_TRANS_OP_HALF_TOPIC",
 )
+_AGE: Final = "retention"
+_DISK: Final = "the disk is nearly full"
 
 Review = Callable[
     [list[tuple[Queue, int]], Callable[[Queue], int]], Awaitable[list[tuple[Queue, int]]]
@@ -75,23 +76,6 @@ def age_boundary(segments: Sequence[DatedSegment], expired_ms: int) -> int:
     return boundary
 
 
-def space_boundary(
-    segments: Sequence[DatedSegment], needed_bytes: int, kept_before: Callable[[int], int]
-) -> int:
-    """Return the end of the oldest segments that free `needed_bytes`, or as much as possible.
-
-    Args:
-        segments: The sealed segments, oldest first.
-        needed_bytes: The space to free. If it is not positive, return 0.
-        kept_before: Returns the size of the messages before a physical offset that must stay.
-    """
-    if needed_bytes <= 0 or not segments:
-        return 0
-    start, ends = segments[0].facts.base, [segment.facts.end for segment in segments]
-    at = bisect_left(ends, needed_bytes, key=lambda end: end - start - kept_before(end))
-    return ends[min(at, len(ends) - 1)]
-
-
 class Retention:
     """The service that expires messages (on the leader) and deletes local segments."""
 
@@ -101,7 +85,7 @@ class Retention:
         stores: Stores,
         snapshotter: Snapshotter,
         maintenance: Maintenance,
-        fs: FileSystem,
+        budget: DiskBudget,
         wall_clocks: Callable[[Iterable[str]], Awaitable[list[int]]],
         *,
         review: Review | None = None,
@@ -114,35 +98,43 @@ class Retention:
         self._context = context
         self._stores = stores
         self._wall_clocks = wall_clocks
-        self._budget = DiskBudget(context, stores, fs)
+        self._budget = budget
         self._deleter = SegmentDeleter(context, stores, snapshotter, maintenance, self._budget)
         self._ages = SegmentAges(context, stores)
         self._positions = QueuePositions(stores.store, stores.log)
         self._compactor = Compactor(context, self._positions)
-        self._checked_offset = 0  # the end of the log at the leader's last pass
+        self._reclaimer = SpaceReclaimer(context, self._positions, maintenance)
+        self._checked = 0, 0  # the term and the end of the log at the leader's last pass
 
     @property
     def is_urgent(self) -> bool:
-        """Whether this leader's disk is short, or fills so fast that a pass should run now."""
-        if not self._context.raft.is_serving:
+        """Whether the disks are short, or fill so fast that this leader should run a pass now."""
+        raft = self._context.raft
+        if not raft.is_serving:
             return False
-        grown_bytes = self._stores.log.offset_end - self._checked_offset
-        return self._budget.bytes_short() > 0 or grown_bytes > max(
-            self._budget.usable_bytes() // 16, 1 << 20
-        )
+        space, (term, offset_end) = self._budget.measure(), self._checked
+        if term != raft.term:
+            offset_end = self._stores.log.offset_min  # the reserves for this log are not known yet
+        grown_bytes = self._stores.log.offset_end - offset_end
+        return space.bytes_short() > 0 or grown_bytes > max(space.usable_bytes() // 16, 1 << 20)
 
     async def run_once(self) -> None:
-        """Run one retention pass. Raises like `delete_segments`."""
-        store = self._stores.store
-        if self._context.raft.is_serving and store.index.last_index == store.applied_index:
-            self._checked_offset = self._stores.log.offset_end
+        """Run one retention pass, and report its outcome to the task health.
+
+        Raises:
+            DiskFailureError: The disk failed.
+        """
+        context, store = self._context, self._stores.store
+        with context.tasks.health.attempt(TASK):
             try:
-                await self._expire()
+                if context.raft.is_serving and store.index.last_index == store.applied_index:
+                    self._checked = context.raft.term, self._stores.log.offset_end
+                    await self._expire_and_shrink()
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.info("retention could not finish its pass, will retry: reason=%s", error)
-        await self.delete_segments()
+                context.tasks.health.record_failure(TASK, error)
+            await self.delete_segments()
 
     async def delete_segments(self) -> None:
         """Delete this replica's released segments. See `SegmentDeleter.delete_released`."""
@@ -157,52 +149,108 @@ class Retention:
         self._stores.log.roll()
         await self._ages.mark(self._stores.log.offset_end, self._retentions(self._policies()))
 
-    async def _expire(self) -> None:
-        context, log, budget = self._context, self._stores.log, self._budget
-        policies = self._policies()
-        retentions = self._retentions(policies)
+    async def _expire_and_shrink(self) -> None:
+        context, policies = self._context, self._policies()
         if context.group_clock.runs:
-            await self._ages.replicate_time(retentions, self._message_count(policies))
+            count = await self._message_count(policies)
+            await self._ages.replicate_time(self._retentions(policies), count)
         self._positions.forget_deleted()
         unconsumed = await self._unconsumed(policies)
-        kept_bytes = self._kept_before(unconsumed, log.offset_end)
-        budget.reserve_for(kept_bytes)
+        kept_bytes = await self._kept_bytes(unconsumed)
+        context.gate.half_bytes = await open_half_bytes(context)
+        self._budget.reserve_for(kept_bytes)
+        try:
+            await self._expire(policies, unconsumed)
+        except DiskFullError as error:
+            context.tasks.health.record_failure(TASK, error)  # shrinking may make room
+        await self._shrink(kept_bytes)
 
-        segments = self._ages.dated()
-        old = await self._age_boundary(segments, retentions[0])
-        bytes_short = max(budget.bytes_short(), int(budget.must_free_for_followers()))
-        bytes_max = context.config.store.retention_bytes
-        # Unconsumed messages that are kept do not count toward the size limit.
-        needed_bytes = max(bytes_short, bytes_max and log.size_bytes - kept_bytes - bytes_max)
-        forced = space_boundary(segments, needed_bytes, partial(self._kept_before, unconsumed))
+    async def _expire(
+        self, policies: Mapping[int, RetentionPolicy], unconsumed: Mapping[Queue, int]
+    ) -> None:
+        """Delete the messages that are older than their retention."""
+        context, log, store = self._context, self._stores.log, self._stores.store
+        retentions = self._retentions(policies)
+        old = await self._age_boundary(self._ages.dated(), retentions[0])
         # A shorter retention than the cluster's frees space anywhere in the log.
-        target = log.offset_end if min(retentions) < retentions[0] else max(old, forced)
-        # Never expire an entry that is unapplied here, or that a progressing follower needs.
-        needed_index = self._deleter.needed_index(is_due=target > log.offset_min)
-        ends = [s.end for s, _ in segments if s.end <= target and s.last_index < needed_index]
-        old, forced = (min(boundary, max(ends, default=0)) for boundary in (old, forced))
-
-        is_short = bytes_short > 0 and forced > old
-        reason = "the disk is nearly full" if is_short else "retention"
-        store, now_ms = context.store, context.group_clock.now_ms()
+        target = log.offset_end if min(retentions) < retentions[0] else old
+        ends = self._releasable_ends(target)
+        old = min(old, max(ends, default=0))
+        now_ms = context.group_clock.now_ms()
         expired = {each: complete_by(store.rows, now_ms - each) for each in retentions}
         # The cluster's retention goes by segments. Only moved messages outlive their segment.
         old = max(old, min(expired[retentions[0]], store.retained_offset))
-        minimums = await self._minimums(policies, unconsumed, expired, old, forced)
-        if self._review is not None:
-            minimums = await self._review(minimums, lambda q: self._positions.first_from(q, 0))
-        await trim_queues(context, minimums, reason)
+        await self._trim(await self._minimums(policies, unconsumed, expired, old), policies, _AGE)
         # Compacting up to an expiry boundary moves only the messages of longer-lived topics.
-        limits = (max(old, forced), *expired.values(), target)
-        for count in sorted({bisect_right(ends, limit) for limit in limits}):
+        for count in sorted({bisect_right(ends, at) for at in (old, *expired.values(), target)}):
             if some := [end for end in ends[:count] if end > store.retained_offset]:
-                await self._release(some, reason, is_short=is_short)
+                movable = await self._reclaimer.movable(some, self._queues(expendable=False))
+                await self._release(movable, _AGE, is_short=False)
+
+    async def _shrink(self, kept_bytes: int) -> None:
+        """Free what the size limit and the disks still require: dead bytes, then old messages."""
+        context, log, store = self._context, self._stores.log, self._stores.store
+        if self._budget.measure().bytes_short():
+            await self._budget.poll_peers()  # never delete on an outdated report
+        bytes_short, section = self._budget.measure().bytes_short(), context.config.store
+        size_bytes = log.offset_end - max(store.retained_offset, log.offset_min)
+        # Messages that cannot be deleted early do not count toward the size limit.
+        bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
+        is_for_disk = bytes_short > max(0, bytes_over) and (
+            bytes_over <= 0 or section.retention_free_bytes > 0
+        )
+        needed_bytes = bytes_short if is_for_disk else bytes_over
+        if needed_bytes <= 0:
+            return
+        ends = [end for end in self._releasable_ends(log.offset_end) if end > store.retained_offset]
+        if not ends:
+            return
+        policies = self._policies()
+        unconsumed = await self._unconsumed(policies)
+        deletable_before = {
+            queue: self._first_kept(queue, policies, unconsumed)
+            async for queue in paced(self._queues(expendable=False))
+        }
+        eviction = await self._reclaimer.plan(
+            ends,
+            deletable_before,
+            needed_bytes,
+            may_delete=not is_for_disk or section.retention_free_bytes > 0,
+            is_stuck=context.gate.is_disk_full and ends[-1] == log.segments()[-1].end,
+        )
+        reason = _DISK if is_for_disk else _AGE
+        await self._trim(eviction.minimums, policies, reason)
+        await self._release(eviction.ends, reason, is_short=True)
+
+    def _releasable_ends(self, target: int) -> list[int]:
+        """Return the ends up to `target` of the segments that no replica is about to read."""
+        log = self._stores.log
+        needed_index = self._deleter.needed_index(is_due=target > log.offset_min)
+        return [s.end for s in log.segments() if s.end <= target and s.last_index < needed_index]
+
+    async def _trim(
+        self,
+        minimums: Sequence[tuple[Queue, int]],
+        policies: Mapping[int, RetentionPolicy],
+        reason: str,
+    ) -> None:
+        """Raise minimum offsets, except in topics whose policy has changed since `policies`."""
+        if minimums and self._review is not None:
+            minimums = await self._review(
+                list(minimums), lambda q: self._positions.first_from(q, 0)
+            )
+        if minimums:
+            now = self._policies()
+            valid = [each for each in minimums if now.get(each[0][0]) == policies.get(each[0][0])]
+            await trim_queues(self._context, valid, reason)
 
     async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
-        """Empty and delete as many as is worthwhile of the segments that end at `ends`."""
+        """Empty and delete the segments that end at `ends`. See `Compactor.empty`."""
+        if not ends:
+            return
         queues = self._queues(expendable=False)
         async for end in self._compactor.empty(ends, queues, is_short=is_short):
-            await self._trim_log(end, reason, logging.WARNING if is_short else logging.INFO)
+            await self._trim_log(end, reason)
             await self.delete_segments()
 
     def _policies(self) -> dict[int, RetentionPolicy]:
@@ -223,11 +271,11 @@ class Retention:
         cluster_ms = int(self._context.config.store.retention_hours * 3_600_000)
         return [cluster_ms, *sorted(each for each in own if each < FOREVER_MS)]
 
-    def _message_count(self, policies: Mapping[int, RetentionPolicy]) -> int:
+    async def _message_count(self, policies: Mapping[int, RetentionPolicy]) -> int:
         """Return the number of messages ever stored in the topics with their own retention."""
         own = {topic_id for topic_id, policy in policies.items() if policy.retention_ms}
         queues = self._stores.store.queues.items() if own else ()
-        return sum(high for (topic_id, _), (_, high) in queues if topic_id in own)
+        return sum([high async for (topic_id, _), (_, high) in paced(queues) if topic_id in own])
 
     def _queues(self, *, expendable: bool) -> list[Queue]:
         store = self._stores.store
@@ -244,17 +292,29 @@ class Retention:
         if not queues:
             return {}
         consumption, offsets = await Consumption.load(self._context), {}
-        for number, queue in enumerate(queues, 1):
-            if (topic := store.topic_by_id(queue[0])) is not None:
-                offsets[queue] = consumption.first_unconsumed(topic, queue[1]).offset
-            if number % QUEUES_PER_ITERATION == 0:
-                await asyncio.sleep(0)
+        async for queue in paced(queues):
+            offsets[queue] = store.queue_bounds(*queue)[0]
+            with skipping_on_error(self._context.tasks.health, queue):
+                if (topic := store.topic_by_id(queue[0])) is not None:
+                    offsets[queue] = consumption.first_unconsumed(topic, queue[1]).offset
         return offsets
 
-    def _kept_before(self, unconsumed: Mapping[Queue, int], end: int) -> int:
-        """Return the size of the unconsumed messages that lie before a physical offset."""
-        extents = self._positions.extents_before
-        return sum(moved_bytes(extents(queue, end, start)) for queue, start in unconsumed.items())
+    def _first_kept(
+        self, queue: Queue, policies: Mapping[int, RetentionPolicy], unconsumed: Mapping[Queue, int]
+    ) -> int:
+        """Return the first offset of a queue that must stay, whatever its age."""
+        low, high = self._stores.store.queue_bounds(*queue)
+        policy = policies.get(queue[0])
+        return unconsumed.get(queue, low) if policy and policy.keep_until_consumed else high
+
+    async def _kept_bytes(self, unconsumed: Mapping[Queue, int]) -> int:
+        """Return the size of the unconsumed and the pending delayed messages in the log."""
+        store = self._stores.store
+        kept_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
+        async for queue, start in paced(unconsumed.items()):
+            stop = store.queue_bounds(*queue)[1]
+            kept_bytes += moved_bytes(store.index.extents(queue, start, stop))
+        return kept_bytes
 
     async def _age_boundary(self, segments: Sequence[DatedSegment], retention_ms: int) -> int:
         """Return the end of the segments that are older than the cluster's retention, or 0."""
@@ -274,7 +334,6 @@ class Retention:
         unconsumed: Mapping[Queue, int],
         expired: Mapping[int, int],
         old: int,
-        forced: int,
     ) -> list[tuple[Queue, int]]:
         """Return the new minimum offset of each queue that has expired messages.
 
@@ -282,39 +341,43 @@ class Retention:
             policies, unconsumed: From the methods of the same name.
             expired: For each retention in ms, the end of the messages that are older.
             old: The end of the messages that the cluster's retention deletes.
-            forced: The end of the segments that must go for lack of space.
         """
         store, positions = self._stores.store, self._positions
         minimums = []
-        for number, queue in enumerate(list(store.queues), 1):
-            low, _ = store.queue_bounds(*queue)
+        async for queue in paced(store.queues):
             policy = policies.get(queue[0])
             own_ms = None if policy is None else policy.retention_ms
-            boundary = old if own_ms is None else expired.get(own_ms, 0)
-            minimum = positions.first_from(queue, max(boundary, forced))
-            if policy is not None and policy.keep_until_consumed:
-                first_stored = positions.first_from(queue, 0)
-                minimum = max(first_stored, min(minimum, unconsumed.get(queue, low)))
-            if minimum > low:
-                minimums.append((queue, minimum))
-            if number % QUEUES_PER_ITERATION == 0:
-                await asyncio.sleep(0)
+            with skipping_on_error(self._context.tasks.health, queue):
+                boundary = old if own_ms is None else expired.get(own_ms, 0)
+                minimum = positions.first_from(queue, boundary)
+                if minimum > (kept := self._first_kept(queue, policies, unconsumed)):
+                    minimum = max(kept, positions.first_from(queue, 0))  # skip what is lost
+                if minimum > store.queue_bounds(*queue)[0]:
+                    minimums.append((queue, minimum))
         return minimums
 
-    async def _trim_log(self, end: int, reason: str, level: int) -> None:
-        """Allow the log before `end` to be deleted. Only expendable messages may be left in it."""
+    async def _trim_log(self, end: int, reason: str) -> None:
+        """Allow the log before `end` to be deleted. Only expendable messages may be left in it.
+
+        Raises:
+            DiskFullError: An open transaction holds part of it. The segments before are released.
+        """
         context, store = self._context, self._stores.store
-        try:
-            await preserve_half_messages(context, end)
-        except DiskFullError as error:
-            # Freeing space takes priority, as it does over unconsumed messages.
-            logger.warning(
-                "cannot copy the messages of open transactions before deleting old segments; "
-                "they may be lost: reason=%s",
-                error,
+        pinned = await preserve_half_messages(context, end)
+        if pinned is not None:
+            end = max((s.end for s in self._stores.log.segments() if s.end <= pinned), default=0)
+        if end > store.retained_offset:
+            queues = self._queues(expendable=True)
+            firsts = [(queue, self._positions.first_from(queue, end)) for queue in queues]
+            minimums = [(q, first) for q, first in firsts if first > store.queue_bounds(*q)[0]]
+            await trim_queues(context, minimums, reason)
+            await context.raft.submit(commands.encode_trim_log(end))
+            level = logging.WARNING if reason == _DISK else logging.INFO
+            logger.log(
+                level, "old segments can be deleted: before_offset=%d reason=%s", end, reason
             )
-        firsts = [(q, self._positions.first_from(q, end)) for q in self._queues(expendable=True)]
-        minimums = [(q, first) for q, first in firsts if first > store.queue_bounds(*q)[0]]
-        await trim_queues(context, minimums, reason)
-        await context.raft.submit(commands.encode_trim_log(end))
-        logger.log(level, "old segments can be deleted: before_offset=%d reason=%s", end, reason)
+        if pinned is not None:
+            raise DiskFullError(
+                f"the log is kept from offset {pinned} on until a transaction ends, because its "
+                "half message cannot be copied"
+            )

@@ -8,7 +8,7 @@ from broker.context import BrokerContext
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.follower_retention import FollowerRetention
 from broker.disk.maintenance_thread import Maintenance
-from broker.disk.snapshot_scheduler import Snapshotter
+from broker.disk.snapshot_scheduler import Snapshotter, is_worth_a_snapshot
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError, DiskFullError
 
@@ -44,12 +44,14 @@ class SegmentDeleter:
             self._context.clock.monotonic(),
             None if oldest is None else oldest.last_index,
             self._context.raft.peer_progress(),
-            is_short=self._budget.is_too_low_for_followers(),
+            is_short=self._budget.is_short(),
         )
         return applied_index if needed is None else min(needed, applied_index)
 
     async def delete_released(self) -> None:
         """Delete the segments that the leader has released and that nothing needs any more.
+
+        Segments that need a new snapshot wait until they are worth it, or the disk is short.
 
         Raises:
             DiskFullError: There is no space for the snapshot that must precede the deletion.
@@ -59,11 +61,17 @@ class SegmentDeleter:
         limit, oldest = stores.store.retained_offset, stores.log.oldest_segment()
         if oldest is None or oldest.end > limit:
             return
-        last_index = max(facts.last_index for facts in stores.log.segments() if facts.end <= limit)
+        released = [facts for facts in stores.log.segments() if facts.end <= limit]
+        newest = stores.snapshots.newest
+        covered = 0 if newest is None else newest.applied_index
+        freed_bytes = sum(each.end - each.base for each in released if each.last_index >= covered)
+        is_due = is_worth_a_snapshot(stores.store, freed_bytes) or self._budget.is_short()
+        if not is_due and released[0].last_index >= covered:
+            return
         try:
             # After a crash, the state is rebuilt from the newest snapshot and the log after it. A
             # segment may therefore be deleted only when a durable snapshot covers it.
-            newest = await self._snapshotter.covering(last_index)
+            newest = await self._snapshotter.covering(released[-1].last_index if is_due else 0)
         except DiskFullError as error:
             # Deleting the segments that the existing snapshot covers frees space for the next.
             if stores.snapshots.newest is None:
@@ -82,3 +90,4 @@ class SegmentDeleter:
             await self._maintenance.run(removal.run)
         except OSError as error:
             raise DiskFailureError(f"cannot remove old log segments: {error}") from error
+        self._budget.measure()

@@ -12,23 +12,31 @@ from broker.disk.old_snapshot import convert_prepared
 from broker.disk.stores import Stores
 from broker.replicated.command_types import CommandType
 from broker.replicated.feature_levels import Level
+from broker.task_health import TaskHealth
 from dledger.errors import DiskFullError, RepairPendingError
 from store.state.lmdb_env import CopyAbortedError
 from store.state.snapshots import SnapshotInfo
+from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
 # After a reboot, all entries after the newest snapshot are replayed before a leader serves, and
 # 200,000 small entries take a few seconds of CPU time.
 REPLAY_ENTRIES_MAX = 200_000
-# A larger state, usually of delayed messages, is copied only after the log has grown by as much.
-# The cost of snapshots per message is then bounded.
+# A larger state is copied periodically only after the log has grown by as much. The cost of
+# snapshots per message is then bounded.
 SMALL_STATE_BYTES = 16 << 20
+TINY_STATE_BYTES = 1 << 20  # costs little more than the syncs
 POLL_S = 1.0
 _RETRY_S = 10.0
 _SYNC_POLL_S = 0.05
 _IDLE_COMMANDS = (CommandType.TIME_SEEN, CommandType.DIGEST)
 _IDLE_ENTRIES_PER_POLL = 100
+
+
+def is_worth_a_snapshot(store: StateStore, log_bytes: int) -> bool:
+    """Return whether being able to delete this much of the log pays for a copy of the state."""
+    return store.snapshot_bytes() <= max(TINY_STATE_BYTES, log_bytes)
 
 
 class Snapshotter:
@@ -42,11 +50,11 @@ class Snapshotter:
         self._offset_end = stores.log.offset_end  # at the last snapshot, or at startup
         self._idle_index = 0  # the entries from the snapshot up to here only advance the clock
 
-    async def run(self, interval_s: float) -> None:
+    async def run(self, interval_s: float, health: TaskHealth) -> None:
         """Take snapshots forever: every `interval_s` seconds, unless the broker is idle.
 
         A snapshot is taken sooner after many entries, and when it allows the oldest segment to be
-        deleted, because it may no longer fit once the disk is full.
+        deleted and is worth it, because it may no longer fit once the disk is full.
         """
         loop = asyncio.get_running_loop()
         is_due = not await self._check()
@@ -57,11 +65,10 @@ class Snapshotter:
                 with contextlib.suppress(RepairPendingError):
                     is_due = self._is_due(is_time=loop.time() - began >= interval_s)
             is_due = False
-            try:
+            with health.attempt("snapshots"):
                 await self.take()
-            except (DiskFullError, RepairPendingError) as error:
-                logger.warning("snapshot failed, will retry: error=%s", error)
-                await asyncio.sleep(min(interval_s, _RETRY_S))
+                continue
+            await asyncio.sleep(min(interval_s, _RETRY_S))
 
     def _is_due(self, *, is_time: bool) -> bool:
         log, store, snapshots = self._stores.log, self._stores.store, self._stores.snapshots
@@ -72,12 +79,13 @@ class Snapshotter:
         if store.level < Level.FOURTH_RELEASE and (newest is None or snapshots.has_old_format):
             # A snapshot in the old format costs a pass over the log, so only retention takes one.
             return False
-        oldest = log.oldest_segment()
-        if snapshots.has_old_format or (oldest and covered <= oldest.last_index < applied):
-            return True
-        if newest is not None and newest.size_bytes > max(
-            SMALL_STATE_BYTES, log.offset_end - self._offset_end
+        oldest, grown_bytes = log.oldest_segment(), log.offset_end - self._offset_end
+        frees_oldest = oldest is not None and covered <= oldest.last_index < applied
+        if snapshots.has_old_format or (
+            frees_oldest and (newest is None or is_worth_a_snapshot(store, grown_bytes))
         ):
+            return True
+        if newest is not None and newest.size_bytes > max(SMALL_STATE_BYTES, grown_bytes):
             return False
         if applied - covered >= REPLAY_ENTRIES_MAX:
             # During a long replay, a snapshot would slow the replay and soon be out of date.

@@ -65,7 +65,7 @@ class ImportProcessor:
         async with self._lock:
             for topic in request.topics:
                 await self._ensure_topic(topic)
-            self._context.gate.check()
+            self._context.gate.check_new_data()
             queues: dict[tuple[str, int], list[EncodedMessage]] = defaultdict(list)
             for stored, due_ms, age_ms in request.messages:
                 message = decode_stored(stored, decompress=False)

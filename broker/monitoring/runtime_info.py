@@ -12,7 +12,10 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
+import msgspec
+
 from broker.access.permissions import GET, on_cluster
+from broker.append.disk_space import DISK_REPORT_FIELD, EXT_DISK_ONLY
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.messages_command import stored_at_ms
@@ -140,7 +143,11 @@ class InfoProcessor:
     @handles(Code.GET_BROKER_RUNTIME_INFO, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def runtime_info(self, connection: Connection, command: Command) -> None:
         """Respond with a table of strings: RocketMQ's keys and dledger's replica state."""
-        connection.reply(command, body=encode_kv_table(self._table()))
+        if EXT_DISK_ONLY in command.ext:
+            table = {DISK_REPORT_FIELD: msgspec.json.encode(self._context.gate.report).decode()}
+        else:
+            table = self._table()
+        connection.reply(command, body=encode_kv_table(table))
 
     def _table(self) -> dict[str, str]:
         context = self._context

@@ -284,6 +284,7 @@ class DeduplicatedSends:
         if not header.batch:
             parking = self._delays.plan(header.properties, topic=topic.name, queue_id=send.queue_id)
         if parking is not None:
+            self._context.gate.check_kept_data("delayed messages")
             target, target_queue_id = self._delays.topic_of(parking), parking.queue_id
             header = replace(header, properties=parking.properties)
         encoded = self._encoder.encode(

@@ -105,7 +105,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
         context, body = self._context, message.body
         batch = self._batch
         if batch is None:
-            context.gate.check()
+            context.gate.check_new_data()
             batch = self._open_batch()
         queue_id = self._queues.choose(topic, message.shard_key)
         encoded = self._encoder.compose(topic.name, queue_id, message, born_host)

@@ -203,9 +203,11 @@ class SendProcessor:
             header = command.header(LongSendHeader)
         else:
             header = command.header(SendHeader)
-        self._context.gate.check()
         if header.topic.startswith(RETRY_PREFIX):
+            self._context.gate.check()  # a consumer's copy of a stored message
             self._divert_dead(header)
+        else:
+            self._context.gate.check_new_data()
         topic = self._context.store.topic(header.topic)
         if topic is not None:
             self._append(connection, command, header, topic)
@@ -278,6 +280,8 @@ class SendProcessor:
             parking = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
         target, target_queue = topic, queue_id
         if parking is not None:
+            if not topic.name.startswith(RETRY_PREFIX):
+                self._context.gate.check_kept_data("delayed messages")
             target, target_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:

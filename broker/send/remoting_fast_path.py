@@ -104,7 +104,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         if not may_be_send(frames[0]):
             return False
         try:
-            self._context.gate.check()
+            self._context.gate.check_new_data()
         except DLedgerError:
             return False
         batch = self._batch or self._open_batch()

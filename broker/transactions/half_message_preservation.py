@@ -1,10 +1,13 @@
 """Preservation of open half messages before retention deletes their log segments.
 
 The messages are copied into the replicated state, where a later commit or rollback finds them.
-Blocking retention instead would let one dead producer fill the disks of all replicas.
+Blocking retention instead would let one dead producer fill the disks of all replicas. A message
+that cannot be copied does keep its segment.
 """
 
 from __future__ import annotations
+
+import asyncio
 
 from broker.context import BrokerContext
 from broker.replicated.commands import encode_entry
@@ -15,37 +18,62 @@ from broker.replicated.transaction_table import (
     kept_message,
     transactions_before,
 )
-from dledger.errors import OffsetOutOfRangeError
+from dledger.errors import DiskFullError, OffsetOutOfRangeError
 
 _SCAN_BATCH_SIZE = 200
 _COMMAND_BYTES = 1 << 20
 
 
-async def preserve_half_messages(context: BrokerContext, physical_offset: int) -> None:
+async def open_half_bytes(context: BrokerContext) -> int:
+    """Return the size of the open transactions' half messages."""
+    rows, start, size_bytes = context.store.rows, 0, 0
+    while half_messages := transactions_before(
+        rows, context.log.offset_end, start=start, limit=_SCAN_BATCH_SIZE
+    ):
+        size_bytes += sum(half.size_bytes for _, half in half_messages)
+        start = half_messages[-1][0] + 1
+        await asyncio.sleep(0)
+    return size_bytes
+
+
+async def preserve_half_messages(context: BrokerContext, physical_offset: int) -> int | None:
     """Copy the open half messages below a physical offset into the state. Leader only.
+
+    Returns:
+        None, or the physical offset of the first message that cannot be copied now.
 
     Raises:
         DLedgerError: Not all were copied, so the segments must not be deleted.
     """
-    store = context.store
-    if store.level < Level.SECOND_RELEASE:
-        return
-    start = 0
+    store, start = context.store, 0
     while half_messages := transactions_before(
         store.rows, physical_offset, start=start, limit=_SCAN_BATCH_SIZE
     ):
         messages: list[tuple[int, bytes]] = []
-        size_bytes = 0
+        size_bytes = first = 0
         for half_offset, half in half_messages:
             stored = None if kept_message(store.rows, half_offset) else _read(context, half)
             if stored is not None:
                 messages.append((half_offset, stored))
-                size_bytes += len(stored)
+                size_bytes, first = size_bytes + len(stored), first or half.physical_offset
             if size_bytes >= _COMMAND_BYTES:
                 break
-        if messages:
-            await context.raft.submit(encode_entry(KeepHalfMessages(messages)))
+        if messages and not await _copy(context, messages, size_bytes):
+            return first
         start = half_offset + 1
+        await asyncio.sleep(0)
+    return None
+
+
+async def _copy(context: BrokerContext, messages: list[tuple[int, bytes]], size_bytes: int) -> bool:
+    # The messages take space in the log and in the state.
+    if context.store.level < Level.SECOND_RELEASE or 2 * size_bytes > context.gate.room_bytes:
+        return False
+    try:
+        await context.raft.submit(encode_entry(KeepHalfMessages(messages)))
+    except DiskFullError:
+        return False
+    return True
 
 
 def _read(context: BrokerContext, half: HalfRow) -> bytes | None:

@@ -166,6 +166,7 @@ class TransactionService:
             opener=opener,
         )
         validate_group(group)  # it may come from the message's properties
+        self._context.gate.check_kept_data("transactions")
         header.properties = properties
         header.sys_flag &= ~half_messages.TRANSACTION_BITS
         encoder = self._encoder.encode(
@@ -176,6 +177,7 @@ class TransactionService:
         message = self._encoder.hidden(encoder.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
         attached = transaction_table.attached_open(group, immunity_ms)
+        self._context.gate.half_bytes += encoder.size_bytes
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
             def appended(first: int, offsets: list[int], failure: DLedgerError | None) -> None:

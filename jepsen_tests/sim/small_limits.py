@@ -12,7 +12,7 @@ from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from broker.disk import compaction, indexer, queue_trimmer, retention
+from broker.disk import compaction, indexer, queue_trimmer, queue_walk
 from broker.lite import delivery, ready_topics, subscriptions, sweeper
 from broker.pop import selection
 from broker.pull import handler
@@ -32,7 +32,7 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (queue_trimmer, "MINIMUMS_PER_COMMAND", 2),
     (compaction, "COMMAND_BYTES", 1000),
     (compaction, "QUEUES_PER_ITERATION", 2),
-    (retention, "QUEUES_PER_ITERATION", 2),
+    (queue_walk, "QUEUES_PER_ITERATION", 2),
     (index_buffer, "SIZE_BYTES_MAX", 1000),
     (index_file, "UNITS_PER_VALUE", 3),
     (message_index, "FILES_OPEN_MAX", 2),

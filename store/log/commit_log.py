@@ -151,6 +151,7 @@ class ActiveSegment:
         self._headroom_bytes = headroom_bytes(config) + self._margin_bytes
         self._zero_fill = ZeroFill()
         self.segment: Segment | None = None
+        self.spared_bytes = 0
 
     @property
     def is_nearly_full(self) -> bool:
@@ -219,7 +220,9 @@ class ActiveSegment:
     def _capacity_for(self, needed: int) -> int:
         segments = self._segments
         log_bytes = segments[-1].end - segments[0].base if segments else 0
-        return choose_capacity(self._fs, self._directory, self._config, needed, log_bytes)
+        return choose_capacity(
+            self._fs, self._directory, self._config, needed, log_bytes, self.spared_bytes
+        )
 
     @staticmethod
     def _has_space(segment: Segment, size_bytes: int) -> bool:
@@ -525,6 +528,16 @@ class CommitLog:
             DiskFailureError: The log has failed.
         """
         return self._active.is_nearly_full
+
+    @property
+    def preallocated_bytes(self) -> int:
+        """The space that is allocated to the active segment and not written yet."""
+        active = self._active.segment
+        return 0 if active is None else active.capacity - active.length
+
+    def leave_free(self, size_bytes: int) -> None:
+        """Keep new segments small rather than preallocate the last `size_bytes` of usable space."""
+        self._active.spared_bytes = size_bytes
 
     def reserve(self, size_bytes: int) -> None:
         """Allocate space for one write of `size_bytes`, including record headers.

@@ -40,17 +40,23 @@ def headroom_bytes(config: StoreConfig) -> int:
 
 
 def choose_capacity(
-    fs: FileSystem, directory: Path, config: StoreConfig, needed: int, log_bytes: int
+    fs: FileSystem,
+    directory: Path,
+    config: StoreConfig,
+    needed: int,
+    log_bytes: int,
+    spared: int = 0,
 ) -> int:
     """Return the size to allocate for a new segment, at least `needed`.
 
-    `log_bytes` is the current size of the log.
+    `log_bytes` is the current size of the log. Only a small segment may take the last `spared`
+    usable bytes.
 
     Raises:
         DiskFullError: There is not enough free space.
     """
     free = fs.free_bytes(directory) - config.disk_free_bytes_min
-    share = min(log_bytes // 4, (log_bytes + free) // 16) // PAGE_BYTES * PAGE_BYTES
+    share = min(log_bytes // 4, (log_bytes + free) // 16, free - spared) // PAGE_BYTES * PAGE_BYTES
     wanted = max(min(config.segment_bytes, max(SMALL_SEGMENT_BYTES, share)), needed)
     if free >= wanted:
         return wanted

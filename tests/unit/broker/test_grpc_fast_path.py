@@ -27,7 +27,7 @@ def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
         context = SimpleNamespace(
             appender=bench.appender,
             clock=bench.clock,
-            gate=SimpleNamespace(check=lambda: None),
+            gate=SimpleNamespace(check_new_data=lambda: None),
             counters=SimpleNamespace(deduplicated=0),
             statistics=SimpleNamespace(stored=lambda *_, **__: None),
         )

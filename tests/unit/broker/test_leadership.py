@@ -3,9 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-import pytest
-
-from broker.append.write_gate import WriteGate, transfer_leadership_when_full
+from broker.append.write_gate import WriteGate
 from broker.cluster.leadership import PreferredLeader, transfer_before_stop
 from dledger.errors import TransferFailedError
 
@@ -71,52 +69,6 @@ def test_shutdown_does_not_depend_on_a_successful_transfer():
     for raft in (alone, failing, serving):
         asyncio.run(transfer_before_stop(raft))
     assert (alone.asked, failing.asked, serving.asked) == ([], [(None, 0.5)], [(None, 0.5)])
-
-
-def transfer_targets(raft, full, rooms):
-    """Run a few disk checks on a leader and return its first two transfer targets."""
-
-    async def run():
-        async def has_space(peer):
-            return rooms[peer]
-
-        looking = asyncio.ensure_future(
-            transfer_leadership_when_full(raft, lambda: not full, has_space, 0.001)
-        )
-        for _ in range(10):
-            await asyncio.sleep(0.001)
-            if raft.asked:
-                break
-        looking.cancel()
-        await asyncio.gather(looking, return_exceptions=True)
-
-    asyncio.run(run())
-    return [target for target, _ in raft.asked[:2]]
-
-
-PEERS = {
-    "a-1": {"connected": 1, "match_index": 5},
-    "a-2": {"connected": 1, "match_index": 9},
-    "a-3": {"connected": 0, "match_index": 9},
-}
-
-
-@pytest.mark.parametrize(
-    ("full", "rooms", "asked"),
-    [
-        (True, {"a-1": True, "a-2": True}, ["a-2"]),
-        (True, {"a-1": True, "a-2": False}, ["a-1"]),
-        (True, {"a-1": False, "a-2": False}, []),
-        (False, {"a-1": True, "a-2": True}, []),
-    ],
-)
-def test_a_leader_with_a_full_disk_transfers_to_a_peer_with_space(full, rooms, asked):
-    assert transfer_targets(Raft(PEERS), full, rooms) == asked
-
-
-def test_the_next_peer_is_tried_after_a_failed_transfer():
-    raft = Raft(PEERS, TransferFailedError("no"))
-    assert transfer_targets(raft, True, {"a-1": True, "a-2": True}) == ["a-2", "a-1"]
 
 
 def test_a_leader_needs_free_space_for_a_new_log_segment():

@@ -10,10 +10,12 @@ from typing import Any, NoReturn
 
 import pytest
 
+from broker.append.write_gate import WriteGate
 from broker.disk import snapshot_scheduler
+from broker.disk.disk_budget import DiskBudget
 from broker.disk.follower_retention import FollowerRetention
 from broker.disk.maintenance_thread import InlineMaintenance
-from broker.disk.retention import Retention, age_boundary, space_boundary
+from broker.disk.retention import Retention, age_boundary
 from broker.disk.segment_age import DatedSegment, before_marks
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
@@ -29,6 +31,7 @@ from broker.replicated.group_clock import GroupClock, apply_time
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.timer_commands import deliver_prefix
 from broker.runtime.statistics import Counters
+from broker.task_health import TaskHealth
 from dledger.clock import ManualClock
 from dledger.errors import DiskFullError, OffsetOutOfRangeError
 from dledger.model import TopicConfig
@@ -75,23 +78,6 @@ def segments(*newest_hours: float | None) -> list[DatedSegment]:
 )
 def test_only_the_oldest_segments_expire(ages: list[float | None], expected: int) -> None:
     assert age_boundary(segments(*ages), (1000 - 72) * HOUR) == expected
-
-
-@pytest.mark.parametrize(
-    ("needed", "kept", "expected"),
-    [
-        (0, 0, 0),
-        (1, 0, 100),
-        (100, 0, 100),
-        (101, 0, 200),
-        (999, 0, 300),
-        (1, 100, 200),
-        (51, 150, 300),
-    ],
-)
-def test_enough_segments_go_to_free_the_needed_space(needed: int, kept: int, expected: int) -> None:
-    """The first `kept` bytes of the log must stay, so they free nothing."""
-    assert space_boundary(segments(1, 1, 1), needed, lambda end: min(end, kept)) == expected
 
 
 @pytest.fixture
@@ -268,6 +254,9 @@ class Leader:
         self.peer_clocks_ms: list[int] = []  # wall clocks of the other replicas
         self.is_serving = True
         self.full_replicas: list[str] = []
+        self.is_log_full = False
+        self.configuration = SimpleNamespace(voters=("a", "b"), majority=2)
+        self.health = TaskHealth()
         self.term = 1
         config = config_for(directory, "a", [{"id": "a", "address": "x:1", "raft_address": "x:2"}])
         context: Any = SimpleNamespace(
@@ -279,7 +268,8 @@ class Leader:
             log=self.log,
             clients=SimpleNamespace(has_left=lambda _group, _topic: False),
             counters=Counters(),
-            gate=SimpleNamespace(reserved_bytes=0, is_disk_short=False),
+            tasks=SimpleNamespace(health=self.health),
+            gate=WriteGate(self, disk_free_min_bytes=0, pending_bytes_max=1),
         )
         stores = Stores(self.log, self.store, Snapshots(directory / "snapshots"))
         maintenance = InlineMaintenance()
@@ -289,9 +279,12 @@ class Leader:
             stores,
             self.snapshotter,
             maintenance,
-            SimulatedFileSystem(),
+            DiskBudget(context, stores, SimulatedFileSystem(), self.disk_report),
             self.wall_clocks,
         )
+
+    async def disk_report(self, _peer: str) -> None:
+        return None
 
     async def wall_clocks(self, _peers: object) -> list[int]:
         return self.peer_clocks_ms
@@ -459,7 +452,7 @@ def test_the_first_snapshot_is_taken_when_the_first_segment_is_full(
         snapshotter = leader.snapshotter
         snapshots = snapshotter._stores.snapshots
         leader.raise_level()
-        taking = asyncio.create_task(snapshotter.run(3600))
+        taking = asyncio.create_task(snapshotter.run(3600, leader.health))
         leader.append(messages(0))
         await asyncio.sleep(0.05)
         assert snapshots.newest is None

@@ -20,6 +20,7 @@ from broker.disk.snapshot_install import Installer
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores, open_stores
 from broker.replicated.feature_levels import NEWEST
+from broker.task_health import TaskHealth
 from dledger.clock import ManualClock
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
 from dledger.raft.interfaces import SnapshotWriter
@@ -136,7 +137,7 @@ def test_a_snapshot_is_taken_when_the_replay_limit_is_reached(
         replica.append(1, 19, 1)
         replica.apply(9, 1)
         snapshotter = Snapshotter(replica.stores, YieldingMaintenance())
-        running = asyncio.create_task(snapshotter.run(interval_s=3600.0))
+        running = asyncio.create_task(snapshotter.run(3600.0, TaskHealth()))
         await asyncio.sleep(0.01)
         assert replica.stores.snapshots.newest is None
 

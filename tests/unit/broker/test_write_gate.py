@@ -2,7 +2,8 @@
 
 import pytest
 
-from broker.append.write_gate import WriteGate
+from broker.append.disk_space import Limit, Limits
+from broker.append.write_gate import LAST_BYTES, WriteGate
 from dledger.errors import (
     DiskFullError,
     FlowControlError,
@@ -30,9 +31,9 @@ def test_the_gate_names_the_reason_for_rejecting_a_write():
     gate.observe_disk(99)
     assert gate.is_disk_full
     with pytest.raises(DiskFullError, match="99 bytes are free"):
-        gate.check()
+        gate.check_new_data()
     gate.observe_disk(100)
-    gate.check()
+    gate.check_new_data()
     raft.full_replicas = ["a-2", "a-3"]
     assert gate.is_disk_full
     with pytest.raises(DiskFullError, match="no room for more at a-2, a-3"):
@@ -41,3 +42,31 @@ def test_the_gate_names_the_reason_for_rejecting_a_write():
     raft.is_serving = False
     with pytest.raises(NotLeaderError, match="a-1"):
         gate.check()
+
+
+@pytest.mark.parametrize(
+    ("end", "is_log_full", "accepted"),
+    [
+        (99, False, ["new data", "copy", "ack"]),
+        (100, False, ["copy", "ack"]),
+        (191, False, ["ack"]),
+        (299, True, ["ack"]),
+        (300, True, []),
+    ],
+)
+def test_a_filling_disk_refuses_new_data_first_and_acks_last(end, is_log_full, accepted):
+    raft = Leadership()
+    raft.full_replicas = ["a-1"] if is_log_full else []
+    gate = WriteGate(raft, disk_free_min_bytes=1, pending_bytes_max=1, log_end=lambda: end)
+    gate.limits = Limits(Limit(100), Limit(200), Limit(300 + LAST_BYTES))
+    checks = {
+        "new data": gate.check_new_data,
+        "copy": lambda: gate.check_messages(10),
+        "ack": gate.check,
+    }
+    for kind, check in checks.items():
+        if kind in accepted:
+            check()
+        else:
+            with pytest.raises(DiskFullError):
+                check()

@@ -1,0 +1,110 @@
+"""The choice of what to delete and what to move, when the log must shrink. No I/O.
+
+Only a prefix of the log can be deleted, and a message's position does not tell its age, because
+compaction moves old messages behind new ones. A plan therefore has two independent parts: an age
+up to which messages are deleted, and a prefix out of which all other messages are moved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+# Dead bytes are reclaimed instead of messages if that moves at most this much per byte freed.
+AMPLIFICATION: Final = 4
+# No plan moves more than this per byte freed, not even to reach the oldest messages.
+AMPLIFICATION_MAX: Final = 64
+NOTHING: Final = -1  # a cutoff below every age
+
+
+class Usage(NamedTuple):
+    """The contents of the oldest segments.
+
+    Attributes:
+        sizes: The size of each segment, oldest first.
+        live: The size of the messages in each segment.
+        deletable: The part of `live` that may be deleted, by age and then by segment number. An
+            age is an upper bound of the messages' origins, so lower is older.
+    """
+
+    sizes: Sequence[int]
+    live: Sequence[int]
+    deletable: Mapping[int, Mapping[int, int]]
+
+
+class Plan(NamedTuple):
+    """Delete the deletable messages up to the age `cutoff`, then empty the first segments.
+
+    Attributes:
+        moved_bytes: What emptying the segments appends to the log.
+        freed_bytes: By how much the log shrinks.
+    """
+
+    cutoff: int = NOTHING
+    segment_count: int = 0
+    moved_bytes: int = 0
+    freed_bytes: int = 0
+
+
+def plan_eviction(usage: Usage, needed_bytes: int, room_bytes: int, *, may_delete: bool) -> Plan:
+    """Return the plan that frees `needed_bytes` with the fewest deletions, or else frees the most.
+
+    Args:
+        usage: The segments that may be deleted.
+        needed_bytes: The space to free.
+        room_bytes: By how much the log can grow while messages are moved.
+        may_delete: Whether messages may be deleted, or only dead bytes.
+    """
+    live, reach = list(usage.live), 0
+    best = _best_prefix(usage.sizes, live, NOTHING, reach, needed_bytes, room_bytes)
+    for age in sorted(usage.deletable) if may_delete else ():
+        if best.freed_bytes >= needed_bytes:
+            break
+        for number, size_bytes in usage.deletable[age].items():
+            live[number] -= size_bytes
+            reach = max(reach, number + 1)
+        plan = _best_prefix(usage.sizes, live, age, reach, needed_bytes, room_bytes)
+        if plan.freed_bytes > best.freed_bytes:
+            best = plan
+    return best
+
+
+def movable_count(sizes: Sequence[int], live: Sequence[int], room_bytes: int) -> int:
+    """Return how many of the oldest segments can be emptied in turn, each freeing its space.
+
+    Without any room, which is also the case at feature levels without moves, nothing is moved.
+    """
+    for number, (size_bytes, live_bytes) in enumerate(zip(sizes, live, strict=True)):
+        if live_bytes > room_bytes:
+            return number
+        room_bytes += size_bytes - live_bytes if room_bytes else 0
+    return len(sizes)
+
+
+def _best_prefix(
+    sizes: Sequence[int],
+    live: Sequence[int],
+    cutoff: int,
+    reach: int,
+    needed_bytes: int,
+    room_bytes: int,
+) -> Plan:
+    """Return the shortest worthwhile prefix that frees enough, or else the one that frees most.
+
+    The prefix includes the first `reach` segments, so that no message is deleted in vain. It goes
+    beyond them only for dead bytes that are cheap to reclaim.
+    """
+    moved = list(accumulate(live, initial=0))
+    freed = [total - each for total, each in zip(accumulate(sizes, initial=0), moved, strict=True)]
+    best = Plan()
+    for count in range(reach, movable_count(sizes, live, room_bytes) + 1):
+        if (
+            freed[count] > best.freed_bytes
+            and moved[count] <= AMPLIFICATION_MAX * freed[count]
+            and moved[count] - moved[reach] <= AMPLIFICATION * (freed[count] - freed[reach])
+        ):
+            best = Plan(cutoff, count, moved[count], freed[count])
+            if best.freed_bytes >= needed_bytes:
+                break
+    return best

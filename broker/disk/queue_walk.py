@@ -1,0 +1,36 @@
+"""Iteration over many queues in a retention pass, without blocking and despite bad queues."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import Final, TypeVar
+
+from broker.task_health import FATAL_ERRORS, TaskHealth
+from dledger.errors import DLedgerError
+from store.state.index_buffer import Queue
+
+TASK: Final = "retention"
+QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
+
+T = TypeVar("T")
+
+
+async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield the items that there are now, and let the event loop run after every few."""
+    for number, item in enumerate(list(items), 1):
+        yield item
+        if number % QUEUES_PER_ITERATION == 0:
+            await asyncio.sleep(0)
+
+
+@contextlib.contextmanager
+def skipping_on_error(health: TaskHealth, queue: Queue) -> Iterator[None]:
+    """Report and suppress an error with one queue, so that the pass goes on with the others."""
+    try:
+        yield
+    except FATAL_ERRORS:
+        raise
+    except DLedgerError as error:
+        health.record_failure(TASK, f"cannot read queue {queue[1]} of topic ID {queue[0]}: {error}")

@@ -1,0 +1,99 @@
+"""Shrinking of a log that is over its size limit, or too large for the disks. Leader only.
+
+`broker.disk.eviction` plans within a *window* of the oldest segments. A wider window finds older
+messages and more dead bytes, but may have to move everything before them. Its width follows a
+credit that freed bytes earn and moved bytes spend, which bounds the write amplification over time.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from broker.context import BrokerContext
+from broker.disk.eviction import AMPLIFICATION, Plan, movable_count, plan_eviction
+from broker.disk.log_survey import Survey, survey_log
+from broker.disk.maintenance_thread import Maintenance
+from broker.disk.queue_positions import QueuePositions
+from broker.replicated.feature_levels import Level
+from store.state.index_buffer import Queue
+
+CREDIT_BYTES_MAX: Final = 1 << 30  # sends may have to wait while this much is moved
+WINDOW_SEGMENTS_MAX: Final = 256  # unless it takes more to free enough
+
+
+class Eviction(NamedTuple):
+    """The new minimum offsets of queues, and the ends of the segments to empty afterwards."""
+
+    minimums: Sequence[tuple[Queue, int]]
+    ends: Sequence[int]
+
+
+class SpaceReclaimer:
+    """The planner of early deletions."""
+
+    def __init__(
+        self, context: BrokerContext, positions: QueuePositions, maintenance: Maintenance
+    ) -> None:
+        self._context = context
+        self._positions = positions
+        self._maintenance = maintenance
+        self._credit_bytes = CREDIT_BYTES_MAX
+
+    async def plan(
+        self,
+        ends: Sequence[int],
+        deletable_before: Mapping[Queue, int],
+        needed_bytes: int,
+        *,
+        may_delete: bool,
+        is_stuck: bool,
+    ) -> Eviction:
+        """Return how to free `needed_bytes`, or as much as possible.
+
+        Args:
+            ends: The ends of the retained segments that may be deleted, oldest first.
+            deletable_before: See `survey_log`.
+            needed_bytes: The space to free.
+            may_delete: Whether messages may be deleted, or only dead bytes.
+            is_stuck: Whether sends are refused, so that the active segment will not be sealed.
+        """
+        context = self._context
+        start = max(context.store.retained_offset, context.log.offset_min)
+        credit_bytes = min(self._credit_bytes, context.log.size_bytes)
+        affordable = min(bisect_left(ends, start + credit_bytes), WINDOW_SEGMENTS_MAX)
+        count = max(affordable, bisect_left(ends, start + needed_bytes)) + 1
+
+        async def plan_within(count: int, *, skips_gaps: bool = False) -> tuple[Survey, Plan]:
+            survey = await survey_log(
+                context, self._positions, ends[:count], deletable_before, skips_gaps=skips_gaps
+            )
+            work = partial(
+                plan_eviction, survey.usage, needed_bytes, self._room_bytes(), may_delete=may_delete
+            )
+            return survey, await self._maintenance.run(work)
+
+        survey, plan = await plan_within(count)
+        while plan.freed_bytes < needed_bytes and count < len(ends):
+            count *= 2
+            survey, plan = await plan_within(count)
+        if not plan.freed_bytes and is_stuck and may_delete:
+            survey, plan = await plan_within(count, skips_gaps=True)
+        credit_bytes += AMPLIFICATION * plan.freed_bytes - plan.moved_bytes
+        self._credit_bytes = max(0, min(credit_bytes, CREDIT_BYTES_MAX))
+        return Eviction(await survey.minimums(plan.cutoff), ends[: plan.segment_count])
+
+    async def movable(self, ends: Sequence[int], queues: Sequence[Queue]) -> Sequence[int]:
+        """Return the first of `ends`, up to a segment whose messages there is no room to move."""
+        context, room_bytes = self._context, self._room_bytes()
+        start = max(context.store.retained_offset, context.log.offset_min)
+        if all(end - base <= room_bytes for base, end in zip([start, *ends], ends, strict=False)):
+            return ends
+        usage = (await survey_log(context, self._positions, ends, dict.fromkeys(queues, 0))).usage
+        return ends[: movable_count(usage.sizes, usage.live, room_bytes)]
+
+    def _room_bytes(self) -> int:
+        can_move = self._context.store.level >= Level.FOURTH_RELEASE
+        return self._context.gate.room_bytes if can_move else 0

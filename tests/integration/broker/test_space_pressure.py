@@ -1,0 +1,304 @@
+"""Brokers at their size limit or on small volumes: what they delete, refuse and still accept."""
+
+import contextlib
+import os
+
+import pytest
+
+from broker.disk.queue_positions import QueuePositions
+from broker.replicated.command_types import CommandType
+from broker.replicated.commands import encode_put_topic
+from dledger.codes import RequestCode
+from dledger.errors import DiskFullError, StoreError
+from dledger.model import TopicConfig
+from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
+from store.filesystem import OsFileSystem
+from tests.integration.broker.test_compaction import DAY, HOUR, bodies
+from tests.integration.broker.test_transactions import end, half, messages
+from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+KIB, MIB = 1 << 10, 1 << 20
+SEGMENT, BODY, WANTED = 64 * KIB, 10_000, 4 * MIB
+STORE = {"segment_bytes": SEGMENT, "disk_free_min_bytes": 512 * KIB, "retention_free_bytes": WANTED}
+TIMING = {"retention_check_s": 3600, "disk_check_s": 0.05, "drain_s": 0.1}
+TOPICS = {
+    "history": {RETENTION_MS: "-1"},
+    "clicks": {},
+    "ticks": {RETENTION_MS: str(HOUR)},
+    "jobs": {KEEP_UNTIL_CONSUMED: "true"},
+}
+
+
+class Group:
+    """A broker group whose replicas each have a volume that only their log fills."""
+
+    def __init__(self, brokers):
+        self.brokers, self.volumes, self.client = brokers, {}, None
+
+    async def connect(self):
+        if self.client is not None:
+            await self.client.close()
+        self.leader = await ready_leader(self.brokers)
+        self.client = TestClient(self.leader.address)
+        self.context = self.leader._services.context
+
+    def free_bytes(self, path):
+        for name, size_bytes in self.volumes.items():
+            if name in path.parts[-2:] and name in self.brokers:
+                log = self.brokers[name].log
+                return max(0, size_bytes - log.size_bytes - log.preallocated_bytes)
+        return 1 << 40
+
+    def leave_free(self, free_bytes, *names):
+        for name in names or self.brokers:
+            log = self.brokers[name].log
+            self.volumes[name] = log.size_bytes + log.preallocated_bytes + free_bytes
+
+    def followers(self):
+        return [name for name, broker in self.brokers.items() if broker is not self.leader]
+
+    async def send(self, topic, count):
+        for _ in range(count):
+            answer = await self.client.send(topic, os.urandom(BODY))
+            assert answer.code == 0, answer.remark
+
+    async def fill(self, topic, size_bytes, **more):
+        """Send until the broker refuses, and return the number of stored messages."""
+        for count in range(1000):
+            answer = await self.client.send(topic, bytes(size_bytes), **more)
+            if answer.code:
+                assert "disk" in answer.remark
+                return count
+        raise AssertionError("the volume never fills")
+
+    async def skip(self, duration_ms):
+        skipper = self.leader.time_skipper
+        await skipper.skip_to(await skipper.mark() + duration_ms)
+
+    async def run_retention(self, passes=3):
+        for _ in range(passes):
+            await self.leader.raft.apply_barrier()
+            for broker in self.brokers.values():
+                await broker._retention.run_once()
+
+    async def commit(self, topic, offset):
+        fields = {"consumerGroup": "g", "topic": topic, "queueId": 0, "commitOffset": offset}
+        answer = await self.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)
+        assert answer.code == 0, answer.remark
+
+    def bounds(self, topic):
+        store = self.leader.store
+        return store.queue_bounds(store.topic(topic).topic_id, 0)
+
+    def lost(self, *topics):
+        return [self.bounds(topic)[0] for topic in topics]
+
+    def limit_log(self, size_bytes):
+        object.__setattr__(self.context.config.store, "retention_bytes", size_bytes)
+
+
+@pytest.fixture
+def running(tmp_path, monkeypatch):
+    @contextlib.asynccontextmanager
+    async def run(count=1, *, store=None, timing=None, **more):
+        store, timing = STORE | (store or {}), TIMING | (timing or {})
+        async with broker_group(tmp_path, count, store=store, timing=timing, **more) as brokers:
+            group = Group(brokers)
+            monkeypatch.setattr(OsFileSystem, "free_bytes", lambda _, path: group.free_bytes(path))
+            await group.connect()
+            for name, attributes in TOPICS.items():
+                topic = TopicConfig(name=name, attributes=attributes)
+                await group.leader.raft.submit(encode_put_topic(topic))
+            try:
+                yield group
+            finally:
+                await group.client.close()
+
+    return run
+
+
+async def test_a_short_leader_hands_over_for_good_and_nothing_is_deleted(running):
+    preferred, timing = "broker-a-0", {"preferred_leader_stable_s": 0.05}
+    async with running(3, preferred_leader=preferred, timing=timing) as group:
+        await make_leader(group.brokers, preferred)
+        await group.connect()
+        await group.send("history", 30)
+        group.leave_free(WANTED - MIB, preferred)
+        await group.leader._retention.run_once()
+        await until(lambda: not group.brokers[preferred].raft.is_serving)
+        await group.connect()
+        budget = group.leader._retention._retention._budget
+        assert not await budget.may_lead(preferred)
+        await group.run_retention()
+        assert group.lost("history") == [0]
+        group.volumes.clear()
+        await until(lambda: group.brokers[preferred].raft.is_serving, "it has space again")
+
+
+async def test_a_short_follower_counts_only_after_the_third_replica_has_stayed_away(running):
+    async with running(3, timing={"retention_wait_s": 1.5}) as group:
+        await group.send("history", 60)
+        short, away = group.followers()
+        await group.brokers.pop(away).crash()
+        group.leave_free(WANTED - KIB, short)
+        gate = group.brokers[short]._services.context.gate
+        await until(lambda: gate.report.free_bytes < WANTED)
+        await group.leader._retention._retention._budget.poll_peers()
+        await group.leader._retention.run_once()
+        assert group.lost("history") == [0]
+        await until(lambda: group.lost("history")[0])
+        await group.run_retention()
+        assert group.lost("history")[0] <= 30
+
+
+@pytest.mark.parametrize("pressure", ["size limit", "disk"])
+@pytest.mark.parametrize("newer_before", [0, 60])
+async def test_a_little_pressure_deletes_a_few_of_the_oldest_messages(
+    running, pressure, newer_before
+):
+    """The oldest messages have been moved, and lie behind `newer_before` newer ones."""
+    async with running() as group:
+        for _ in range(8):
+            await group.send("history", 5)
+            await group.send("clicks", 8)
+        await group.skip(2 * DAY)
+        await group.send("clicks", newer_before)
+        await group.skip(2 * DAY)
+        await group.send("clicks", 90 - newer_before)
+        await group.run_retention()
+        assert group.lost("history", "clicks") == [0, 64]
+        log, sent = group.leader.log, bodies(group.leader, "history")
+        limit = log.size_bytes - 20 * KIB
+        if pressure == "disk":
+            group.leave_free(WANTED + group.leader.store.snapshot_bytes() - 20 * KIB)
+        else:
+            group.limit_log(limit)
+        await group.run_retention(5)
+        history, clicks = group.lost("history", "clicks")
+        assert 0 < history <= 18 and clicks == 64
+        assert bodies(group.leader, "history") == sent[history:]
+        assert log.size_bytes <= limit
+
+
+async def test_dead_bytes_go_before_live_messages(running):
+    async with running() as group:
+        for _ in range(20):
+            await group.send("history", 4)
+            await group.send("ticks", 2)
+        await group.skip(2 * HOUR)
+        log = group.leader.log
+        assert (group.lost("ticks"), log.offset_min) == ([40], 0)
+        group.limit_log(limit := log.size_bytes - 2 * SEGMENT)
+        await group.run_retention()
+        assert group.lost("history") == [0]
+        assert log.size_bytes <= limit
+
+
+async def test_a_log_that_stays_at_its_limit_is_not_rewritten_over_and_over(running):
+    async with running() as group:
+        group.limit_log(limit := 16 * SEGMENT)
+        for _ in range(60):
+            await group.send("history", 5)
+            await group.send("ticks", 1)
+            await group.skip(2 * HOUR)
+            assert group.leader.log.size_bytes <= limit + SEGMENT
+        assert group.bounds("history")[0] <= 300 - 65
+        assert group.leader.log.offset_end <= 5 * 360 * BODY
+
+
+@pytest.mark.parametrize("small", ["all", "followers"])
+async def test_consumers_drain_a_volume_that_delayed_jobs_have_filled(running, small):
+    async with running(3, store={"segment_bytes": 512 * KIB}) as group:
+        await group.commit("jobs", 0)
+        group.leave_free(12 * MIB, *(group.followers() if small == "followers" else ()))
+        await until(lambda: group.context.gate.limits.copies.offset < 20 * MIB)
+        due_ms = group.context.clock.wall_ms() + HOUR
+        count = await group.fill("jobs", 100_000, properties={"TIMER_DELIVER_MS": str(due_ms)})
+        assert count > 20
+        group.context.clock.wall_ms, wall_ms = (
+            lambda: wall_ms() + 2 * HOUR,
+            group.context.clock.wall_ms,
+        )
+        try:
+            await until(lambda: group.bounds("jobs") == (0, count), "all are delivered")
+            await group.commit("jobs", count)
+            await until(lambda: is_stored(group, "jobs"), "there is space again")
+        finally:
+            del group.context.clock.wall_ms
+
+
+async def is_stored(group, topic):
+    return (await group.client.send(topic, bytes(BODY))).code == 0
+
+
+async def test_a_disk_that_another_program_has_filled_takes_what_frees_space(running):
+    async with running(store={"segment_bytes": MIB}) as group:
+        await group.client.create_topic("t", queues=2)
+        transaction = await half(group.client, b"x")
+        await group.send("jobs", 3)
+        group.leave_free(0)
+        await until(lambda: group.context.gate.is_disk_full)
+        assert not await is_stored(group, "clicks")
+        assert len(messages(await group.client.pull("jobs", group="new"))) == 3
+        await group.commit("jobs", 3)
+        assert (await end(group.client, transaction, 12)).code == 0
+        answer = await group.client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "jobs"})
+        assert answer.code == 0, answer.remark
+
+
+async def test_an_open_transaction_that_cannot_be_copied_keeps_its_segment(running, monkeypatch):
+    async with running() as group:
+        await group.client.create_topic("t", queues=2)
+        await group.send("clicks", 14)
+        transaction = await half(group.client, b"pay 100")
+        await group.send("clicks", 20)
+        raft, submit = group.leader.raft, group.leader.raft.submit
+
+        async def without_room(command):
+            if isinstance(command, bytes) and command[0] == CommandType.PRESERVE_HALF_MESSAGES:
+                raise DiskFullError("no room (test)")
+            return await submit(command)
+
+        monkeypatch.setattr(raft, "submit", without_room)
+        await group.skip(4 * DAY)
+        await group.run_retention()
+        assert 0 < group.leader.log.offset_min <= transaction["commitLogOffset"]
+        assert "until a transaction ends" in group.context.tasks.health.failing()["retention"]
+        assert (await end(group.client, transaction, 8)).code == 0
+        assert [each.body for each in messages(await group.client.pull("t", queue_id=1))] == [
+            b"pay 100"
+        ]
+
+
+async def test_retention_goes_on_after_a_queue_that_it_cannot_read(running, monkeypatch):
+    async with running() as group:
+        await group.send("clicks", 10)
+        await group.send("ticks", 30)
+        bad, origin = group.leader.store.topic("clicks").topic_id, QueuePositions.origin
+
+        def unreadable(self, queue, offset):
+            if queue[0] == bad:
+                raise StoreError("unreadable (test)")
+            return origin(self, queue, offset)
+
+        monkeypatch.setattr(QueuePositions, "origin", unreadable)
+        group.leader._retention._retention._positions._heads.clear()
+        await group.skip(4 * DAY)
+        await group.run_retention()
+        assert group.lost("clicks", "ticks") == [0, 30]
+        assert group.leader.log.offset_min > 0 and len(bodies(group.leader, "clicks")) == 10
+        assert "unreadable" in group.context.tasks.health.failing()["retention"]
+
+
+async def test_a_large_state_is_copied_only_for_as_much_freed_log(running, monkeypatch, caplog):
+    caplog.set_level("INFO", "broker.disk.snapshot_scheduler")
+    async with running() as group:
+        monkeypatch.setattr(group.leader.store, "snapshot_bytes", lambda: 2 * MIB)
+        for _ in range(15):
+            await group.send("ticks", 30)
+            await group.skip(2 * HOUR)
+            assert group.leader.log.size_bytes <= 2 * MIB + 31 * BODY + SEGMENT
+        assert 1 <= caplog.text.count("snapshot taken") <= 4
