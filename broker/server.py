@@ -374,7 +374,8 @@ class Broker:
         services.clients.notify_all()
 
     def on_stopped_serving(self) -> None:
-        """Do nothing: each service that depends on leadership gets this notification from Raft."""
+        """Stop reporting the failures of the leader's background tasks."""
+        self._tasks.health.reset()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Ignore this Raft event: which replica is the leader does not matter here."""

@@ -26,15 +26,17 @@ FAILING_AFTER: Final = 3  # consecutive failed runs
 class TaskHealth:
     """The outcome of the recent runs of each background task.
 
-    Task names are metric labels, so they must come from a fixed set.
+    Task names are metric labels, so they must come from a fixed set. A task that runs in several
+    instances at once passes `instance`, so that one's success does not hide another's failure.
 
     Attributes:
-        failure_counts: The number of failed runs of each task since the broker started.
+        failure_counts: The number of failures of each task since the broker started.
     """
 
     def __init__(self) -> None:
         self.failure_counts: Counter[str] = Counter()
-        self._streaks: dict[str, tuple[int, str]] = {}  # consecutive failures, and the last error
+        # By task and instance: the number of consecutive failures, and the last error.
+        self._streaks: dict[tuple[str, str], tuple[int, str]] = {}
 
     @contextlib.contextmanager
     def attempt(self, task: str) -> Iterator[None]:
@@ -53,25 +55,30 @@ class TaskHealth:
             if self.failure_counts[task] == count:
                 self.record_success(task)
 
-    def record_failure(self, task: str, error: BaseException | str) -> None:
+    def record_failure(self, task: str, error: BaseException | str, instance: str = "") -> None:
         """Record a failure. Losing leadership is none, because the next leader does the work."""
         if isinstance(error, NotLeaderError):
-            self._streaks.pop(task, None)
+            self._streaks.pop((task, instance), None)
             return
         self.failure_counts[task] += 1
-        streak = self._streaks.get(task, (0, ""))[0] + 1
-        self._streaks[task] = streak, str(error)
+        streak = self._streaks.get((task, instance), (0, ""))[0] + 1
+        reason = f"{instance}: {error}" if instance else str(error)
+        self._streaks[task, instance] = streak, reason
         if streak == FAILING_AFTER:
-            logger.warning("a background task keeps failing: task=%s reason=%s", task, error)
+            logger.warning("a background task keeps failing: task=%s reason=%s", task, reason)
         elif streak == 1:
-            logger.info("a background task failed, will retry: task=%s reason=%s", task, error)
+            logger.info("a background task failed, will retry: task=%s reason=%s", task, reason)
 
-    def record_success(self, task: str) -> None:
+    def record_success(self, task: str, instance: str = "") -> None:
         """Record that a task completed a run, or had nothing to do."""
-        if self._streaks.pop(task, (0, ""))[0] >= FAILING_AFTER:
+        if self._streaks.pop((task, instance), (0, ""))[0] >= FAILING_AFTER:
             logger.info("a background task works again: task=%s", task)
+
+    def reset(self) -> None:
+        """Forget the consecutive failures. Call it when the leader's tasks stop running here."""
+        self._streaks.clear()
 
     def failing(self) -> dict[str, str]:
         """Return the last error of each task that keeps failing."""
         streaks = sorted(self._streaks.items())
-        return {task: error for task, (count, error) in streaks if count >= FAILING_AFTER}
+        return {task: reason for (task, _), (count, reason) in streaks if count >= FAILING_AFTER}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from typing import Final
@@ -14,12 +13,9 @@ from broker.replicated import dedup_table
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, ExpireIds, IdRow
-from broker.task_health import FATAL_ERRORS
-from dledger.errors import DLedgerError, FlowControlError
+from dledger.errors import FlowControlError
 from dledger.message import RecallHandle, offset_message_id
 from dledger.remoting.bodies.dedup import StoredSend
-
-logger = logging.getLogger(__name__)
 
 CHECK_S: Final = 1.0
 
@@ -102,12 +98,8 @@ class IdTable:
                 self._index.step()
                 await asyncio.sleep(0)
             await asyncio.sleep(CHECK_S)
-            try:
+            with self._context.tasks.health.attempt("dedup-ids"):
                 await self._expire()
-            except FATAL_ERRORS:
-                raise
-            except DLedgerError as error:
-                logger.debug("cannot delete expired deduplication ids: reason=%s", error)
 
     async def _expire(self) -> None:
         raft, clock = self._context.raft, self._context.group_clock

@@ -7,7 +7,6 @@ tell by when each of its own segments was complete, regardless of the timestamps
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
@@ -16,6 +15,7 @@ from broker.context import BrokerContext
 from broker.disk.stores import Stores
 from broker.interfaces import LogView
 from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import (
     TimeSeen,
     clock_ms,
@@ -26,16 +26,13 @@ from broker.replicated.group_clock import (
 )
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
-from broker.task_health import FATAL_ERRORS
-from dledger.errors import DLedgerError
 from store.log.segment import SegmentRange
-
-logger = logging.getLogger(__name__)
 
 ENTRIES_SCANNED_MAX: Final = 32
 _NEAR: Final = 10_000
 # Elapsed time that is not replicated is lost if all replicas stop at once.
 TIME_INTERVAL_MS: Final = 60_000
+EXACT_MARKS_MAX: Final = 5000  # periodic marks within the cluster's retention
 MARKS_PER_RETENTION: Final = 20  # a topic's messages outlive its own retention by at most 5%
 
 
@@ -110,21 +107,16 @@ class SegmentAges:
             and message_count != self._marked_count
             and now_ms - marked_ms >= min(retentions[1:]) // MARKS_PER_RETENTION
         )
-        if is_exact:
+        # Any message may get a time to live, which must end although its segment is never sealed.
+        is_stale = self._thins_marks and now_ms - marked_ms >= max(
+            TIME_INTERVAL_MS, retentions[0] // EXACT_MARKS_MAX
+        )
+        if is_exact or is_stale:
             complete = log.offset_end
         due_ms = min(TIME_INTERVAL_MS, max(1000, min(retentions) // 50))
         if held_ms is None or now_ms - held_ms >= due_ms or complete > newest_mark(rows):
-            try:
+            with self._context.tasks.health.attempt("group-clock"):
                 await self.mark(complete, retentions)
-            except FATAL_ERRORS:
-                raise
-            except DLedgerError as error:
-                logger.info(
-                    "cannot replicate the clock by which retention measures the age of "
-                    "messages, will retry: reason=%s",
-                    error,
-                )
-            else:
                 if is_exact:
                     self._marked_count = message_count
 
@@ -135,10 +127,15 @@ class SegmentAges:
             DLedgerError: As for `RaftNode.submit`.
         """
         store, now_ms = self._stores.store, self._context.group_clock.now_ms()
-        # Moved messages are dated by the marks of deleted segments, until they are too old anyway.
-        oldest_needed = complete_by(store.rows, now_ms - max(retentions))
-        gone = max(0, min(store.retained_offset, oldest_needed - 1))
-        await self._context.raft.submit(encode_entry(TimeSeen(now_ms, complete, gone)))
+        if self._thins_marks:
+            gone = complete_by(store.rows, now_ms - retentions[0]) - 1
+        else:
+            gone = min(store.retained_offset, complete_by(store.rows, now_ms - max(retentions)) - 1)
+        await self._context.raft.submit(encode_entry(TimeSeen(now_ms, complete, max(0, gone))))
+
+    @property
+    def _thins_marks(self) -> bool:
+        return self._stores.store.level >= Level.FIFTH_RELEASE
 
     def dated(self) -> list[DatedSegment]:
         """Return the sealed segments with the store time of each one's newest message."""

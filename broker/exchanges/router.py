@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -34,8 +33,6 @@ from dledger.errors import DLedgerError
 from dledger.message import stored_properties
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
-
-logger = logging.getLogger(__name__)
 
 BATCH_MESSAGES_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1024 * 1024
@@ -114,6 +111,7 @@ class ExchangeRouter:
 
     async def _run(self, topic_id: int, queue: str, woken: asyncio.Event) -> None:
         """Route until no message is left. Only one such task runs per exchange and queue."""
+        health, instance = self._context.tasks.health, f"queue {queue} of exchange {topic_id}"
         while True:
             woken.clear()
             try:
@@ -121,9 +119,10 @@ class ExchangeRouter:
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.debug("cannot route messages, retrying: queue=%s error=%s", queue, error)
+                health.record_failure("exchange-routing", error, instance)
                 await asyncio.sleep(_RETRY_S)
                 continue
+            health.record_success("exchange-routing", instance)
             if pause_s is None and not woken.is_set():
                 del self._running[topic_id, queue]
                 return

@@ -10,7 +10,6 @@ A "run" is the range of messages that one pop request took from one queue.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -31,14 +30,12 @@ from broker.replicated.pop_leases import (
     holder_of,
 )
 from broker.replicated.pop_table import queue_key, run_row, runs_of_holder
-from broker.task_health import FATAL_ERRORS
 from dledger.codes import EXT_NO_FORWARD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
 from dledger.remoting.client import RemotingClient
 
-logger = logging.getLogger(__name__)
-
+_TASK: Final = "grpc-consumers"
 CHECK_INTERVAL_S: Final = 1.0
 # A message still unacked after this time is assumed to have arrived and to be in processing.
 ARRIVAL_S: Final = 1.0
@@ -274,30 +271,20 @@ class LeaseReporter:
     def _begin(self) -> None:
         if not self._is_running and len(self._consumers):
             self._is_running = True
-            self._context.tasks.spawn(self._run(), "grpc-consumers")
+            self._context.tasks.spawn(self._run(), _TASK)
 
     async def _run(self) -> None:
-        replica = self._context.config.replica_id
+        replica, health = self._context.config.replica_id, self._context.tasks.health
         while len(self._consumers):
             await asyncio.sleep(CHECK_INTERVAL_S)
             now_s = self._now_s()
             report = self._consumers.report(replica, now_s)
             if report is None:
                 continue
-            try:
+            with health.attempt(_TASK):
                 await self._send(report)
-            except FATAL_ERRORS:
-                raise
-            except DLedgerError as error:
-                logger.debug(
-                    (
-                        "cannot report connected gRPC consumers to the leader, will retry; "
-                        "their messages are redelivered if their leases expire: reason=%s"
-                    ),
-                    error,
-                )  # will be retried
-            else:
                 self._consumers.reported(report, now_s)
+        health.record_success(_TASK)
         self._is_running = False
 
     async def _send(self, report: ConsumerReport) -> None:

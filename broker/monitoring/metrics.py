@@ -41,6 +41,7 @@ from broker.runtime.statistics import (
     LatencyHistogram,
     Statistics,
 )
+from broker.task_health import FAILING_AFTER
 from dledger.model import Role
 from dledger.tls.config import TlsSection
 from dledger.tls.expiry import days_left
@@ -359,6 +360,18 @@ class BrokerMetrics(Collector):
             "dledger_disk_free_bytes",
             "Free space on the data disk.",
             context.gate.free_bytes,
+        )
+        health = context.tasks.health
+        yield _gauge(
+            "dledger_failing_tasks",
+            f"Background tasks that have failed at least {FAILING_AFTER} times in a row.",
+            len(health.failing()),
+        )
+        yield from _counters(
+            "dledger_task_failures",
+            "Failures of a background task, which it retries.",
+            ["task"],
+            {(task,): count for task, count in health.failure_counts.items()},
         )
         yield _gauge("dledger_parked_pulls", "Pulls waiting for messages.", polls.parked_count)
         yield _gauge(

@@ -158,6 +158,7 @@ class InfoProcessor:
         leader = context.address_of(raft.leader_id)
         now_ms = context.clock.wall_ms()
         certificate_days = days_left(context.config.tls)
+        failing = context.tasks.health.failing()
         values: dict[str, object] = {
             "brokerVersionDesc": "dledger",
             "brokerVersion": PROTOCOL_VERSION,
@@ -213,6 +214,8 @@ class InfoProcessor:
             "logScrubPasses": counters.scrub_passes,
             "quotaRefused": context.quotas.refused,
             "subscriptionDifferences": len(context.clients.differences()),
+            "failingTasks": ";".join(failing),
+            **{f"failingTask.{task}": reason for task, reason in failing.items()},
         }
         return {name: _text(value) for name, value in values.items()}
 

@@ -263,9 +263,16 @@ class PopLeases:
                 len(over),
             )
             command = EndLeases(now_ms, over[:HOLDERS_PER_COMMAND_MAX])
-            self._propose(command, lambda error: self._arm(0 if error is None else _RETRY_MS))
-        elif holds:
+            self._propose(command, self._expired)
+            return
+        self._context.tasks.health.record_success("lease-expiry")
+        if holds:
             self._arm(min(row.until_ms for _, row in holds) - now_ms)
+
+    def _expired(self, error: DLedgerError | None) -> None:
+        if error is not None:
+            self._context.tasks.health.record_failure("lease-expiry", error)
+        self._arm(0 if error is None else _RETRY_MS)
 
 
 def _ignore(_error: DLedgerError | None) -> None:

@@ -18,6 +18,11 @@ Rows in `group_time`:
     "n"                        the offset of the newest mark, u64
     "f"                        the offset of the first mark, u64; earlier data can be dated only by
                                the timestamps of its messages
+    "t"                        the offset of the mark at which thinning continues, u64
+
+A kept message can be far older than the log's first segment, and a retention or a time to live can
+be set for it at any time. From `Level.FIFTH_RELEASE`, old marks are therefore thinned, not dropped:
+each remaining mark dates the messages before it to within `AGE_ERROR_PERCENT` of their age.
 
 Requires `Level.THIRD_RELEASE`.
 """
@@ -25,6 +30,7 @@ Requires `Level.THIRD_RELEASE`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from struct import Struct
 from typing import Annotated, Final
 
@@ -34,13 +40,16 @@ from broker.replicated.feature_levels import Level
 from dledger.clock import Clock
 from store.state.feature_tables import GROUP_TIME, RowChanges, RowReader
 from store.state.state_store import StateStore
+from store.state.write_batch import WriteBatch
 
 _CLOCK: Final = b"c"
 _MARK: Final = b"m"
 _NEWEST_MARK: Final = b"n"
 _FIRST_MARK: Final = b"f"
+_THINNED: Final = b"t"
 _NUMBER: Final = Struct(">Q")
 _DROPPED_MAX: Final = 16
+AGE_ERROR_PERCENT: Final = 2  # which leaves fewer than 800 old marks after ten years
 # An idle leader replicates the time once a minute. A longer gap is an outage, not an election.
 EXTRAPOLATION_MAX_MS: Final = 120_000
 
@@ -53,8 +62,7 @@ class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         now_ms: The leader's reading of the group clock.
         complete: The log is complete up to this physical offset.
-        gone: The log before this physical offset is deleted, so the times recorded for it can be
-            dropped.
+        gone: The marks up to this physical offset are old, so they need not all be kept.
     """
 
     now_ms: _U62
@@ -62,23 +70,44 @@ class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
     gone: _U62
 
 
-def apply_time(rows: RowChanges, command: TimeSeen) -> None:
-    """Advance the broker group's clock, and record how far the log was complete at that time.
-
-    Such records are dropped for the deleted part of the log.
-    """
+def apply_time(batch: WriteBatch, command: TimeSeen) -> None:
+    """Advance the broker group's clock, add a mark, and remove some of the old marks."""
+    rows = batch.rows
     now_ms = advance_clock(rows, command.now_ms)
     newest = _number(rows, _NEWEST_MARK)
     if newest is None:
         rows.put(GROUP_TIME, _FIRST_MARK, _NUMBER.pack(command.complete))
     if newest is None or command.complete > newest:
-        offset = _NUMBER.pack(command.complete)
-        rows.put(GROUP_TIME, _NEWEST_MARK, offset)
-        rows.put(GROUP_TIME, _MARK + offset, _NUMBER.pack(now_ms))
-    for key, _ in rows.scan(GROUP_TIME, _MARK, limit=_DROPPED_MAX):
-        if _NUMBER.unpack_from(key, 1)[0] > command.gone:
-            break
-        rows.delete(GROUP_TIME, key)
+        complete = _NUMBER.pack(command.complete)
+        rows.put(GROUP_TIME, _NEWEST_MARK, complete)
+        rows.put(GROUP_TIME, _MARK + complete, _NUMBER.pack(now_ms))
+    if batch.level >= Level.FIFTH_RELEASE:
+        _thin_marks(rows, command.gone, now_ms)
+        return
+    for offset, _ in _old_marks(rows, 0, command.gone):
+        rows.delete(GROUP_TIME, _MARK + _NUMBER.pack(offset))
+
+
+def _old_marks(rows: RowChanges, first: int, last: int) -> list[tuple[int, int]]:
+    """Return the offset and time of the first few marks between two offsets."""
+    found = rows.scan(GROUP_TIME, _MARK, start=_MARK + _NUMBER.pack(first), limit=_DROPPED_MAX)
+    marks = ((_NUMBER.unpack_from(key, 1)[0], _NUMBER.unpack(value)[0]) for key, value in found)
+    return [mark for mark in marks if mark[0] <= last]
+
+
+def _thin_marks(rows: RowChanges, last: int, now_ms: int) -> None:
+    """Visit the next few old marks, and drop those whose messages the following mark dates well."""
+    start = _number(rows, _THINNED) or 0
+    marks = _old_marks(rows, start, last)
+    kept = marks[:1]
+    for mark, (_, next_ms) in pairwise(marks[1:]):
+        if 100 * (next_ms - kept[-1][1]) <= AGE_ERROR_PERCENT * (now_ms - next_ms):
+            rows.delete(GROUP_TIME, _MARK + _NUMBER.pack(mark[0]))
+        else:
+            kept.append(mark)
+    following = kept[-1][0] if len(marks) == _DROPPED_MAX else 0
+    if following != start:
+        rows.put(GROUP_TIME, _THINNED, _NUMBER.pack(following))
 
 
 def advance_clock(rows: RowChanges, now_ms: int) -> int:

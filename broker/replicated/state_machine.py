@@ -86,7 +86,6 @@ ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] 
     transaction_table.EndTransactions: transaction_table.apply_end,
     transaction_table.ChecksSent: transaction_table.apply_checks,
     transaction_table.KeepHalfMessages: transaction_table.apply_keep,
-    group_clock.TimeSeen: group_clock.apply_time,
     live_settings.PutSettings: live_settings.apply_settings,
     users.ChangeAccess: users.apply_access,
     topic_groups.ChangeTopicGroups: topic_groups.apply_change,
@@ -97,6 +96,7 @@ _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], ob
     offset_resets.ResetsFollowed: offset_resets.apply_followed,
 }
 _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]] = {
+    group_clock.TimeSeen: group_clock.apply_time,
     pop_commands.PopMessages: pop_commands.apply_pop,
     pop_commands.AckMessages: pop_commands.apply_acks,
     pop_commands.ChangeVisibility: pop_commands.apply_changes,

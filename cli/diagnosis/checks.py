@@ -55,6 +55,7 @@ CHECKS: Final[Mapping[str, Check]] = {
     "disk": Check(
         "a disk is full, so writes are rejected", f"a disk is more than {DISK_USED_MAX:.0%} full"
     ),
+    "tasks": Check("a background task of a replica, such as retention, keeps failing"),
     "clocks": Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),
     "versions": Check("", "replicas run different versions, or a version is unknown"),
     "level": Check(""),  # only reports whether an upgrade is complete
@@ -182,7 +183,7 @@ def diagnose(
             subscription_errors = [*subscription_errors, f"no leader of {group} was found"]
         if all(each.table is None for each in members):
             continue
-        findings += [*_lag(group, members), *_disks(group, members)]
+        findings += [*_lag(group, members), *_disks(group, members), *_tasks(group, members)]
         findings += [*_routes(group, members, nameservers), *_level(group, members)]
         findings += _settings(group, members)
     findings += [*_clocks(replicas), *_versions(replicas), *_certificates(replicas)]
@@ -316,6 +317,21 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     if text or known:
         text = text or f"{group}: no disk is more than {fullest:.1%} full"
         yield Finding(check="disk", level=level, text=text + _except(members, known))
+
+
+def _tasks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
+    known = [each for each in members if "failingTasks" in (each.table or {})]
+    failures = [
+        f"{group}: the task {task} of {each.name} keeps failing: {table.get(f'failingTask.{task}')}"
+        for each in known
+        if (table := each.table)
+        for task in filter(None, table["failingTasks"].split(";"))
+    ]
+    for text in failures:
+        yield Finding(check="tasks", level=Level.PROBLEM, text=text)
+    if known and not failures:
+        text = f"{group}: no background task keeps failing{_except(members, known)}"
+        yield Finding(check="tasks", level=Level.GOOD, text=text)
 
 
 def _except(members: Sequence[Observation], known: Sequence[Observation]) -> str:

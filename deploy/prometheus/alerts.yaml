@@ -63,6 +63,14 @@ groups:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
           description: Make room, or let messages go sooner with store.retention_hours.
 
+      - alert: DledgerTaskFailing
+        expr: dledger_failing_tasks > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A background task of {{ $labels.instance }} keeps failing"
+          description: "`dledger doctor` names the task and its error."
+
       - alert: DledgerDiskFilling
         expr: >-
           predict_linear(dledger_disk_free_bytes[3h], 24 * 3600) < 0

@@ -29,7 +29,8 @@ the quorum may receive entries late (`replication.DeferredFollowers`).
 
 Elections. A replica wins a pre-vote before it increments its term. Learners never campaign, but
 they do respond to vote requests: a learner may not know yet that it was promoted. The candidate
-counts only the voters of its own configuration.
+counts only the voters of its own configuration. A replica with an empty log needs the pre-votes of
+all voters: it cannot tell a new broker group from one whose other replicas have lost their data.
 
 Snapshots. A follower that needs compacted entries receives a snapshot in pieces, followed by the
 first entry of the leader's log. It installs both atomically: its log then starts with that entry,
@@ -350,6 +351,10 @@ class Engine(SyncObjAdapter):
         no_op = self.no_op_index
         return no_op is not None and self.last_applied >= no_op
 
+    def has_log(self) -> bool:
+        """Return whether this replica has ever stored an entry of a leader."""
+        return self._log.last_term > 0
+
     def last_index(self) -> int:
         """Return the index of the last log entry."""
         return self._log.last_index
@@ -493,7 +498,9 @@ class Engine(SyncObjAdapter):
             self._pre_votes.discard(node.id)
             return
         self._pre_votes.add(node.id)
-        if self._is_majority(len(self._pre_votes)):
+        if self._is_majority(len(self._pre_votes)) and (
+            self.has_log() or self._pre_votes.issuperset(self.voter_ids())
+        ):
             self._become_candidate()
 
     def _become_candidate(self) -> None:

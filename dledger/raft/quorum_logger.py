@@ -23,6 +23,10 @@ class MonitoredEngine(Protocol):
         """Return the ID of the known leader, or None."""
         ...
 
+    def has_log(self) -> bool:
+        """Return whether this replica has ever stored an entry of a leader."""
+        ...
+
     def configuration(self) -> Configuration:
         """Return the configuration in effect."""
         ...
@@ -55,6 +59,13 @@ class QuorumLogger:
             self._has_warned = True
             configuration = self._engine.configuration()
             unreached = self._engine.unreachable_voters(configuration)
+            if unreached and not self._engine.has_log():
+                logger.warning(
+                    "this replica has no data, so it elects a leader only after every replica has "
+                    "confirmed that the broker group is new; waits for %s",
+                    " and ".join(unreached),
+                )
+                return
             logger.warning(
                 (
                     "the broker group has no majority, nothing can be stored: no leader "

@@ -274,7 +274,7 @@ class OurReplica:
         self.tick()
         term = self.engine.current_term
         granted = {"term": term + 1, "current_term": term, "granted": True}
-        for peer in self.electors:
+        for peer in self.electors if self.engine.has_log() else self.engine.voter_ids():
             self.receive(peer, {"type": "pre_vote_response", **granted})
         self.vote()
         assert self.engine.role == LEADER

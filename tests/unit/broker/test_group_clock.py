@@ -11,6 +11,7 @@ from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_put_topic
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import (
+    AGE_ERROR_PERCENT,
     GroupClock,
     TimeSeen,
     clock_ms,
@@ -21,6 +22,7 @@ from broker.replicated.group_clock import (
 from broker.replicated.state_machine import BrokerStateMachine
 from dledger.clock import ManualClock
 from dledger.model import TopicConfig
+from store.state.feature_tables import GROUP_TIME
 from tests.support.state_machine import LogEntry, Machine
 
 
@@ -46,9 +48,29 @@ def test_the_clock_is_monotonic_and_marks_only_new_offsets(machine: Machine) -> 
     machine.apply(TimeSeen(2000, 60, 0), TimeSeen(3000, 90, 0))
     assert complete_since(rows, 71) == 3000
     assert first_mark(rows) == (50, 1000)
-    machine.apply(TimeSeen(3000, 90, 70))
-    assert complete_since(rows, 50) == 3000, "marks of what is gone are gone"
-    assert [effects.group_ms for effects in machine.effects] == [1000, 3000, 3000]
+    assert [effects.group_ms for effects in machine.effects] == [1000, 3000]
+
+
+@pytest.mark.parametrize(
+    ("level", "since_ms"), [(Level.FOURTH_RELEASE, 3000), (Level.FIFTH_RELEASE, 1000)]
+)
+def test_only_released_levels_drop_old_marks(tmp_path: Path, level: Level, since_ms: int) -> None:
+    machine = Machine(tmp_path, level)
+    machine.apply(TimeSeen(1000, 50, 0), TimeSeen(3000, 90, 70))
+    assert complete_since(machine.store.rows, 50) == since_ms
+    machine.store.close()
+
+
+def test_thinned_marks_are_few_and_date_every_offset(machine: Machine) -> None:
+    rows, now_ms, exact_ms = machine.store.rows, 5000, 50
+    for first in range(1, now_ms, 100):  # the offset equals the time
+        machine.apply(
+            *(TimeSeen(at, at, max(0, at - exact_ms)) for at in range(first, first + 100))
+        )
+    assert len(rows.scan(GROUP_TIME, b"m")) < 500
+    for offset in range(1, now_ms + 1):
+        age_ms, true_ms = now_ms - complete_since(rows, offset), now_ms - offset
+        assert true_ms * (1 - AGE_ERROR_PERCENT / 100) <= age_ms <= true_ms
 
 
 def test_wall_clock_jumps_do_not_move_the_group_clock(machine: Machine) -> None:

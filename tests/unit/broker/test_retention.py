@@ -295,7 +295,7 @@ class Leader:
     async def submit(self, command: Any) -> None:
         if command[0] == CommandType.TIME_SEEN:
             with self.store.write() as batch:
-                apply_time(batch.rows, decode_entry(command))
+                apply_time(batch, decode_entry(command))
         else:
             self.submitted.append(command)
 

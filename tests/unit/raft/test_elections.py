@@ -27,7 +27,7 @@ class SlowClock(ManualClock):
 def follower_without_leader() -> OurReplica:
     """Return a replica that has just sent pre-vote requests."""
     replica = OurReplica()
-    replica.append("b", 1, (1, 0))
+    replica.append("b", 1, (1, 0), [(2, 1, b"\x10")])
     replica.clock.advance(0.7)
     replica.tick()
     assert sent_messages(replica, "pre_vote")
@@ -221,3 +221,14 @@ def test_a_vote_is_persisted_before_it_is_sent_and_granted_once() -> None:
     assert replica.sent == [("c", {"type": "response_vote", "term": 3})]
     assert replica.memory_log.votes[-1] == (3, "c")
     assert set(told_before) == {0}
+
+
+def test_a_replica_with_an_empty_log_needs_every_pre_vote() -> None:
+    """Otherwise two emptied replicas would start a second history beside the third."""
+    replica = OurReplica()
+    replica.clock.advance(0.7)
+    replica.tick()
+    grant(replica, "b")
+    assert not sent_messages(replica, "request_vote")
+    grant(replica, "c")
+    assert sent_messages(replica, "request_vote")

@@ -13,12 +13,16 @@ from tests.support.one_replica import group_of
 
 class Engine:
     leader: str | None = None
+    entries = 1
 
     def has_leader(self) -> bool:
         return self.leader is not None
 
     def raft_leader_id(self) -> str | None:
         return self.leader
+
+    def has_log(self) -> bool:
+        return self.entries > 0
 
     def configuration(self) -> Configuration:
         return group_of("a", "b", "c")
@@ -43,3 +47,13 @@ def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixtu
             watch.check(100.0 + 4 * GRACE_PERIOD_S)
     assert [message for message in caplog.messages if "again" in message] == caplog.messages[1:]
     assert len(caplog.messages) == 2
+
+
+def test_an_empty_replica_names_all_that_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
+    engine = Engine()
+    engine.entries = 0
+    watch = QuorumLogger(engine)
+    watch.check(100.0)
+    watch.check(100.0 + GRACE_PERIOD_S)
+    [said] = caplog.messages
+    assert "has no data" in said and "b and c" in said

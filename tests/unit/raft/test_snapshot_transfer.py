@@ -89,7 +89,9 @@ def test_compaction_faster_than_a_round_trip_does_not_stall_catch_up() -> None:
 def test_an_empty_replica_catches_up_from_a_snapshot() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
-        await group.start(["r0", "r1"])
+        await group.start()
+        await group.converged()
+        group.crash("r2")
         for number in range(30):
             await group.put(b"%d" % number)
         for replica in ("r0", "r1"):
