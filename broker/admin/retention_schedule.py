@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from typing import Final
 
 from broker.disk.retention import Retention
-from broker.task_health import FATAL_ERRORS
 from broker.topics.task_queues import TaskQueues
-from dledger.errors import DiskFullError, DLedgerError
-
-logger = logging.getLogger(__name__)
+from dledger.errors import DiskFullError, RepairPendingError
 
 POLL_S: Final = 1.0
 _EARLY_S: Final = 0.005  # a timer can fire slightly before its time
@@ -37,7 +33,8 @@ class RetentionSchedule:
                 due = loop.time() + interval_s
             else:
                 async with self._running:
-                    with contextlib.suppress(DiskFullError):  # the next pass reports it
+                    # The next pass reports these errors.
+                    with contextlib.suppress(DiskFullError, RepairPendingError):
                         await self._retention.delete_segments()
 
     async def date_log(self) -> None:
@@ -47,17 +44,5 @@ class RetentionSchedule:
     async def run_once(self) -> None:
         """Run a pass, after the one in progress."""
         async with self._running:
-            try:
-                await self._task_queues.mark()
-            except FATAL_ERRORS:
-                raise
-            except DiskFullError as error:
-                # The pass must run, because it frees the space.
-                logger.warning("cannot mark the task queues as kept: reason=%s", error)
-            except DLedgerError as error:
-                logger.info("retention waits until the task queues are marked: reason=%s", error)
-                return
-            try:
-                await self._retention.run_once()
-            except DiskFullError as error:
-                logger.warning("retention cannot delete old messages: reason=%s", error)
+            await self._task_queues.mark()
+            await self._retention.run_once()

@@ -7,7 +7,8 @@ corruption (below it) from a torn tail (above it).
 
 New files are staged and verified before they are moved into the backup, so a failed attempt leaves
 the previous backup intact. Unchanged segments and snapshots are not read again. If retention
-removes a file during the copy, the copy starts again. `thinning` chooses the snapshots that stay.
+removes a file during the copy, the copy starts again. `thinning` chooses the snapshots that stay,
+and `generations` keeps the previous backup if the log does not continue it.
 """
 
 from __future__ import annotations
@@ -19,12 +20,28 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from broker.backup.manifest import NAME, Manifest, SourceFile, read_manifest, write_manifest
+from broker.backup import generations
+from broker.backup.files import (
+    STAGING,
+    STEP_BYTES,
+    BackupError,
+    copy_file,
+    copy_snapshot,
+    read_facts,
+)
+from broker.backup.manifest import (
+    NAME,
+    Manifest,
+    SnapshotFacts,
+    SourceFile,
+    read_manifest,
+    write_manifest,
+)
 from broker.backup.thinning import snapshots_to_keep
 from broker.config import BrokerConfig
-from dledger.errors import CorruptRecordError, StoreError
+from dledger.errors import CorruptRecordError
 from dledger.remoting.bodies.membership import GroupConfiguration
-from dledger.runtime.private_files import make_folder, make_private, open_private
+from dledger.runtime.private_files import make_folder, make_private
 from store.durable_io import make_directory, sync_directory, sync_file
 from store.filesystem import OsFileSystem
 from store.log import recovery
@@ -37,16 +54,8 @@ from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
 
 ATTEMPTS_MAX: Final = 10
-STAGING: Final = "staging"
-_STEP_BYTES: Final = 4 * 1024 * 1024
 
 Progress = Callable[[int, int], None]  # bytes copied, total bytes
-
-
-class BackupError(StoreError):
-    """A backup cannot be taken or restored."""
-
-    definite = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,20 +116,22 @@ def take_backup(
                 f"{source / 'log'} ends at entry {log.last_index}, before the committed entry "
                 f"{commit_index}; check that it is the data of the running replica"
             )
-        if previous is not None and log.last_index < previous.last_index:
+        newest = generations.newest_manifest(target)
+        if newest is not None and log.last_index < newest.last_index:
             raise BackupError(
-                f"{target} holds entries up to {previous.last_index}, but {config.replica_id} "
+                f"{target} holds entries up to {newest.last_index}, but {config.replica_id} "
                 f"only up to {log.last_index}: back up into another folder"
             )
-        kept = [] if snapshot is None else [snapshot.applied_index]
+        window_ms = int(config.store.retention_hours * 3_600_000)
         with store_errors(target):
+            kept = {snapshot.applied_index: _facts(target, snapshot, previous)} if snapshot else {}
             if previous is not None and _continues(target, log, previous):
-                kept = snapshots_to_keep(
-                    {*_held_snapshots(target, previous), *kept}, log.first_index
-                )
-                log = _extended(log, target, previous, min(kept, default=log.first_index))
-            else:
-                _discard_history(target, snapshot)
+                held = _held_snapshots(target, previous) | kept
+                kept = {i: held[i] for i in snapshots_to_keep(held, log.first_index, window_ms)}
+                if kept:
+                    log = _extended(log, target, previous, min(kept), kept[min(kept)])
+            elif previous is not None:
+                generations.archive(target, previous)
         manifest = Manifest(
             cluster_name=config.cluster_name,
             broker_name=config.broker_name,
@@ -132,40 +143,19 @@ def take_backup(
             last_term=log.last_term,
             log_end=log.end,
             segments=log.segments,
+            snapshots={index: kept[index] for index in kept if index >= log.first_index},
         )
         with store_errors(target):
-            _publish(target, manifest, kept)
+            _publish(target, manifest)
+            generations.prune(target, window_ms)
         return manifest
     finally:
         shutil.rmtree(staging, ignore_errors=True)
         lock.release()
 
 
-def copy_file(source: Path, target: Path, size_bytes: int | None = None) -> None:
-    """Copy a file or its first bytes, skipping runs of zeros. Durability: content is synced."""
-    left = source.stat().st_size if size_bytes is None else size_bytes
-    with source.open("rb") as old, open_private(target, "wb") as new:
-        while left and (data := old.read(min(left, _STEP_BYTES))):
-            if data == bytes(len(data)):  # usually the preallocated end of the active segment
-                new.seek(len(data), os.SEEK_CUR)
-            else:
-                new.write(data)
-            left -= len(data)
-        new.truncate()
-        new.flush()
-        sync_file(new.fileno())
-
-
-def copy_snapshot(source: Path, target: Path) -> None:
-    """Copy a snapshot's directory. Durability: synced on return, including its name."""
-    make_directory(target)
-    for path in source.iterdir():
-        copy_file(path, target / path.name)
-    sync_directory(target)
-
-
 def _check_target(target: Path, config: BrokerConfig) -> None:
-    known = read_manifest(target)
+    known = generations.newest_manifest(target)
     if known is None:
         if target.exists() and any(target.iterdir()) and not (target / "log").is_dir():
             raise BackupError(f"{target} contains something other than a backup")
@@ -326,23 +316,38 @@ def _first_index(segment: Path) -> int:
         return int(HEADER.unpack(file.read(HEADER_BYTES))[5])
 
 
-def _held_snapshots(target: Path, previous: Manifest) -> list[int]:
-    """Return the applied indexes of the readable snapshots within the previous backup's log."""
+def _facts(target: Path, snapshot: SnapshotInfo, previous: Manifest | None) -> SnapshotFacts:
+    """Describe the snapshot that `_stage` returned."""
+    name = f"snapshots/{snapshot.applied_index:020d}/{DATA_FILE}"
+    if (target / STAGING / name).exists():
+        return read_facts(target / STAGING / name)
+    known = {} if previous is None else previous.snapshots
+    return known.get(snapshot.applied_index, SnapshotFacts())
+
+
+def _held_snapshots(target: Path, previous: Manifest) -> dict[int, SnapshotFacts]:
+    """Return the readable snapshots within the previous backup's log, by applied index.
+
+    A log that begins with its first entry needs no snapshot, which counts as one at index 0.
+    """
     paths = (path for path in target.glob(f"snapshots/*/{MANIFEST}") if path.parent.name.isdigit())
-    return [
-        info.applied_index
+    return ({0: SnapshotFacts()} if previous.first_index == 1 else {}) | {
+        info.applied_index: previous.snapshots.get(info.applied_index, SnapshotFacts())
         for path in paths
         if (info := decode_manifest(path.read_bytes())) is not None
         and previous.first_index <= info.applied_index <= previous.last_index
-    ]
+    }
 
 
-def _extended(log: _LogCopy, target: Path, previous: Manifest, index: int) -> _LogCopy:
-    """Prepend segments that only the backup still has, until the log includes an entry."""
+def _extended(
+    log: _LogCopy, target: Path, previous: Manifest, index: int, oldest: SnapshotFacts
+) -> _LogCopy:
+    """Prepend segments that only the backup still has, as far as the oldest snapshot needs them."""
     start = min(log.segments)
     for name in sorted((name for name in previous.segments if name < start), reverse=True):
-        path = target / "log" / name
-        if log.first_index <= index or not _has_size(path, int(min(log.segments)) - int(name)):
+        path, base = target / "log" / name, int(min(log.segments))
+        has_messages = oldest.retained_offset is None or base <= oldest.retained_offset
+        if (log.first_index <= index and has_messages) or not _has_size(path, base - int(name)):
             break
         segments = {name: previous.segments[name], **log.segments}
         log = replace(log, segments=segments, first_index=_first_index(path))
@@ -353,14 +358,7 @@ def _has_size(path: Path, size_bytes: int) -> bool:
     return path.exists() and path.stat().st_size == size_bytes
 
 
-def _discard_history(target: Path, snapshot: SnapshotInfo | None) -> None:
-    """Remove the old manifest and snapshots, which may describe a different history."""
-    (target / NAME).unlink(missing_ok=True)
-    sync_directory(target)
-    Snapshots(target / "snapshots").keep_only(lambda info: info == snapshot)
-
-
-def _publish(target: Path, manifest: Manifest, snapshot_indexes: list[int]) -> None:
+def _publish(target: Path, manifest: Manifest) -> None:
     """Move the staged files into the backup, write the manifest, and remove obsolete files."""
     for kind in ("log", "snapshots"):
         for path in (target / STAGING / kind).iterdir():
@@ -369,9 +367,8 @@ def _publish(target: Path, manifest: Manifest, snapshot_indexes: list[int]) -> N
             path.replace(target / kind / path.name)
         sync_directory(target / kind)
     write_manifest(target, manifest)
-    kept = {index for index in snapshot_indexes if index >= manifest.first_index}
     for path in (target / "snapshots").iterdir():
-        if path.name.isdigit() and int(path.name) not in kept:
+        if path.name.isdigit() and int(path.name) not in manifest.snapshots:
             shutil.rmtree(path)
     for path in (target / "log").iterdir():
         if path.name not in manifest.segments:
@@ -387,7 +384,7 @@ def _continues(target: Path, log: _LogCopy, previous: Manifest) -> bool:
     if not staged.exists():
         return True  # unchanged
     with (target / "log" / name).open("rb") as old, staged.open("rb") as new:
-        while data := old.read(_STEP_BYTES):
+        while data := old.read(STEP_BYTES):
             if new.read(len(data)) != data:
                 return False
     return True

@@ -3,6 +3,7 @@
 BACKUP/GROUP/backup.json     the manifest; written last
 BACKUP/GROUP/log/            CommitLog segments, in a replica's format
 BACKUP/GROUP/snapshots/      snapshots of the state, each with its own manifest
+BACKUP/GROUP/archive/N/      earlier generations, each with a manifest, log and snapshots
 BACKUP/GROUP/staging/        files of a backup in progress
 BACKUP/GROUP/LOCK            locked while a backup is in progress
 """
@@ -29,6 +30,19 @@ class SourceFile(msgspec.Struct, frozen=True, array_like=True):
     changed_ns: int
 
 
+class SnapshotFacts(msgspec.Struct, frozen=True):
+    """What a backup needs to know about a snapshot.
+
+    Attributes:
+        clock_ms: The group clock when the snapshot was taken, or 0 if unknown.
+        retained_offset: The physical offset before which the snapshot refers to no message, or
+            None if unknown.
+    """
+
+    clock_ms: int = 0
+    retained_offset: int | None = None
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The description of one broker group's backup.
 
@@ -41,6 +55,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         first_index, last_index, last_term: The range of entries in the log.
         log_end: The physical offset of the end of the log.
         segments: The source file of each segment, by segment name.
+        snapshots: The snapshots, by applied index. Released versions did not list them.
     """
 
     version: int = VERSION
@@ -54,6 +69,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     last_term: int
     log_end: int
     segments: dict[str, SourceFile]
+    snapshots: dict[int, SnapshotFacts] = {}
 
 
 def read_manifest(directory: Path) -> Manifest | None:

@@ -9,20 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
-from broker.backup.create import STAGING, BackupError, copy_file, copy_snapshot
-from broker.backup.manifest import Manifest, read_manifest
+from broker.backup.completeness import complete
+from broker.backup.files import STAGING, BackupError, copy_file, copy_snapshot, read_facts
+from broker.backup.generations import Generation, generations
+from broker.backup.manifest import Manifest
+from broker.backup.point_in_time import OutOfReachError, cut
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
-from broker.replicated.command_types import CommandType
-from broker.replicated.messages_command import HEAD
-from broker.replicated.move_command import MoveBuilder, decode_move, restamped
-from broker.replicated.state_machine import messages_of
 from dledger.errors import CorruptRecordError
-from dledger.message import stored_physical_offset
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
 from dledger.runtime.private_files import chown_to_parent
 from store.durable_io import make_directory, sync_directory
@@ -33,8 +29,6 @@ from store.log.segment import parse_segment_name
 from store.log.vote_file import Vote, save_vote
 from store.state.lmdb_env import store_errors
 from store.state.snapshots import Snapshots
-
-_NEAR_ENTRIES, _NEAR_BYTES = 1000, 16 * 1024 * 1024
 
 
 def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
@@ -55,15 +49,17 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     Durability: synced on return. After an error the directory holds no data. The log is moved into
     place last, so a replica cannot start from a partial copy.
     """
-    manifest = read_manifest(backup)
-    if manifest is None:
+    found = generations(backup)
+    if not found:
         raise BackupError(f"{backup} holds no backup")
     directory = config.data_directory
     held = [name for name in DATA_NAMES if (directory / name).exists()]
     if held:
         raise BackupError(f"{directory} already holds data ({', '.join(held)}): move it away first")
+    is_new = not directory.exists()
     try:
-        _restore(manifest, backup, config, until_ms)
+        manifest = _stage(found, config, until_ms)
+        _publish(found[-1].manifest, config, is_new=is_new)
     except BaseException as error:
         for name in DATA_NAMES:
             shutil.rmtree(directory / name, ignore_errors=True)
@@ -77,28 +73,60 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     return manifest
 
 
-def _restore(manifest: Manifest, backup: Path, config: BrokerConfig, until_ms: int | None) -> None:
-    directory = config.data_directory
-    staging = directory / STAGING
-    is_new = not directory.exists()
-    with store_errors(directory):
+def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) -> Manifest:
+    """Stage the generation that covers a time, or else the newest, and return its manifest."""
+    if until_ms is None:
+        _stage_generation(found[-1], config, None)
+        return found[-1].manifest
+    later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
+    errors = []
+    for generation in reversed(found[: next(later, len(found)) + 1]):
+        try:
+            is_cut = _stage_generation(generation, config, until_ms)
+        except OutOfReachError as error:
+            errors.append(error)
+            continue
+        # An archived generation lacks whatever was stored between it and the next one.
+        if is_cut or generation is found[-1] or until_ms <= generation.manifest.taken_ms:
+            return generation.manifest
+        break
+    raise errors[-1]
+
+
+def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: int | None) -> bool:
+    """Copy a generation to the staging directory and check it. Return whether its log was cut."""
+    (backup, manifest), staging = generation, config.data_directory / STAGING
+    with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
         _copy(manifest, backup, staging)
         save_vote(OsFileSystem(), staging / "log", Vote(manifest.last_term + 1, None))
     # Without a durable mark, opening checks every record.
-    log = CommitLog.open(staging / "log", StoreConfig(segment_bytes=config.store.segment_bytes))
-    try:
+    with contextlib.closing(_open_log(config)) as log:
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         snapshots = Snapshots(staging / "snapshots")
-        if until_ms is not None:
-            _cut(log, snapshots, until_ms)
-        if not _keep_newest_usable(snapshots, log) and log.first_index > 1:
+        is_cut = until_ms is not None and cut(log, snapshots, until_ms)
+        snapshot = _keep_newest_usable(snapshots, log)
+        if snapshot is None and log.first_index > 1:
             raise BackupError(f"the state in {backup / 'snapshots'} is missing or damaged")
-        last_index, last_term = log.last_index, log.last_term
-    finally:
-        log.close()
-    write_joining(directory, _new_identity(manifest, config, last_index, last_term))
+        retained = 0 if snapshot is None else read_facts(snapshot).retained_offset or 0
+        may_lack_messages = is_cut and retained < log.offset_min
+    if may_lack_messages:
+        complete(staging, config)
+    return is_cut
+
+
+def _open_log(config: BrokerConfig) -> CommitLog:
+    log_config = StoreConfig(segment_bytes=config.store.segment_bytes)
+    return CommitLog.open(config.data_directory / STAGING / "log", log_config)
+
+
+def _publish(manifest: Manifest, config: BrokerConfig, *, is_new: bool) -> None:
+    """Move the staged data into place, as a member of a group that follows the manifest's."""
+    directory = config.data_directory
+    staging = directory / STAGING
+    with contextlib.closing(_open_log(config)) as log:
+        write_joining(directory, _new_identity(manifest, config, log.last_index, log.last_term))
     with store_errors(directory):
         for name in ("snapshots", "log"):
             (staging / name).rename(directory / name)
@@ -123,13 +151,13 @@ def _copy(manifest: Manifest, backup: Path, staging: Path) -> None:
         copy_file(path, staging / "log" / name)
 
 
-def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> bool:
-    """Keep only the newest intact snapshot that matches the log. Return whether it exists."""
+def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> Path | None:
+    """Keep only the newest intact snapshot that matches the log, and return its data file."""
     snapshots.keep_only(lambda info: log.term_at(info.applied_index) == info.applied_term)
     while (newest := snapshots.newest) is not None and not snapshots.verify(newest.applied_index):
         pass  # `verify` has removed it
     snapshots.keep_only(lambda info: info == newest)
-    return newest is not None
+    return None if newest is None else snapshots.data_file(newest)
 
 
 def _new_identity(
@@ -155,54 +183,3 @@ def _new_identity(
         is_settled=True,
     )
     return Joining(config.replica_id, first + config.number, configuration)
-
-
-def _cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> None:
-    """Drop the entries stored after a time, and the snapshots that include them."""
-    low, high = log.first_index, log.last_index + 1
-    while low < high:  # find the first later entry; assumes little skew between leaders
-        middle = (low + high) // 2
-        stored_ms = _stored_ms(log, middle)
-        if stored_ms is None or stored_ms > until_ms:
-            high = middle
-        else:
-            low = middle + 1
-    snapshots.keep_only(lambda info: info.applied_index < low)
-    if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
-        raise BackupError(
-            "the backup does not go back to the requested time; take backups more often"
-        )
-    # Messages that were stored earlier may have been moved later, out of segments that are gone.
-    with tempfile.TemporaryFile(dir=snapshots.directory) as spool:
-        sizes = [spool.write(command) for command in _moves_from(log, low)]
-        log.truncate_from(low)
-        spool.seek(0)
-        for size_bytes in sizes:
-            command = restamped(spool.read(size_bytes), log.offset_end + log.record_header_bytes)
-            log.append(log.last_index + 1, log.last_term, command)
-
-
-def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
-    """Yield MOVE_MESSAGES commands for the messages that only entries from `first` on contain."""
-    while entries := log.read_entries(first, _NEAR_ENTRIES, _NEAR_BYTES):
-        first += len(entries)
-        for entry in entries:
-            if entry.body[0] == CommandType.MOVE_MESSAGES:
-                command = MoveBuilder()
-                for _, message in decode_move(entry.body):
-                    if stored_physical_offset(message.stored) < log.offset_min:
-                        command.add(message)
-                if command.count:
-                    yield command.encode(0)
-
-
-def _stored_ms(log: CommitLog, index: int) -> int | None:
-    """Return the store time of the first messages at or after an index, or None."""
-    while index <= log.last_index:
-        entries = log.read_entries(index, _NEAR_ENTRIES, _NEAR_BYTES)
-        for entry in entries:
-            messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
-            if messages is not None:
-                return int(HEAD.unpack_from(messages)[6])
-        index += len(entries)
-    return None

@@ -10,7 +10,8 @@ import os
 import time
 from pathlib import Path
 
-from broker.backup.create import BackupError, Progress, take_backup
+from broker.backup.create import Progress, take_backup
+from broker.backup.files import BackupError
 from broker.backup.manifest import Manifest
 from broker.cluster.raft_setup import describe
 from broker.config import BrokerConfig

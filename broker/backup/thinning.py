@@ -1,29 +1,47 @@
-"""Choice of the snapshots that a backup keeps. No I/O.
+"""Choice of the snapshots and generations that a backup keeps. No I/O.
 
-A restore starts from a snapshot and replays the log after it. To reach every entry of the replica's
-log, a backup keeps the last snapshot before that log's start, and the segments from there on. The
-other snapshots are spread evenly, which bounds both a replay and those additional segments.
+A restore starts from a snapshot and replays the log after it. A backup reaches every entry of the
+replica's log, and every time within the cluster's retention. The two differ when compaction has
+shortened the log. It therefore keeps the last snapshot before both, and the segments that this
+snapshot needs. The other snapshots are spread evenly, which bounds a replay.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
+
+from broker.backup.manifest import SnapshotFacts
 
 SNAPSHOTS_MAX: Final = 12
 
 
-def snapshots_to_keep(indexes: Iterable[int], first_index: int) -> list[int]:
+def snapshots_to_keep(
+    snapshots: Mapping[int, SnapshotFacts], first_index: int, window_ms: int
+) -> list[int]:
     """Return the applied indexes of the snapshots to keep, in ascending order.
 
     Args:
-        indexes: The applied indexes of the usable snapshots.
+        snapshots: The usable snapshots, by applied index. Index 0 stands for the empty state.
         first_index: The first entry of the replica's log.
+        window_ms: The cluster's retention.
     """
+    start_ms = window_start_ms(snapshots.values(), window_ms)
+    old = (index for index, facts in snapshots.items() if facts.clock_ms <= start_ms)
+    oldest = max((index for index in old if index <= first_index), default=0)
+    kept = spread(index for index in snapshots if index >= max(oldest, 1))
+    return [0, *kept] if oldest == 0 and 0 in snapshots else kept
+
+
+def window_start_ms(snapshots: Iterable[SnapshotFacts], window_ms: int) -> int:
+    """Return the earliest time, on the group clock, that a backup must reach."""
+    return max([0, *(facts.clock_ms - window_ms for facts in snapshots)])
+
+
+def spread(indexes: Iterable[int]) -> list[int]:
+    """Return at most `SNAPSHOTS_MAX` evenly spread indexes, including the first and the last."""
     kept = sorted(indexes)
-    del kept[: max(0, bisect_right(kept, first_index) - 1)]
     while len(kept) > SNAPSHOTS_MAX:
-        # Remove the snapshot that leaves the smallest gap.
+        # Remove the index that leaves the smallest gap.
         del kept[min(range(1, len(kept) - 1), key=lambda at: kept[at + 1] - kept[at - 1])]
     return kept

@@ -39,6 +39,7 @@ import msgspec
 from broker.replicated.feature_levels import Level
 from dledger.clock import Clock
 from store.state.feature_tables import GROUP_TIME, RowChanges, RowReader
+from store.state.lmdb_env import ReadOnlyFile
 from store.state.state_store import StateStore
 from store.state.write_batch import WriteBatch
 
@@ -122,6 +123,12 @@ def advance_clock(rows: RowChanges, now_ms: int) -> int:
 def clock_ms(rows: RowReader | RowChanges) -> int | None:
     """Return the stored value of the broker group's clock, or None if it has not started."""
     return _number(rows, _CLOCK)
+
+
+def snapshot_clock_ms(file: ReadOnlyFile) -> int | None:
+    """Return the value of the broker group's clock in a snapshot, like `clock_ms`."""
+    raw = file.get(_CLOCK, GROUP_TIME)
+    return None if raw is None else int(_NUMBER.unpack(raw)[0])
 
 
 def first_mark(rows: RowReader) -> tuple[int, int]:

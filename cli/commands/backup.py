@@ -94,12 +94,12 @@ def backup(
         _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
         return
     from broker.backup.create import take_backup
-    from broker.backup.manifest import read_manifest
+    from broker.backup.generations import newest_manifest
     from dledger.client.sync.admin import Admin
 
     done = []
     for name, replicas in _by_group(_configs(data, config, cluster, None)).items():
-        earlier = read_manifest(target / name)
+        earlier = newest_manifest(target / name)
         taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
         settings, commit_index = _source(
             name, replicas, "" if earlier is None else earlier.replica_id
@@ -175,11 +175,11 @@ def restore(
     --until. The new cluster may have different addresses. With --data it also sets up the directory
     for `dledger up`.
     """
-    from broker.backup.manifest import read_manifest
+    from broker.backup.generations import newest_manifest
     from broker.backup.restore import restore_replica
 
     folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
-    groups = [path.name for path in folders if read_manifest(path) is not None]
+    groups = [path.name for path in folders if newest_manifest(path) is not None]
     if not groups:
         raise UsageError(f"{source} holds no backup")
     until_ms = None if until is None else _moment_ms(until)

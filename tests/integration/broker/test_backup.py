@@ -7,7 +7,8 @@ from functools import partial
 
 import pytest
 
-from broker.backup.create import BackupError, take_backup
+from broker.backup.create import take_backup
+from broker.backup.files import BackupError
 from broker.backup.restore import restore_replica
 from broker.disk import stores
 from dledger.codes import RequestCode

@@ -1,13 +1,15 @@
 """Tests for backup and restore of a replica's files: a backup is complete or fails."""
 
+import errno
 import os
 import shutil
 from pathlib import Path
 
 import pytest
 
-from broker.backup import restore
-from broker.backup.create import BackupError, take_backup
+from broker.backup import create, restore
+from broker.backup.create import take_backup
+from broker.backup.files import BackupError
 from broker.backup.manifest import Manifest, read_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX
@@ -54,6 +56,7 @@ class Replica:
         store = StateStore.open(self.directory / "state")
         with store.write() as batch:
             batch.set_applied(index, 1)
+            batch.set_retained(int(segments(self.log)[0].name))
         snapshots = Snapshots(self.directory / "snapshots")
         with store.copying() as copy_to:
             info = snapshots.prepare(copy_to)
@@ -236,7 +239,7 @@ def test_repeated_backups_stay_bounded_and_reach_back_over_the_whole_log(
     replica: Replica, target: Path
 ) -> None:
     retained, entries = 16, 13  # segments, and the entries that fill one
-    for number in range(1, 31):
+    for number in range(1, 41):
         replica.append(entries)
         replica.snapshot(entries * number)
         for path in segments(replica.log)[:-retained]:
@@ -246,15 +249,17 @@ def test_repeated_backups_stay_bounded_and_reach_back_over_the_whole_log(
         indexes = snapshot_indexes(target)
         assert len(indexes) == min(number, SNAPSHOTS_MAX) or number > retained
         assert len(indexes) <= SNAPSHOTS_MAX
-        assert len(segments(target / "log")) <= retained * 1.25
+        assert len(segments(target / "log")) <= retained * 2.25
         first_retained = entries * max(1, number - retained) + 1
         assert manifest.first_index <= indexes[0] <= first_retained
+        oldest = manifest.snapshots[indexes[0]]
+        assert int(segments(target / "log")[0].name) <= oldest.retained_offset
         assert indexes[-1] == entries * number
     assert manifest.first_index > 1
     # The oldest snapshot alone suffices, as for a restore to the earliest time.
     for path in sorted((target / "snapshots").iterdir())[1:]:
         shutil.rmtree(path)
-    assert restored_last_index(target) == 30 * entries
+    assert restored_last_index(target) == 40 * entries
 
 
 def test_an_unchanged_snapshot_is_not_read_again(
@@ -342,3 +347,26 @@ def test_two_backups_cannot_write_to_one_folder(replica: Replica, target: Path) 
 
     replica.back_up(target, progress=second_backup)
     assert restored_last_index(target) == 3
+
+
+@pytest.mark.parametrize("links", ["with hard links", "without"])
+def test_an_interrupted_change_of_history_leaves_the_previous_backup(
+    replica: Replica, target: Path, monkeypatch: pytest.MonkeyPatch, links: str
+) -> None:
+    def fail(*_arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "no space")
+
+    replica.append(3)
+    replica.snapshot(2)
+    replica.back_up(target)
+    shutil.rmtree(replica.directory)
+    replica.append(40, b"y")
+    with monkeypatch.context() as patch:
+        patch.setattr(create, "write_manifest", fail)
+        if links == "without":
+            patch.setattr(os, "link", fail)
+        with pytest.raises(StoreError, match="no space"):
+            replica.back_up(target)
+    assert restored_last_index(target) == 3
+    replica.back_up(target)
+    assert restored_last_index(target) == 40

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.backup import create, manifest, survivor
+from broker.backup import create, generations, survivor
 from cli.commands import backup
 from cli.errors import CommandError
 from dledger.client.sync import admin
@@ -144,7 +144,7 @@ def test_restore_does_not_omit_a_group_whose_backup_is_unfinished(monkeypatch, t
     for name in ("broker-a", "broker-b"):
         (tmp_path / "backup" / name / "log").mkdir(parents=True)
     monkeypatch.setattr(
-        manifest, "read_manifest", lambda path: object() if path.name == "broker-a" else None
+        generations, "newest_manifest", lambda path: object() if path.name == "broker-a" else None
     )
     monkeypatch.setattr(backup, "_configs", lambda *_: [])
     with pytest.raises(CommandError, match="broker-b is an unfinished backup"):

@@ -1,0 +1,112 @@
+"""The check that a log which was cut at a point in time has the messages of that time.
+
+The state at the cut can refer to messages before the backup's first segment. If they had to be
+kept, the restore is refused. Others have expired since, and are removed from their queues.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from broker.backup.point_in_time import OutOfReachError
+from broker.config import BrokerConfig
+from broker.disk.stores import open_stores
+from broker.messages.retention_policy import policy_of
+from broker.replicated import transaction_table
+from broker.replicated.commands import encode_trim_queues
+from broker.replicated.state_machine import BrokerStateMachine
+from broker.topics.consumption import Consumption
+from dledger.clock import SystemClock
+from store.filesystem import OsFileSystem
+from store.log.commit_log import CommitLog
+from store.state.index_buffer import Queue
+from store.state.state_store import StateStore
+
+logger = logging.getLogger(__name__)
+
+_STEP: Final = 1000  # entries, rows or queues
+_STEP_BYTES: Final = 4 << 20
+
+
+def complete(directory: Path, config: BrokerConfig) -> None:
+    """Replay the log in a staging directory, and trim the queues whose oldest messages it lacks.
+
+    Raises:
+        OutOfReachError: The log lacks messages that had to be kept.
+    """
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, directory / "state", ignore_errors=True)
+        stores = open_stores(
+            replace(config, data_directory=directory), OsFileSystem(), SystemClock()
+        )
+        stack.callback(stores.close, clean=False)
+        log, store = stores.log, stores.store
+        machine = BrokerStateMachine(store, digest_entries=config.digest_entries)
+        while entries := log.read_entries(max(store.applied_index, 1) + 1, _STEP, _STEP_BYTES):
+            machine.apply(entries)
+            if store.index.sealable is not None:
+                store.index.seal()
+        _check_waiting(log, store)
+        minimums = _minimums(store, int(config.store.retention_hours * 3_600_000))
+        for at in range(0, len(minimums), _STEP):
+            command = encode_trim_queues(minimums[at : at + _STEP])
+            log.append(log.last_index + 1, log.last_term, command)
+
+
+def _check_waiting(log: CommitLog, store: StateStore) -> None:
+    """Check that the log has the delayed messages and those of open transactions."""
+    position = store.timers.first_position()
+    if position is not None and position < log.offset_min:
+        raise _lacks("delayed messages")
+    start = 0
+    while found := transaction_table.transactions_before(
+        store.rows, log.offset_min, start=start, limit=_STEP
+    ):
+        if any(transaction_table.kept_message(store.rows, half) is None for half, _ in found):
+            raise _lacks("messages of open transactions")
+        start = found[-1][0] + 1
+
+
+def _minimums(store: StateStore, retention_ms: int) -> list[tuple[int, int, int]]:
+    """Return the topic ID, queue ID and new minimum offset of each queue that lacks messages."""
+    consumption, minimums = Consumption(store, {}), []
+    for queue, (low, _) in sorted(store.queues.items()):
+        topic, minimum = store.topic_by_id(queue[0]), _end_of_missing(store, queue)
+        if topic is None or minimum == low:
+            continue
+        policy = policy_of(topic)
+        if (policy.retention_ms or 0) > retention_ms or (
+            policy.keep_until_consumed
+            and consumption.first_unconsumed(topic, queue[1]).offset < minimum
+        ):
+            raise _lacks(f"messages of topic {topic.name!r}")
+        logger.warning(
+            "the backup no longer has a queue's oldest messages, which have expired: "
+            "topic=%s queue_id=%d count=%d",
+            topic.name,
+            queue[1],
+            minimum - low,
+        )
+        minimums.append((*queue, minimum))
+    return minimums
+
+
+def _end_of_missing(store: StateStore, queue: Queue) -> int:
+    """Return the offset from which the log has all messages of a queue."""
+    low, high = store.queue_bounds(*queue)
+    for extent in reversed(list(store.index.extents(queue, low, high))):
+        if extent.stop < high:
+            break
+        high = extent.first
+    return high
+
+
+def _lacks(what: str) -> OutOfReachError:
+    return OutOfReachError(
+        f"the backup lacks {what} that were kept at the requested time; choose a later time"
+    )

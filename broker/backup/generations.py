@@ -1,0 +1,95 @@
+"""The generations of a backup.
+
+A *generation* is a complete backup of one contiguous log. An update starts a new generation if the
+replica's log does not continue the backup's: the log has turned over since the previous update, or
+belongs to another history. The previous generation is first archived, so an interrupted update
+leaves a usable backup, and earlier points in time stay reachable.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from broker.backup.files import copy_file
+from broker.backup.manifest import NAME, Manifest, read_manifest, write_manifest
+from broker.backup.thinning import spread, window_start_ms
+from store.durable_io import make_directory, sync_directory
+
+ARCHIVE: Final = "archive"
+
+
+class Generation(NamedTuple):
+    """A directory with a complete backup, and its manifest."""
+
+    directory: Path
+    manifest: Manifest
+
+
+def generations(backup: Path) -> list[Generation]:
+    """Return the complete generations of a broker group's backup, oldest first.
+
+    Raises:
+        StoreError: A manifest is corrupt or has an unsupported version.
+    """
+    return [
+        Generation(directory, manifest)
+        for directory in (*_archived(backup), backup)
+        if (manifest := read_manifest(directory)) is not None
+    ]
+
+
+def newest_manifest(backup: Path) -> Manifest | None:
+    """Return the manifest of the newest generation, or None if there is none."""
+    manifests = map(read_manifest, (backup, *reversed(_archived(backup))))
+    return next((manifest for manifest in manifests if manifest is not None), None)
+
+
+def archive(backup: Path, manifest: Manifest) -> None:
+    """Archive the current generation, after which its files may be replaced.
+
+    Durability: synced on return.
+    """
+    number = max((int(path.name) for path in _archived(backup)), default=0) + 1
+    target = backup / ARCHIVE / f"{number:08d}"
+    for source in (backup / "log", *backup.glob("snapshots/[0-9]*")):
+        folder = target / source.relative_to(backup)
+        make_directory(folder)
+        for path in source.iterdir():
+            try:
+                os.link(path, folder / path.name)
+            except OSError:  # the file system has no hard links
+                copy_file(path, folder / path.name)
+        sync_directory(folder)
+    write_manifest(target, manifest)
+    (backup / NAME).unlink()
+    sync_directory(backup)
+
+
+def prune(backup: Path, window_ms: int) -> None:
+    """Delete the archived generations that are unfinished, too old or too many."""
+    *archived, current = found = generations(backup)
+    start_ms = window_start_ms(current.manifest.snapshots.values(), window_ms)
+    needed = [
+        int(older.directory.name)
+        for older, newer in zip(archived, found[1:], strict=True)
+        if _reach_ms(newer.manifest) > start_ms
+    ]
+    kept = spread(needed)
+    for path in _archived(backup):
+        if int(path.name) not in kept:
+            (path / NAME).unlink(missing_ok=True)
+            shutil.rmtree(path)
+
+
+def _reach_ms(manifest: Manifest) -> int:
+    """Return the earliest time that a generation reaches, on the group clock."""
+    if manifest.first_index == 1:
+        return 0
+    return min((facts.clock_ms for facts in manifest.snapshots.values()), default=0)
+
+
+def _archived(backup: Path) -> list[Path]:
+    return sorted(path for path in backup.glob(f"{ARCHIVE}/*") if path.name.isdigit())

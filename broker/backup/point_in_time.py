@@ -1,0 +1,82 @@
+"""The cut of a restored log at a point in time."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+
+from broker.backup.files import BackupError
+from broker.replicated.command_types import CommandType
+from broker.replicated.messages_command import HEAD
+from broker.replicated.move_command import MoveBuilder, decode_move, restamped
+from broker.replicated.state_machine import messages_of
+from dledger.message import stored_physical_offset
+from store.log.commit_log import CommitLog
+from store.state.snapshots import Snapshots
+
+_NEAR_ENTRIES, _NEAR_BYTES = 1000, 16 * 1024 * 1024
+
+
+class OutOfReachError(BackupError):
+    """A backup cannot be restored to the requested time."""
+
+
+def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
+    """Drop the entries stored after a time, and the snapshots that include them.
+
+    Returns:
+        Whether the log had such entries.
+
+    Raises:
+        OutOfReachError: The log or the snapshots begin after that time.
+    """
+    low, high = log.first_index, log.last_index + 1
+    while low < high:  # find the first later entry; assumes little skew between leaders
+        middle = (low + high) // 2
+        stored_ms = _stored_ms(log, middle)
+        if stored_ms is None or stored_ms > until_ms:
+            high = middle
+        else:
+            low = middle + 1
+    snapshots.keep_only(lambda info: info.applied_index < low)
+    if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
+        raise OutOfReachError(
+            "the backup does not go back to the requested time; take backups more often"
+        )
+    if low > log.last_index:
+        return False
+    # Messages that were stored earlier may have been moved later, out of segments that are gone.
+    with tempfile.TemporaryFile(dir=snapshots.directory) as spool:
+        sizes = [spool.write(command) for command in _moves_from(log, low)]
+        log.truncate_from(low)
+        spool.seek(0)
+        for size_bytes in sizes:
+            command = restamped(spool.read(size_bytes), log.offset_end + log.record_header_bytes)
+            log.append(log.last_index + 1, log.last_term, command)
+    return True
+
+
+def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
+    """Yield MOVE_MESSAGES commands for the messages that only entries from `first` on contain."""
+    while entries := log.read_entries(first, _NEAR_ENTRIES, _NEAR_BYTES):
+        first += len(entries)
+        for entry in entries:
+            if entry.body[0] == CommandType.MOVE_MESSAGES:
+                command = MoveBuilder()
+                for _, message in decode_move(entry.body):
+                    if stored_physical_offset(message.stored) < log.offset_min:
+                        command.add(message)
+                if command.count:
+                    yield command.encode(0)
+
+
+def _stored_ms(log: CommitLog, index: int) -> int | None:
+    """Return the store time of the first messages at or after an index, or None."""
+    while index <= log.last_index:
+        entries = log.read_entries(index, _NEAR_ENTRIES, _NEAR_BYTES)
+        for entry in entries:
+            messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
+            if messages is not None:
+                return int(HEAD.unpack_from(messages)[6])
+        index += len(entries)
+    return None
