@@ -286,9 +286,10 @@ class TimerDelivery:
 
     def _recheck_set_aside(self) -> None:
         """Try some timers that were set aside again, at most once a second."""
-        if not self._set_aside or self._clock.monotonic() < self._next_recheck_s:
+        now_s = self._clock.monotonic()
+        if self._set_aside and now_s < self._next_recheck_s:
             return
-        self._next_recheck_s = self._clock.monotonic() + CLOCK_CHECK_S
+        self._next_recheck_s = now_s + CLOCK_CHECK_S
         for key in until_deadline(list(islice(self._set_aside, TIMERS_PER_COMMAND)), self._clock):
             del self._set_aside[key]
             if (timer := self._store.timers.get(key)) is not None:

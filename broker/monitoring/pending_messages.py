@@ -26,7 +26,7 @@ from dledger.remoting.bodies.backlogs import (
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from store.state.timer_table import Timer
+from store.state.timer_rows import DamagedTimerError, Timer
 
 SHOWN_MAX: Final = 1000
 SCAN_COUNT_MAX: Final = 5000
@@ -78,7 +78,12 @@ class PendingMessagesProcessor:
         found: list[TimerInfo] = []
         for part in _parts(candidates):
             for timer in part:
-                stored = self._pending_message(timer.key)
+                try:
+                    stored = self._pending_message(timer.key)
+                except DamagedTimerError:
+                    if header.unique_key:
+                        raise  # an empty list would say that the message is not waiting
+                    stored, is_whole = None, False
                 if stored is None or key not in stored:
                     continue  # cheap filter that avoids decoding
                 info = _timer(timer, stored)

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from broker.interfaces import LogView
 from dledger.clock import Clock
 from dledger.errors import OffsetOutOfRangeError, RemoteProtocolError
-from dledger.message import decode_stored, stored_physical_offset
+from dledger.message import Property, decode_stored, stored_physical_offset
 from store.state.timer_rows import DamagedTimerError, Location, Timer
 from store.state.timer_table import TimerReader
 
@@ -86,4 +86,6 @@ def _verified_inline(timer: Timer) -> bytes:
         raise DamagedTimerError(timer.key, str(error)) from error
     if message.physical_offset != timer.origin:
         raise DamagedTimerError(timer.key, "its physical offset differs from its key")
+    if not message.properties.get(Property.REAL_QUEUE_ID, "").isdigit():
+        raise DamagedTimerError(timer.key, "it has no target queue")
     return timer.row

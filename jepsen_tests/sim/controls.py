@@ -37,6 +37,7 @@ from jepsen_tests.sim.regression_controls import REGRESSIONS, aimed, patched
 from jepsen_tests.sim.scenario import Layer, Settings
 from jepsen_tests.sim.stock_layer import StockServer, repeatable
 from jepsen_tests.sim.storage_controls import STORAGE_FAULTS
+from jepsen_tests.sim.timer_controls import TIMER_FAULTS
 from jepsen_tests.sim.world import definite
 from store.log import record
 from store.log.commit_log import CommitLog
@@ -408,6 +409,7 @@ for _name, _fault in {
     **STORAGE_FAULTS,
     **PIPELINE_FAULTS,
     **LITE_FAULTS,
+    **TIMER_FAULTS,
 }.items():
     _plant = _engine(_fault.engine) if _fault.engine is not None else _around(_fault.patches)
     CONTROLS[_name] = Control(_fault.text, _plant, _fault.layer, _fault.aim)

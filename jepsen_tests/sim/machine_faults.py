@@ -81,6 +81,8 @@ class MachineFaults:
         world = self._world
         if not host.is_running or host.app.node is None:
             return
+        if host.app.broker.opened.store.timers.first_position() is not None:
+            return  # the old format has no timers that refer to the log
         operations = self._random.choice((0, self._random.randrange(1, 20)))
         self._fault("upgrade", f"{host.name}, crash at operation {operations}", until=host.name)
         state = host.app.broker.config.data_directory / "state"

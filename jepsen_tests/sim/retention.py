@@ -100,7 +100,10 @@ class DeletionTracker:
                                 self._fill_gap(command.name, queue_key[1], high)
 
     def _check_released(self, store: Any, physical_offset: int) -> None:
-        """Check that no queue has a message in the part of the log that is released."""
+        """Check that no queue or timer has a message in the part of the log that is released."""
+        if (store.timers.first_position() or physical_offset) < physical_offset:
+            text = f"a delayed message waits before the released offset {physical_offset}"
+            self._world.oracle.violated("log-dropped", text)
         for queue, (low, high) in store.queues.items():
             units = UNIT.iter_unpack(store.index.read(queue, low, high))
             if any(unit[0] < physical_offset for unit in units):

@@ -18,6 +18,7 @@ from broker.replicated.commands import encode_delete_topic, encode_put_topic, en
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import EncodedMessage, decode_messages
 from broker.replicated.state_machine import BrokerStateMachine, messages_of
+from broker.replicated.timer_commands import TimerMoveBuilder
 from broker.runtime.timer_bodies import TimerBodies
 from broker.system_topics import TIMER_TOPIC
 from broker.task_health import TaskHealth
@@ -28,12 +29,14 @@ from dledger.errors import (
     DLedgerError,
     FlowControlError,
     ProposalRejectedError,
+    StoreError,
 )
 from dledger.message import decode_stored, encode_stored
 from dledger.model import TopicConfig
 from store.state.feature_tables import RECALLS
 from store.state.state_store import StateStore
-from tests.support.waiting import DEADLINE_S
+from store.state.timer_table import TIMERS
+from tests.support.waiting import DEADLINE_S, until
 
 Decided = Callable[[object, DLedgerError | None], None]
 
@@ -499,5 +502,120 @@ def test_a_delivery_rejected_by_the_appender_is_retried(run: Any, monkeypatch: A
         await bench.proposals(1)
         bench.commit()
         assert (bench.delivered, refusals) == (1, [])
+
+    run(script)
+
+
+def replace_row(bench: Bench, key: bytes, row: bytes) -> None:
+    environment = bench.store._environment
+    database = environment.databases[TIMERS]
+    environment.write(lambda txn: txn.put(key, row, db=database), bytes_estimate=4096)
+
+
+@pytest.mark.parametrize(
+    ("level", "old", "new"),
+    [
+        (Level.FIFTH_RELEASE, b"tU0", b"uU0"),
+        (Level.FOURTH_RELEASE, b"REAL_TOPIC\x01t", b"REAL_TOPIC\x01u"),
+        (Level.FOURTH_RELEASE, b"REAL_QID\x010", b"REAL_QID\x01p"),
+        (Level.FOURTH_RELEASE, b"\x01U0", b"\x01U8"),
+        (Level.FOURTH_RELEASE, b"0\x03any", b"1\x03any"),
+    ],
+)
+def test_a_damaged_timer_stays_while_the_others_are_delivered(
+    run: Any, level: Level, old: bytes, new: bytes
+) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(level))
+        await bench.park(5, 6, 7)
+        if level < Level.FIFTH_RELEASE:
+            bench.offset_min = len(bench.written)
+        [timer] = bench.store.timers.find(b"U0")
+        assert old in timer.row
+        replace_row(bench, timer.key, timer.row.replace(old, new))
+        bench.clock.advance(1)
+        await bench.drain()
+        assert (bench.delivered, bench.store.timers.count()) == (2, 1)
+        assert bench.health.failure_counts[delivery.TASK] == 1
+
+        replace_row(bench, timer.key, timer.row)
+        bench.clock.advance(2)
+        bench.timers.parked(0)
+        await bench.drain()
+        assert (bench.delivered, bench.store.timers.count()) == (3, 0)
+
+    run(script)
+
+
+def test_delivery_resumes_when_the_log_is_readable_again(run: Any, monkeypatch: Any) -> None:
+    def unreadable(*_: int) -> bytes:
+        raise StoreError("being repaired")
+
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(Level.FIFTH_RELEASE))
+        await bench.park(*[5] * 600)
+        with monkeypatch.context() as patch:
+            patch.setattr(bench, "read", unreadable)
+            patch.setattr(delivery, "SET_ASIDE_MAX", 256)
+            bench.clock.advance(1)
+            bench.timers.parked(0)
+            await until(bench.health.failing, "the failure is reported")
+            await bench.run_pending()
+            assert bench.health.failure_counts[delivery.TASK] == 256
+            assert bench.log == []
+        while bench.delivered < 600:
+            bench.clock.advance(2)
+            await bench.drain()
+        assert bench.health.failing() == {}
+
+    run(script)
+
+
+def test_slow_reads_end_the_iteration_and_no_topic_loses_its_turn(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(Level.FIFTH_RELEASE))
+        bench.apply(encode_put_topic(TopicConfig(name="u")))
+        await bench.park(*[5] * 200)
+        await bench.park(*[6] * 200, target="u")
+        read = bench.read
+
+        def slow_read(*place: int) -> bytes:
+            bench.clock.advance(0.011)
+            return read(*place)
+
+        bench.read = slow_read
+        bench.clock.advance(1)
+        await bench.proposals(2)
+        bench.commit()
+        bench.commit()
+        assert (bench.delivered, bench.delivered_to("u")) == (2, 2)
+
+    run(script)
+
+
+@pytest.mark.parametrize("is_move_first", [True, False])
+def test_a_move_that_races_with_a_delivery_neither_repeats_nor_loses_it(
+    run: Any, is_move_first: bool
+) -> None:
+    async def script(bench: Bench) -> None:
+        bench.apply(encode_raise_level(Level.FIFTH_RELEASE))
+        await bench.park(5, 5000)
+        timers, move = bench.store.timers, TimerMoveBuilder()
+        for _, timer in timers.located(0, len(bench.written), count_max=2):
+            move.add(timer.key, bench.read(*timer.location()))
+        if is_move_first:
+            bench.propose(move, lambda *_: None)
+        bench.clock.advance(1)
+        await bench.proposals(1 + is_move_first)
+        if not is_move_first:
+            bench.propose(move, lambda *_: None)
+        old_end = len(bench.written) - sum(len(body) + 40 for body, _ in bench.log)
+        await bench.drain()
+        assert (bench.delivered, timers.count(), timers.log_bytes_before(old_end)) == (1, 1, 0)
+        bench.written[:old_end] = bytes(old_end)
+        bench.clock.advance(5)
+        bench.timers.parked(0)
+        await bench.drain()
+        assert (bench.delivered, timers.pending_bytes()) == (2, 0)
 
     run(script)

@@ -10,6 +10,7 @@ from dledger.message import encode_stored
 from store.state import keys, migration
 from store.state.lmdb_env import DATA_FILE, LmdbEnvironment
 from store.state.state_store import StateStore
+from store.state.timer_rows import DamagedTimerError, Location, Timer, reference
 from store.state.timer_table import TimerReader, names_of, timer_key
 from store.state.write_batch import DATABASE_NAMES
 
@@ -119,3 +120,57 @@ def test_the_timers_of_format_1_are_converted(tmp_path: Path) -> None:
     with new.read() as transaction:
         assert transaction.stat(new.databases["timer_keys"])["entries"] == len(waiting)
     new.close()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_positions_agree_with_a_model(tmp_path: Path, seed: int) -> None:
+    choices, store = random.Random(seed), StateStore.open(tmp_path)
+    positions: dict[bytes, int | None] = {}  # None for an inline timer
+    end = 1
+
+    def message(key: bytes) -> bytes:
+        return record("a", unique_key(key))
+
+    def located(stop: int) -> list[tuple[int, bytes]]:
+        return sorted((at, key) for key, at in positions.items() if at is not None and at < stop)
+
+    for _ in range(60):
+        with store.write() as batch:
+            for _ in range(choices.randrange(1, 12)):
+                end += choices.randrange(1, 1 << choices.choice((8, 16, 24, 32)))
+                action = choices.choice(["add", "add", "move", "remove"]) if positions else "add"
+                key = timer_key(5, end) if action == "add" else choices.choice([*positions])
+                if action == "add":
+                    positions[key] = choices.choice((end, end, None))
+                    batch.timers.add(key, message(key), *names_of(message(key)), positions[key])
+                    continue
+                if action == "remove":
+                    batch.timers.remove(key, batch.timers.get(key))
+                    del positions[key]
+                else:
+                    positions[key] = end
+                batch.timers.relocate(key, message(key), end)  # no effect on a removed timer
+            assert batch.timers.releasable(end) == min([end, *(at for at, _ in located(end))])
+            batch.set_applied(store.applied_index + 1, 1)
+        timers = store.timers
+        assert timers.count() == len(positions)
+        assert timers.inline_count() == [*positions.values()].count(None)
+        near = choices.choice([at for at, _ in located(end)] or [end])
+        for stop in (near, near + 1, near >> 16 << 16, choices.randrange(end), end + 1):
+            expected = located(stop)
+            found = timers.located(0, stop, count_max=1000)
+            assert [(timer.location().position, timer.key) for _, timer in found] == expected
+            size_bytes = sum(len(key) + len(message(key)) for _, key in expected)
+            assert timers.log_bytes_before(stop) == size_bytes
+        assert size_bytes <= timers.pending_bytes() <= timers.used_bytes()
+    store.close()
+
+
+def test_every_flipped_bit_of_a_reference_and_its_key_is_noticed() -> None:
+    key = timer_key(5, 1000)
+    both = key + reference(key, Location(2000, 300), b"topic", b"unique")
+    assert Timer(both[:16], both[16:]).names() == (b"topic", b"unique")
+    for bit in range(8 * len(both)):
+        flipped = (int.from_bytes(both) ^ 1 << bit).to_bytes(len(both))
+        with pytest.raises(DamagedTimerError):
+            Timer(flipped[:16], flipped[16:]).location()
