@@ -24,14 +24,12 @@ from broker.messages.retention_policy import policy_of
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided
 from broker.topics.consumption import Consumption
-from broker.topics.task_queues import TaskQueues, sample, skip_topic_on_error
+from broker.topics.task_queues import TaskQueues, skip_topic_on_error
 from dledger.model import TopicConfig
 from store.state.index_buffer import Queue
 
 TASK: Final = "check-deletions"
-# A pass inspects about this many unconsumed messages. If more expire, it takes a sample.
-INSPECTED_MAX: Final = 32_768
-INSPECTED_PER_QUEUE_MIN: Final = 8
+INSPECTION_S: Final = 5.0  # per review; messages that it does not reach stay until the next
 
 Minimums = list[tuple[Queue, int]]
 
@@ -66,14 +64,12 @@ class DeletionGuard:
                 wanted[queue[0]][queue[1]] = range(limits[queue], minimum)
         with context.tasks.health.attempt(TASK):
             if wanted:
+                await self._inspect(wanted)
                 heard, consumption = await self._peers.ask(), await Consumption.load(context)
-                count_max = max(INSPECTED_PER_QUEUE_MIN, INSPECTED_MAX // len(limits))
                 for topic_id, queues in wanted.items():
                     if (topic := store.topic_by_id(topic_id)) is not None:
                         with skip_topic_on_error(context, TASK, topic.name):
-                            limits |= await self._limits(
-                                topic, queues, heard, consumption, count_max
-                            )
+                            limits |= await self._limits(topic, queues, heard, consumption)
                     await asyncio.sleep(0)
         lowered = ((queue, min(minimum, limits.get(queue, minimum))) for queue, minimum in minimums)
         return [(queue, at) for queue, at in lowered if at > store.queue_bounds(*queue)[0]]
@@ -82,27 +78,35 @@ class DeletionGuard:
         is_kept = policy_of(topic).keep_until_consumed and (may_span(topic) or topic.is_lite)
         return is_kept or is_undecided(self._context, topic)
 
+    async def _inspect(self, wanted: dict[int, dict[int, range]]) -> None:
+        """Look for tasks among the unconsumed messages that unmarked topics are about to lose."""
+        context, consumption = self._context, await Consumption.load(self._context)
+        deadline_s = context.clock.monotonic() + INSPECTION_S
+        for topic_id, queues in wanted.items():
+            for queue_id, expired in queues.items():
+                topic = context.store.topic_by_id(topic_id)
+                if topic is not None and is_undecided(context, topic):
+                    with skip_topic_on_error(context, TASK, topic.name):
+                        offsets = _unconsumed(consumption, topic, queue_id, expired)
+                        await self._task_queues.inspect(topic, queue_id, offsets, deadline_s)
+            await asyncio.sleep(0)
+
     async def _limits(
-        self,
-        topic: TopicConfig,
-        queues: dict[int, range],
-        heard: Heard,
-        consumption: Consumption,
-        count_max: int,
+        self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
     ) -> dict[Queue, int]:
         """Return the highest safe minimum of a topic's queues; nothing if none may be raised."""
         if topic.name in heard.unknown:
             return {}
-        if not policy_of(topic).keep_until_consumed:
-            if topic.name in heard.kept:
-                return {}
-            for queue_id, expired in queues.items():
-                start = max(expired.start, consumption.first_unconsumed(topic, queue_id).offset)
-                offsets = sample(range(start, expired.stop), count_max)
-                if await self._task_queues.keep_if_tasks(topic, queue_id, offsets):
-                    return {}
-            return {(topic.topic_id, queue_id): each.stop for queue_id, each in queues.items()}
-        return await self._consumed(topic, queues, heard, consumption)
+        if policy_of(topic).keep_until_consumed:
+            return await self._consumed(topic, queues, heard, consumption)
+        if topic.name in heard.kept:
+            return {}
+        return {
+            (topic.topic_id, queue_id): self._task_queues.first_uninspected(
+                (topic.topic_id, queue_id), _unconsumed(consumption, topic, queue_id, expired).start
+            )
+            for queue_id, expired in queues.items()
+        }
 
     async def _consumed(
         self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
@@ -116,3 +120,10 @@ class DeletionGuard:
             offset = min([consumption.first_unconsumed(topic, queue_id).offset, *others])
             limits[topic.topic_id, queue_id] = max(expired.start, offset)
         return limits
+
+
+def _unconsumed(
+    consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range
+) -> range:
+    first = consumption.first_unconsumed(topic, queue_id).offset
+    return range(max(offsets.start, first), offsets.stop)

@@ -1,11 +1,13 @@
-"""What the other broker groups know about a topic's consumer groups. Serving leader only.
+"""What the other broker groups know about a topic's consumer groups.
 
 A consumer group may never have reached this broker group: the topic came here while the group was
 offline, or the group started while this broker group was down. So the leader asks all others,
 periodically and before it deletes messages, and stores their answers in `topic_groups`.
 
 A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it.
-Tools and automatic creation bring a topic to a broker group without its attributes.
+Tools and automatic creation bring a topic to a broker group without its attributes. So such a topic
+loses nothing while a broker group that has never responded may keep it. Followers ask too, without
+storing anything, so that a new leader knows the last answer of a broker group that is down.
 """
 
 from __future__ import annotations
@@ -37,9 +39,11 @@ from dledger.remoting.server import Connection
 
 TASK: Final = "exchange-topic-groups"
 INTERVAL_S: Final = 10.0
+POLL_S: Final = 0.5
 TIMEOUT_S: Final = 2.0
 TOPICS_PER_ITERATION: Final = 100
 PAIRS_PER_COMMAND: Final = 200
+OFFSETS_PER_COMMAND: Final = 2000  # an added group gets an offset in every queue
 
 Answer = dict[str, TopicGroups]  # by topic
 
@@ -50,7 +54,7 @@ class Heard(NamedTuple):
     Attributes:
         groups: The consumer groups that they wait for, by topic.
         kept: The topics that one of them keeps until consumed.
-        unknown: The topics that a broker group which did not respond may have.
+        unknown: The topics that a broker group which did not respond may have and keep.
     """
 
     groups: defaultdict[str, set[str]]
@@ -72,6 +76,9 @@ class PeerGroups:
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
         # By other broker group: the kept topics that it did not have when it last responded.
         self._absent: dict[str, set[str]] = {}
+        # By other broker group: the topics that it kept then, or None if it has never responded.
+        # None as a whole until a nameserver has listed the broker groups.
+        self._kept: dict[str, set[str] | None] | None = None
 
     @handles(Code.EXCHANGE_TOPIC_GROUPS, at=HandledBy.LEADER, requires=[SERVERS])
     async def answer(self, connection: Connection, command: Command) -> None:
@@ -90,14 +97,19 @@ class PeerGroups:
         connection.reply(command, body=encode_body(answer))
 
     async def run(self) -> None:
-        """Ask the other broker groups periodically while this replica leads, until cancelled."""
-        context = self._context
+        """Ask periodically, and as leader also when a topic has been added, until cancelled."""
+        context, due_s, topic_count = self._context, 0.0, 0
         while True:
-            await asyncio.sleep(INTERVAL_S)
-            if context.raft.is_serving and context.store.level >= Level.FOURTH_RELEASE:
+            await asyncio.sleep(POLL_S)
+            now_s, before, topic_count = (
+                context.clock.monotonic(),
+                topic_count,
+                len(context.store.topics),
+            )
+            is_due = now_s >= due_s or (context.raft.is_serving and topic_count > before)
+            if is_due and context.store.level >= Level.FOURTH_RELEASE:
                 await self.ask()
-            else:
-                context.tasks.health.record_success(TASK)
+                due_s = now_s + INTERVAL_S
 
     async def ask(self) -> Heard:
         """Ask all other broker groups about the kept topics, and store what they say.
@@ -111,24 +123,40 @@ class PeerGroups:
                 for topic in context.store.topics.values()
                 if may_span(topic) and policy_of(topic).keep_until_consumed
             }
-            heard = Heard(defaultdict(set), set(), set(kept))
+            unmarked = {
+                topic.name
+                for topic in context.store.topics.values()
+                if may_span(topic) and is_undecided(context, topic)
+            }
+            heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked))
             with health.attempt(TASK):
                 answers = await self._ask_all(kept)
                 heard.unknown.clear()
+                known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
                 for name, answer in answers.items():
                     if isinstance(answer, DLedgerError):
-                        if doubtful := kept - self._absent.get(name, set()):
+                        last = known[name]
+                        doubtful = kept - self._absent.get(name, set())
+                        doubtful |= unmarked if last is None else unmarked & last
+                        if doubtful:
                             heard.unknown.update(doubtful)
                             health.record_failure(TASK, _stalled(name, answer))
                         continue
                     self._absent[name] = kept - answer.keys()
+                    known[name] = {topic for topic, found in answer.items() if found.is_kept}
                     for topic, found in answer.items():
                         heard.groups[topic].update(found.groups)
                         heard.kept.update([topic] if found.is_kept else [])
                 for name, answer in answers.items():
-                    if not isinstance(answer, DLedgerError):
+                    if context.raft.is_serving and not isinstance(answer, DLedgerError):
                         await self._store(name, answer)
             return heard
+
+    def _maybe_kept(self, unmarked: set[str]) -> set[str]:
+        """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
+        if self._kept is None or None in self._kept.values():
+            return unmarked
+        return unmarked & set[str]().union(*filter(None, self._kept.values()))
 
     async def _ask_all(self, topics: Collection[str]) -> dict[str, Answer | DLedgerError]:
         names = await self._others.names()
@@ -157,21 +185,23 @@ class PeerGroups:
         for number, (name, found) in enumerate(answer.items(), 1):
             topic = store.topic(name)
             if topic is not None and has_group_table(store):
-                await self._store_groups(source, name, set(found.groups))
+                await self._store_groups(source, topic, set(found.groups))
             if topic is not None and found.is_kept and is_undecided(context, topic):
                 await keep_until_consumed(context, topic, f"broker group {source} keeps it")
             if number % TOPICS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
 
-    async def _store_groups(self, source: str, topic: str, groups: set[str]) -> None:
+    async def _store_groups(self, source: str, config: TopicConfig, groups: set[str]) -> None:
+        topic = config.name
         listed = topic_groups.groups_of(self._context.store.rows, topic)
         known = {group for group, sources in listed.items() if source in sources}
         # A group that has used the topic here stays until a command removes it here.
         own = {group for group, sources in listed.items() if topic_groups.HERE in sources}
         added = [(topic, group) for group in sorted(groups - known - own)]
         removed = [(topic, group) for group in sorted(known - groups)]
-        for at in range(0, max(len(added), len(removed)), PAIRS_PER_COMMAND):
-            some = slice(at, at + PAIRS_PER_COMMAND)
+        step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // (config.read_queue_count or 1)))
+        for at in range(0, max(len(added), len(removed)), step):
+            some = slice(at, at + step)
             change = topic_groups.ChangeTopicGroups(added[some], removed[some], source)
             await self._context.raft.submit(encode_entry(change))
 
@@ -188,6 +218,6 @@ def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
 
 def _stalled(name: str, error: DLedgerError) -> str:
     return (
-        f"consumed messages of kept topics stay until broker group {name} names its consumer "
+        f"expired messages stay until broker group {name} names its kept topics and their consumer "
         f"groups: {error}; if it is gone for good, run `dledger broker-group forget`"
     )

@@ -19,6 +19,7 @@ from broker.disk.snapshot_install import Installer
 from broker.replicated.commands import encode_raise_level
 from broker.replicated.feature_levels import NEWEST
 from broker.replicated.state_machine import BrokerStateMachine
+from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, StoreError
 from dledger.raft.engine import Engine
@@ -178,10 +179,13 @@ async def raise_level(raft: RaftNode, store: StateStore) -> None:
                     "can no longer join: level=%d",
                     store.level,
                 )
+        with contextlib.suppress(DLedgerError):  # retried in the next round
+            while raft.is_serving and is_seeding(store.rows):
+                await raft.submit(encode_raise_level(store.level))
         if store.level > reached:
             with contextlib.suppress(StoreError):  # retried in the next round
                 raft.set_feature_level(store.level)
                 reached = store.level
-        if reached == NEWEST:
+        if reached == NEWEST and not is_seeding(store.rows):
             return
         await asyncio.sleep(LEVEL_CHECK_S)

@@ -88,7 +88,6 @@ ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] 
     transaction_table.KeepHalfMessages: transaction_table.apply_keep,
     live_settings.PutSettings: live_settings.apply_settings,
     users.ChangeAccess: users.apply_access,
-    topic_groups.ChangeTopicGroups: topic_groups.apply_change,
     topic_groups.ReleaseTopic: topic_groups.apply_release,
 }
 _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], object]]] = {
@@ -104,6 +103,7 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
     pop_leases.RenewLeases: pop_leases.apply_renew,
     pop_leases.EndLeases: pop_leases.apply_end,
     bindings.ChangeBindings: bindings.apply,
+    topic_groups.ChangeTopicGroups: topic_groups.apply_change,
     dedup_table.AddPeers: dedup_table.apply_add_peers,
     dedup_table.RemovePeer: dedup_table.apply_remove_peer,
 }
@@ -486,7 +486,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             check_level(level)
             is_seeding = batch.level < Level.FIFTH_RELEASE <= level
             batch.raise_level(level)
-            if is_seeding:
+            if is_seeding or topic_groups.is_seeding(batch.rows):
                 topic_groups.seed(batch)
             return None
         case TrimLog(physical_offset):

@@ -6,14 +6,17 @@ goes by names, because a group can subscribe before the topic exists.
 
 A group may also be listed because another broker group waits for it (`broker.admin.peer_groups`).
 Such a row names its sources, and is never reported to other broker groups. Otherwise two of them
-could keep restoring a released group from each other.
+could keep restoring a released group from each other. The group also gets an offset at the start of
+each queue in which it has none, so that it does not skip what was kept for it.
 
 Rows in `pop`. One name is hashed, because two names can exceed the size of a key:
 
     "w", hash of the topic, group -> msgpack Sources
     "W", hash of the group, topic -> empty: index by group
+    "w" -> the last key of the consumer offsets that `seed` has read; only while it is unfinished
 
-Requires `Level.FIFTH_RELEASE`. Raising the level fills the table from the consumer offsets.
+Requires `Level.FIFTH_RELEASE`. The table is filled from the consumer offsets in steps: one for
+each command that raises the level to that or a higher one.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
 HERE: Final = ""  # the source of a group that has used the topic in this broker group
+SEEDED_PER_COMMAND: Final = 1000  # about 35 ms
+_SEEDED: Final = b"w"
 _HASH_BYTES: Final = 16
 _NAME_AT: Final = 1 + _HASH_BYTES
 _ROWS_MAX: Final = 1 << 30
@@ -91,16 +96,34 @@ def enter_committers(batch: WriteBatch, offsets: Iterable[ConsumerOffset]) -> No
         enter(batch, topic, group)
 
 
+def is_seeding(rows: Rows) -> bool:
+    """Return whether the table may still lack groups that had offsets at the previous level."""
+    return rows.get(POP, _SEEDED) is not None
+
+
 def seed(batch: WriteBatch) -> None:
-    """Enter every group that has offsets. Cost: one seek and two rows per topic and group."""
-    for topic, group in batch.topics_with_offsets():
+    """Enter the next groups that have offsets, or the first ones."""
+    after = bytes(batch.rows.get(POP, _SEEDED) or b"")
+    found = batch.topics_with_offsets(after, SEEDED_PER_COMMAND)
+    for _, topic, group in found:
         enter(batch, topic, group)
+    if len(found) == SEEDED_PER_COMMAND:
+        batch.rows.put(POP, _SEEDED, found[-1][0])
+    else:
+        batch.rows.delete(POP, _SEEDED)
 
 
-def apply_change(rows: RowChanges, command: ChangeTopicGroups) -> None:
+def apply_change(batch: WriteBatch, command: ChangeTopicGroups) -> None:
     """Add and remove a source."""
+    rows = batch.rows
     for topic, group in command.added:
         _add(rows, topic, group, command.source)
+        if command.source != HERE and (config := batch.topic(topic)) is not None:
+            batch.put_consumer_offsets(
+                ConsumerOffset(group, topic, at, batch.queue_bounds(config.topic_id, at)[0])
+                for at in range(config.read_queue_count)
+                if batch.consumer_offset(group, config.topic_id, at) is None
+            )
     for topic, group in command.removed:
         others = [each for each in sources_of(rows, topic, group) if each != command.source]
         _put(rows, topic, group, others)

@@ -6,6 +6,9 @@ permission beyond sending. Each pass looks for it in the newest message of a top
 Adapters of earlier releases set no property, so their tasks are recognized by the body: once in
 the newest message of a topic, and in unconsumed messages when retention is about to delete them.
 
+That last inspection is what makes deletion safe, however a task entered its topic and at no cost
+to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
+
 A topic whose `keep.until.consumed` attribute is set, to either value, is never inspected.
 """
 
@@ -24,12 +27,17 @@ from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
-from dledger.message import ReceivedMessage, decode_stored, inflate
+from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.model import TopicConfig
+from store.state.index_buffer import Queue
+from store.state.keys import UNIT
 
 TASK: Final = "mark-task-queues"
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
+MESSAGES_PER_STEP: Final = 512
+BYTES_PER_STEP: Final = 256 * 1024  # or one message
 
+_SMALL_BYTES: Final = 4096
 _EXCHANGE_SUFFIX: Final = "%exchange"  # see `dledger.celery.routing`
 # Taskiq's serializers all write the names of these fields.
 _TASKIQ_FIELDS: Final = (b"task_id", b"task_name", b"labels", b"kwargs")
@@ -49,6 +57,8 @@ class _KombuEnvelope(msgspec.Struct):
 def is_task(message: ReceivedMessage) -> bool:
     """Return whether a message has the body of a Celery or Taskiq task. No I/O."""
     body = message.body
+    if b"delivery_info" not in body and b"task_name" not in body:
+        return False
     try:
         envelope = msgspec.json.decode(body.partition(b"\n")[0], type=_KombuEnvelope)
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -58,11 +68,8 @@ def is_task(message: ReceivedMessage) -> bool:
     return "task" in (envelope.headers or {})
 
 
-def sample(offsets: range, count_max: int) -> list[int]:
-    """Return all offsets, or `count_max` (at least 2) evenly spaced ones including both ends."""
-    if len(offsets) <= count_max:
-        return list(offsets)
-    return [offsets[n * (len(offsets) - 1) // (count_max - 1)] for n in range(count_max)]
+def _has_task_body(message: ReceivedMessage) -> bool:
+    return inflate(message) and is_task(message)
 
 
 @contextmanager
@@ -82,16 +89,20 @@ class TaskQueues:
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
         self._ends: dict[int, list[int]] = {}  # by topic ID: the queues' ends when last inspected
+        self._inspected: dict[Queue, range] = {}  # offsets that hold no task
         self._yielded_s = 0.0
 
     async def mark(self) -> None:
         """Inspect the newest message of each unmarked topic that has grown.
 
-        A failure is only reported: `keep_if_tasks` decides before anything is deleted.
+        A failure is only reported: `inspect` decides before anything is deleted.
         """
         context, store = self._context, self._context.store
         with context.tasks.health.attempt(TASK):
             self._ends = {key: ends for key, ends in self._ends.items() if store.topic_by_id(key)}
+            self._inspected = {
+                queue: done for queue, done in self._inspected.items() if queue in store.queues
+            }
             for name in store.topics:
                 if not context.raft.is_serving or store.level < Level.FOURTH_RELEASE:
                     return
@@ -100,25 +111,48 @@ class TaskQueues:
                         await self._inspect_newest(topic)
                 await self._pace()
 
-    async def keep_if_tasks(self, topic: TopicConfig, queue_id: int, offsets: list[int]) -> bool:
-        """Mark an unmarked topic if one of these messages is a task. Return whether one is.
+    async def inspect(
+        self, topic: TopicConfig, queue_id: int, offsets: range, deadline_s: float
+    ) -> None:
+        """Mark an unmarked topic if one of these messages is a task. Skip those already inspected.
+
+        Take at least one step, and stop at the monotonic time `deadline_s`.
 
         Raises:
             DLedgerError: A message is unreadable, or the topic could not be marked.
         """
-        for offset in offsets if self._may_hold_tasks(topic) else ():
-            if self._is_task_at(topic, queue_id, offset, by_body=True):
-                await keep_until_consumed(self._context, topic, "it is a task queue")
-                return True
+        queue = topic.topic_id, queue_id
+        at = self.first_uninspected(queue, offsets.start)
+        if at < offsets.stop and not self._may_hold_tasks(topic):
+            self._inspected[queue] = offsets
+            return
+        while at < offsets.stop:
+            messages = self._read(queue, range(at, offsets.stop))
+            for message in messages:
+                if TASK_PROPERTY in message.properties or _has_task_body(message):
+                    await keep_until_consumed(self._context, topic, "it is a task queue")
+                    return
+                if len(message.body) > _SMALL_BYTES:  # inflating takes long
+                    message.body = b""
+                    await self._pace()
+            at += len(messages)
+            self._inspected[queue] = range(offsets.start, at)
             await self._pace()
-        return False
+            if not messages or self._context.clock.monotonic() >= deadline_s:
+                return
+
+    def first_uninspected(self, queue: Queue, start: int) -> int:
+        """Return the lowest offset from `start` on that may hold a task."""
+        done = self._inspected.get(queue, range(0))
+        return done.stop if start in done else start
 
     async def _inspect_newest(self, topic: TopicConfig) -> None:
         store, known = self._context.store, self._ends.get(topic.topic_id)
         bounds = [store.queue_bounds(topic.topic_id, n) for n in range(topic.read_queue_count)]
         for queue_id, (low, high) in enumerate(bounds):
             if low < high and (known is None or known[queue_id : queue_id + 1] != [high]):
-                if self._is_task_at(topic, queue_id, high - 1, by_body=known is None):
+                [newest] = self._read((topic.topic_id, queue_id), range(high - 1, high))
+                if TASK_PROPERTY in newest.properties or (known is None and _has_task_body(newest)):
                     await keep_until_consumed(self._context, topic, "it is a task queue")
                 self._ends[topic.topic_id] = [end for _, end in bounds]
                 return
@@ -130,13 +164,16 @@ class TaskQueues:
             or bool(awaited_groups(self._context, topic.name))
         )
 
-    def _is_task_at(self, topic: TopicConfig, queue_id: int, offset: int, *, by_body: bool) -> bool:
-        [unit] = self._context.store.read_units(topic.topic_id, queue_id, offset, 1)
-        stored = self._context.log.read(unit.physical_offset, unit.size_bytes)
-        message = decode_stored(stored, decompress=False)
-        if TASK_PROPERTY in message.properties:
-            return True
-        return by_body and inflate(message) and is_task(message)
+    def _read(self, queue: Queue, offsets: range) -> list[ReceivedMessage]:
+        """Return the first messages at these offsets, as many as one step takes. Not inflated."""
+        count, read = min(len(offsets), MESSAGES_PER_STEP), self._context.log.read
+        units = self._context.store.read_unit_bytes(*queue, offsets.start, count)
+        stored = bytearray()
+        for physical_offset, size_bytes, _ in UNIT.iter_unpack(units):
+            stored += read(physical_offset, size_bytes)
+            if len(stored) >= BYTES_PER_STEP:
+                break
+        return decode_stored_batch(bytes(stored), packed=[])
 
     async def _pace(self) -> None:
         clock = self._context.clock

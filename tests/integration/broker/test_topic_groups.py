@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from broker.cluster.raft_setup import raise_level
 from broker.replicated import feature_levels, topic_groups
 from broker.replicated.commands import encode_raise_level
 from broker.topics.consumption import Consumption
@@ -84,6 +85,29 @@ async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkey
         await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
         assert "old" in listed(broker)
         await until(lambda: listed(broker) == ["brief", "old"], "the subscription is recorded")
+
+
+async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path, monkeypatch):
+    async def stay(*_):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("broker.server.raise_level", stay)
+    monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
+    monkeypatch.setattr(topic_groups, "SEEDED_PER_COMMAND", 2)
+    groups = ["a", "bb", "c", "dd", "e"]
+    async with broker_with(tmp_path) as (broker, client, _):
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.FOURTH_RELEASE))
+        for group in groups:
+            await commit(client, group, 0)
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        assert listed(broker) == ["a", "c"]
+        assert (await Consumption.load(broker._services.context)).groups_of("t") == set(groups)
+        assert (await release(client, "e")).code != 0, "a later step would undo it"
+        await asyncio.wait_for(raise_level(broker.raft, broker.store), 30)
+        assert listed(broker) == groups
+        assert (await release(client, "e")).code == 0
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        assert listed(broker) == groups[:-1]
 
 
 async def test_a_pull_never_uses_the_filter_of_another_member(tmp_path):

@@ -210,8 +210,11 @@ def test_an_unreadable_message_holds_only_its_own_topic(scene, monkeypatch):
         return original(stored, **options)
 
     task_queues = sys.modules[f"{server_loader.__name__}.broker.topics.task_queues"]
-    original, health = task_queues.decode_stored, scene.broker()._services.context.tasks.health
-    monkeypatch.setattr(task_queues, "decode_stored", decode)
+    original, health = (
+        task_queues.decode_stored_batch,
+        scene.broker()._services.context.tasks.health,
+    )
+    monkeypatch.setattr(task_queues, "decode_stored_batch", decode)
     for topic in ("unreadable", "healthy"):
         scene.create(topic)
         scene.fill(topic)
@@ -223,3 +226,72 @@ def test_an_unreadable_message_holds_only_its_own_topic(scene, monkeypatch):
     scene.cluster.advance(seconds=1)
     assert scene.left("unreadable") == [0]
     assert deletion_guard.TASK not in health.failing()
+
+
+@pytest.mark.parametrize("kind", ["stated", "old", "compressed"])
+def test_one_task_among_many_expired_messages_is_found(scene, kind):
+    topic = f"haystack-{kind}"
+    task = {
+        "stated": Message(topic, b"x", properties={TASK_PROPERTY: "1"}),
+        "old": Message(topic, OLD_TASK),
+        "compressed": Message(topic, OLD_TASK + b"\n" + bytes(100_000)),
+    }[kind]
+    scene.create(topic)
+    scene.fill(topic, 1)
+    scene.producer.send(task)
+    for _ in range(70):
+        scene.producer.send_batch([Message(topic, b"x")] * 1000)
+    scene.cluster.advance(days=4)
+    assert scene.left(topic) == [70_002]
+
+
+def test_only_inspected_messages_are_deleted_and_the_next_pass_continues(scene, monkeypatch):
+    guard = sys.modules[f"{server_loader.__name__}.broker.admin.deletion_guard"]
+    monkeypatch.setattr(guard, "INSPECTION_S", 0)
+    scene.create("stepwise")
+    for _ in range(10):
+        scene.fill("stepwise", 1000)
+    scene.cluster.advance(days=4)
+    assert 0 < scene.left("stepwise")[0] < 10_000
+    for _ in range(20):
+        scene.cluster.advance(seconds=1)
+    assert scene.left("stepwise") == [0]
+
+
+def test_a_group_from_another_broker_group_starts_at_what_was_kept_for_it(scene):
+    scene.create("grown", keep_until_consumed=True)
+    scene.consume_all("latecomer", "grown")
+    scene.cluster.create_topic("grown", queue_count=1)
+    wait_until(lambda: len(scene.admin.queues("grown")) == 2, "both broker groups have the topic")
+    scene.fill("grown")
+    scene.cluster.advance(days=4)
+    options = {"consume_from": "latest", "nameserver": scene.cluster.nameserver}
+    with SimpleConsumer("latecomer", subscriptions={"grown": "*"}, **options) as member:
+        got = []
+        wait_until(lambda: got.extend(member.receive(6, wait_s=1)) or len(got) == 6, "all arrive")
+
+
+def test_an_unmarked_copy_stays_while_the_broker_group_that_keeps_it_has_never_responded(scene):
+    cluster = scene.cluster
+    scene.create("unheard", ("broker-a", "broker-b"))
+    scene.fill("unheard")
+    cluster.stop("broker-b-0")
+
+    async def keep(broker):
+        marks = sys.modules[f"{server_loader.__name__}.broker.topics.automatic_attributes"]
+        await marks.keep_until_consumed(broker._services.context, broker.store.topic("unheard"), "")
+
+    scene.on_loop("broker-a", keep)
+    cluster.stop("broker-a-0")
+    cluster.restart("broker-b-0")
+    wait_until(lambda: scene.broker("broker-b").raft.is_serving, "broker-b serves")
+
+    async def allowed(broker):
+        queue = broker.store.topic("unheard").topic_id, 0
+        return await broker.time_skipper._retention._retention._review([(queue, 3)], lambda _: 0)
+
+    try:
+        assert scene.on_loop("broker-b", allowed) == []
+    finally:
+        cluster.restart("broker-a-0")
+        cluster.wait_until_serving()

@@ -55,8 +55,11 @@ KEPT = {
     "send/handler.py:SendProcessor": ("warnings that were logged", "_warned"),
     "send/message_ttl.py:TtlTopics": ("its own proposals", "_in_flight"),
     "send/reply.py:ReplyProcessor": ("clients that are not connected", "_absent"),
-    "topics/task_queues.py:TaskQueues": ("topic IDs are never reused", "_ends _yielded_s"),
-    "admin/peer_groups.py:PeerGroups": ("what other broker groups say", "_absent"),
+    "topics/task_queues.py:TaskQueues": (
+        "topic IDs are never reused",
+        "_ends _inspected _yielded_s",
+    ),
+    "admin/peer_groups.py:PeerGroups": ("what other broker groups say", "_absent _kept"),
     "topics/subscribers.py:Subscribers": ("what clients have said", "_pending"),
     "lite/sweeper.py:LiteSweeper": (LEADER_ONLY, None),
     "grpc/receive.py:_ReceiveCall": ("one call", None),
