@@ -37,6 +37,7 @@ from broker.pop.request_state import (
 )
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import (
+    check_filter,
     check_group,
     check_not_lite,
     count_fetched,
@@ -279,6 +280,9 @@ class PopProcessor:
         check_not_lite(context, topic, header.consumer_group)
         if len(header.attempt_id) > _ATTEMPT_ID_MAX:
             raise InvalidParameterError(f"attemptId exceeds {_ATTEMPT_ID_MAX} characters")
+        if isinstance(header, PopMessageHeader):
+            own = header.expression_type, header.expression
+            check_filter(context, connection.id, header.consumer_group, topic.name, own)
         codes: TagCodes = None
         test: Test | None = None
         if header.expression:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from broker.context import BrokerContext
 from broker.replicated.lite_table import LiteTable
+from broker.runtime.client_registry import GUARD, REFUSE
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.quotas import PullQuotaExceededError
 from broker.topics.catalog import Catalog
@@ -17,6 +18,7 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.bodies import SubscriptionData
 
 _READ = int(Permission.READ)
 
@@ -94,6 +96,24 @@ def check_not_lite(context: BrokerContext, topic: TopicConfig, group: str) -> No
             f"consumer group {group} consumes the lite topics of {topic.name}: use a lite "
             "consumer, or another group to read the parent topic as a whole"
         )
+
+
+def check_filter(
+    context: BrokerContext, connection_id: int, group: str, topic: str, filter_: tuple[str, str]
+) -> None:
+    """Check the filter (type and text) that a request brings, if the group refuses differing ones.
+
+    A client may go on reading after its heartbeat was refused. What its filter rejects would be
+    skipped for the members too.
+
+    Raises:
+        SubscriptionDiffersError: The client is no member, and a member uses a different filter.
+    """
+    config, clients = context.store.group(group), context.clients
+    is_guarded = config is not None and config.attributes.get(GUARD) == REFUSE
+    if is_guarded and not clients.client_id_of(group, connection_id):
+        wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
+        clients.check_same_filter(group, "", wanted)
 
 
 def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:

@@ -27,6 +27,7 @@ from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscrip
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.pull.admission import (
+    check_filter,
     check_group,
     check_not_lite,
     count_fetched,
@@ -628,6 +629,8 @@ class PullProcessor:
         self, header: PullMessageHeader, language: str, connection_id: int
     ) -> tuple[TagCodes, SqlFilter | None]:
         if header.sys_flag & _SUBSCRIPTION:
+            own = header.expression_type, header.subscription
+            check_filter(self._context, connection_id, header.consumer_group, header.topic, own)
             if is_sql(header.expression_type):
                 return None, compile_sql(header.subscription)
             return parse_tag_expression(header.subscription), None

@@ -168,12 +168,18 @@ class TaskQueues:
         """Return the first messages at these offsets, as many as one step takes. Not inflated."""
         count, read = min(len(offsets), MESSAGES_PER_STEP), self._context.log.read
         units = self._context.store.read_unit_bytes(*queue, offsets.start, count)
-        stored = bytearray()
-        for physical_offset, size_bytes, _ in UNIT.iter_unpack(units):
-            stored += read(physical_offset, size_bytes)
-            if len(stored) >= BYTES_PER_STEP:
+        spans: list[list[int]] = []  # start and stop; the messages of a batch are adjacent
+        total_bytes = 0
+        for start, size_bytes, _ in UNIT.iter_unpack(units):
+            if spans and spans[-1][1] == start:
+                spans[-1][1] += size_bytes
+            else:
+                spans.append([start, start + size_bytes])
+            total_bytes += size_bytes
+            if total_bytes >= BYTES_PER_STEP:
                 break
-        return decode_stored_batch(bytes(stored), packed=[])
+        stored = b"".join([read(start, stop - start) for start, stop in spans])
+        return decode_stored_batch(stored, packed=[])
 
     async def _pace(self) -> None:
         clock = self._context.clock

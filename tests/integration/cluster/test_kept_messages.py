@@ -265,6 +265,8 @@ def test_a_group_from_another_broker_group_starts_at_what_was_kept_for_it(scene)
     wait_until(lambda: len(scene.admin.queues("grown")) == 2, "both broker groups have the topic")
     scene.fill("grown")
     scene.cluster.advance(days=4)
+    # Without a stored offset, only a queue that is still young is read from its start.
+    assert scene.broker("broker-b").store.consumer_offset("latecomer", "grown", 0) == 0
     options = {"consume_from": "latest", "nameserver": scene.cluster.nameserver}
     with SimpleConsumer("latecomer", subscriptions={"grown": "*"}, **options) as member:
         got = []

@@ -1,0 +1,44 @@
+"""A client that is refused for its filter makes no member of the group skip a message."""
+
+import json
+
+import pytest
+
+from dledger.codes import RequestCode, ResponseCode
+from dledger.grpc.codes import Code
+from dledger.message import iter_stored
+from tests.support.brokers import TestClient as Client
+from tests.support.brokers import single_broker
+from tests.support.grpc_consumer import grpc_consumer
+from tests.support.pop_client import Popper
+
+
+@pytest.mark.parametrize("way", ["pull", "pop", "grpc"])
+async def test_a_refused_client_that_goes_on_reading_skips_nothing(tmp_path, way):
+    async with single_broker(tmp_path, grpc_port=0) as (broker, member):
+        await member.create_topic("t", queues=1)
+        group = json.dumps({"groupName": "g", "attributes": {"subscription.guard": "refuse"}})
+        await member.call(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, None, group.encode())
+        await member.heartbeat("one", "g", {"t": "A"})
+        for tag in "AB":
+            await member.send("t", tag.encode(), properties={"TAGS": tag})
+        other = Client(broker._services.context.address)
+        async with grpc_consumer(broker.grpc_port) as consumer:
+            try:
+                with pytest.raises(AssertionError, match="rejects a member"):
+                    await other.heartbeat("two", "g", {"t": "B"}, version=2)
+                if way == "grpc":
+                    first, *_ = await consumer.call(consumer.receive_request(expression="B"))
+                    assert first.status.code != Code.OK
+                    assert "another filter needs another group" in first.status.message
+                elif way == "pop":
+                    response = await Popper(other, "t").ask(expression="B")
+                    assert response.code == ResponseCode.ILLEGAL_OPERATION
+                else:
+                    response = await other.pull("t", expression="B")
+                    assert response.code == ResponseCode.ILLEGAL_OPERATION
+            finally:
+                await other.close()
+            pulled = await member.pull("t", sys_flag=0, sub_version=1)
+            assert [message.body for message in iter_stored(pulled.body)] == [b"A"]
+            assert [message.body for message in await consumer.receive(expression="A")] == [b"A"]
