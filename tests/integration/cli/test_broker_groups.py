@@ -180,8 +180,11 @@ def test_only_a_super_user_copies_users(one: Operator, monkeypatch, tmp_path) ->
 def test_secrets_under_another_key_are_refused(one: Operator, monkeypatch) -> None:
     name, call = one.cluster.add_group(1), OtherGroups.call
 
-    def renamed(self, target, code, users):  # a secret can be decrypted only under its user's name
-        return call(self, target, code, [("other", *rest) for _, *rest in users])
+    def renamed(self, target, code, body, **options):
+        if code != RequestCode.EXCHANGE_TOPIC_GROUPS:
+            # A secret can be decrypted only under its user's name.
+            body = [("other", *rest) for _, *rest in body]
+        return call(self, target, code, body, **options)
 
     monkeypatch.setattr(OtherGroups, "call", renamed)
     assert "the same access.credentials" in one.run("broker-group add", name, code=1)
