@@ -262,8 +262,8 @@ def test_an_interrupted_move_is_repeated_without_duplicates(two: Operator, monke
     timers, call = two.timers("broker-b"), OtherGroups.call
     failures = [FlowControlError("busy"), RequestError("interrupted")]
 
-    async def unconfirmed(self, target, code, body):
-        response = await call(self, target, code, body)
+    async def unconfirmed(self, target, code, body, **options):
+        response = await call(self, target, code, body, **options)
         if code is RequestCode.IMPORT_MESSAGES and failures:
             raise failures.pop(0)
         return response
