@@ -231,19 +231,28 @@ class WriteBatch:
                 found = cursor.set_range(prefix + b"\xff" * keys.QUEUE_KEY.size)
         return sorted(name.decode() for name in names)
 
-    def topics_with_offsets(self) -> list[tuple[str, str]]:
-        """Return the sorted (topic, consumer group) pairs that have offsets. Cost: a seek each."""
+    def topics_with_offsets(self, after: bytes, limit: int) -> list[tuple[bytes, str, str]]:
+        """Return the next (position, topic, consumer group) that have offsets. Cost: a seek each.
+
+        `after` is the last position of the previous call, or empty.
+        """
         keys_of, names = keys.split_consumer_offset_key, self._tables.topic_names
-        pairs = {keys_of(key)[:2] for key in self._offsets}
+        pending = {keys_of(key)[:2] for key in self._offsets}
+        stored: list[tuple[bytes, int]] = []
         with self._environment.read() as transaction:
             cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
-            found = cursor.first()
-            while found:
+            found = cursor.set_range(after) if after else cursor.first()
+            while found and len(stored) < limit:
                 group, topic_id, _ = keys_of(cursor.key())
-                if group not in self._dead_offset_groups:
-                    pairs.add((group, topic_id))
+                if group not in self._dead_offset_groups and topic_id in names:
+                    stored.append((group, topic_id))
                 found = cursor.set_range(keys.consumer_offset_key(group, topic_id + 1, 0))
-        return sorted((names[of], group.decode()) for group, of in pairs if of in names)
+        pairs = (
+            (keys.consumer_offset_key(group, of + 1, 0), names[of], group.decode())
+            for group, of in pending.union(stored)
+            if of in names
+        )
+        return sorted(pair for pair in pairs if pair[0] > after)[:limit]
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
         """Return a queue's minimum and maximum offset."""
