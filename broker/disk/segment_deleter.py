@@ -51,7 +51,8 @@ class SegmentDeleter:
     async def delete_released(self) -> None:
         """Delete the segments that the leader has released and that nothing needs any more.
 
-        Segments that need a new snapshot wait until they are worth it, or the disk is short.
+        Segments that need a new snapshot wait until they are worth it, the disk is short, or the
+        log is damaged.
 
         Raises:
             DiskFullError: There is no space for the snapshot that must precede the deletion.
@@ -66,6 +67,8 @@ class SegmentDeleter:
         covered = 0 if newest is None else newest.applied_index
         freed_bytes = sum(each.end - each.base for each in released if each.last_index >= covered)
         is_due = is_worth_a_snapshot(stores.store, freed_bytes) or self._budget.is_short()
+        # The peers may have deleted a released record, so that it cannot be repaired.
+        is_due = is_due or self._context.counters.log_damaged > 0
         if not is_due and released[0].last_index >= covered:
             return
         try:

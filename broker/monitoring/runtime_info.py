@@ -23,6 +23,7 @@ from broker.replicated.state_machine import messages_of
 from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
+from dledger.errors import RepairPendingError
 from dledger.model import Role
 from dledger.raft.member_configuration import Member
 from dledger.remoting.bodies import encode_kv_table
@@ -121,10 +122,14 @@ def _disk(context: BrokerContext) -> tuple[int, int, int]:
 def _earliest_ms(context: BrokerContext) -> int:
     """Return the store time of the oldest message in the log.
 
-    Only the first few log entries are scanned. Return -1 if they contain no message.
+    Only the first few log entries are scanned. Return -1 if they contain no message or are damaged.
     """
     log = context.log
-    for entry in log.read_entries(log.first_index, _ENTRIES_SCANNED_MAX, 1024 * 1024):
+    try:
+        entries = log.read_entries(log.first_index, _ENTRIES_SCANNED_MAX, 1024 * 1024)
+    except RepairPendingError:
+        return -1  # operators and peers need the status most while the log is damaged
+    for entry in entries:
         messages = messages_of(entry.body)
         if messages is not None:
             return stored_at_ms(messages)

@@ -55,6 +55,7 @@ class Scrubber:
             await asyncio.sleep(PASS_PAUSE_S)
             with self._health.attempt(TASK):
                 await self._run_pass(saved, bytes_per_s)
+                self._log.repair_small_files()
             saved = 0
             self._counters.scrub_passes += 1
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from broker.config import BrokerConfig
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
 from broker.repair.rules import Damage, Offer, follow_leader, proven_entries
 from dledger.errors import ConfigError, CorruptRecordError
@@ -29,10 +30,30 @@ from store.log.record import LogEntry
 from store.log.segment import parse_segment_name
 from store.log.verify import open_error
 from store.log.vote_file import load_vote
+from store.state.snapshots import Snapshots
+from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 5.0
+
+
+def read_retained_offset(config: BrokerConfig, boot_id: Callable[[], str] | None) -> int:
+    """Return the offset below which retention has released a stopped replica's log.
+
+    Raises:
+        StoreError: The state cannot be opened.
+    """
+    store = StateStore.open(
+        config.data_directory / "state",
+        map_bytes=config.store.map_bytes,
+        boot_id=boot_id,
+        restore=Snapshots(config.data_directory / "snapshots").restore_into,
+    )
+    try:
+        return store.retained_offset
+    finally:
+        store.close(clean=False)
 
 
 async def repair_closed_log(
@@ -40,6 +61,7 @@ async def repair_closed_log(
     fs: FileSystem,
     directory: Path,
     make_node: Callable[[bytes], RepairOnlyNode],
+    retained_offset: Callable[[], int] = lambda: 0,
 ) -> int:
     """Repair the damage that an attempt to open a log has found. Wait for unreachable peers.
 
@@ -48,12 +70,13 @@ async def repair_closed_log(
         fs: The file system.
         directory: The log directory.
         make_node: Builds the connection to the peers from the content of the members file.
+        retained_offset: Returns the offset below which retention has released the log.
 
     Returns:
         The number of repairs. The next attempt to open the log may find further damage.
 
     Raises:
-        CorruptRecordError: `error`, if no peer has the record or the damage is in no record.
+        CorruptRecordError: `error`, if no peer has a retained record or the damage is in no record.
         ConfigError: The Raft address cannot be bound.
         StoreError: The disk failed.
         ReplicationError: This replica was removed from its broker group.
@@ -67,7 +90,8 @@ async def repair_closed_log(
             members = load_members(fs, directory)
             if members is None:
                 raise error
-            return await _ClosedLog(fs, directory, make_node(members)).repair(error)
+            log = _ClosedLog(fs, directory, make_node(members), retained_offset)
+            return await log.repair(error)
     except OSError as failure:
         raise open_error(directory, failure) from failure
 
@@ -75,8 +99,15 @@ async def repair_closed_log(
 class _ClosedLog:
     """The repair of one damaged range of a log that is locked, but not open."""
 
-    def __init__(self, fs: FileSystem, directory: Path, node: RepairOnlyNode) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        directory: Path,
+        node: RepairOnlyNode,
+        retained_offset: Callable[[], int],
+    ) -> None:
         self._node = node
+        self._retained_offset = retained_offset
         self._files = RawRecords(fs, directory, StoreConfig().record_bytes_max)
         self._exchange = Exchange(node, lambda: self._files, lambda _damage, _has_record: (0, 0))
         vote = load_vote(fs, directory)
@@ -120,11 +151,31 @@ class _ClosedLog:
             elif self._node.refusal is not None:
                 raise self._node.refusal
             elif loop.time() >= give_up_at:
-                raise error
+                if not self._delete_if_released(self._damage):
+                    raise error
+                return count + 1
             else:
                 await asyncio.sleep(RETRY_S)
             progress.advance(0)
         return count
+
+    def _delete_if_released(self, damage: Damage) -> bool:
+        """Delete the log up to the damaged segment's end, if retention has released all of that.
+
+        The peers have deleted it already. This is the last resort, because the snapshot may not
+        cover these entries, and the state then has no copy until the next snapshot.
+        """
+        end = self._files.next_base(damage.offset)
+        if end is None or end > self._retained_offset():
+            return False
+        self._files.remove_segments_before(end)
+        logger.warning(
+            "deleted a damaged part of the commit log that retention has released; "
+            "check this disk: physical_offset=%d offset_min=%d",
+            damage.offset,
+            end,
+        )
+        return True
 
     def _use(self, peer_id: str, offer: Offer) -> bool:
         """Act on an offer. Return whether it has changed the log."""

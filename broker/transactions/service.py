@@ -34,6 +34,7 @@ from dledger.errors import (
     InvalidParameterError,
     LeadershipLostError,
     OffsetOutOfRangeError,
+    RepairPendingError,
     RequestError,
     TopicNotFoundError,
     invariant,
@@ -405,6 +406,8 @@ class TransactionService:
         """Ask a producer for a transaction's outcome. Return whether this counts to `check_max`."""
         try:
             return await self._send_check_back(half_offset, half)
+        except RepairPendingError:
+            return False  # the producer was not asked, and can be after the repair
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:

@@ -16,7 +16,7 @@ from broker.send.backlog_limits import Backlog
 from broker.topics.consumption import Consumption, Unconsumed
 from dledger.message import stored_store_timestamp
 from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched
-from store.log import commit_log
+from store.log import commit_log, record
 from store.log.segment import Segment
 from store.state import migration
 from store.state.index_buffer import IndexBuffer
@@ -84,6 +84,15 @@ def _age_by_wall_clock(self: MessageAges, stored: memoryview) -> int:
     return max(int(_age_ms(self, stored)), self._clock.wall_ms() - stored_store_timestamp(stored))
 
 
+def _unchecked_starts(view: memoryview, _physical_offset: int, _index: int) -> list[int]:
+    """Find the records by their lengths alone."""
+    starts = [0]
+    while starts[-1] + record.HEADER_BYTES <= len(view):
+        body_bytes = record.HEADER.unpack_from(view, starts[-1])[2]
+        starts.append(starts[-1] + record.HEADER_BYTES + body_bytes)
+    return starts
+
+
 _OWN_RETENTION = aimed(features=("retention",), seconds=6.0, **FORGETFUL)
 
 STORAGE_FAULTS: dict[str, Regression] = {
@@ -101,6 +110,20 @@ STORAGE_FAULTS: dict[str, Regression] = {
         text="a segment is deleted although its last entry is needed",
         layer="raft",
         patches=patched((commit_log, "count_deletable", _count_one_entry_early)),
+    ),
+    "unverified-reads": Regression(
+        text="records are verified at startup, but not when they are read",
+        patches=patched(
+            (Segment, "_check", lambda *_: None), (record, "checked_starts", _unchecked_starts)
+        ),
+        aim=aimed(
+            weights={"bit-flip": 3.0, "kill-leader": 1.0},
+            gap_s=0.5,
+            retention_s=0.0,
+            body_bytes=3000,
+            rate=30.0,
+            seconds=6.0,
+        ),
     ),
     "offsets-not-migrated": Regression(
         text="the migration leaves out the consumer offsets",

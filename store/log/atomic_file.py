@@ -7,10 +7,13 @@ replica with a full disk can therefore still vote, become leader and serve reads
 from __future__ import annotations
 
 import contextlib
+import logging
 from pathlib import Path
 
 from dledger.errors import DiskFailureError
 from store.filesystem import FileSystem
+
+logger = logging.getLogger(__name__)
 
 
 def read_file(fs: FileSystem, path: Path, bytes_max: int) -> bytes | None:
@@ -60,3 +63,10 @@ def replace_file(fs: FileSystem, path: Path, data: bytes, capacity_bytes: int) -
     # Prepare the next spare now, while the blocks of the replaced file are still free.
     with contextlib.suppress(OSError):
         fs.close(fs.create(spare, capacity_bytes))
+
+
+def repair_file(fs: FileSystem, path: Path, data: bytes, size_bytes: int) -> None:
+    """Call `replace_file` unless the file begins with `data`."""
+    if not (read_file(fs, path, size_bytes) or b"").startswith(data):
+        replace_file(fs, path, data, size_bytes)
+        logger.warning("rewrote a missing or damaged file; check this disk: file=%s", path)

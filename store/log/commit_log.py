@@ -38,7 +38,7 @@ from store.log import recovery
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
 from store.log.group_commit import GroupCommit, Seal, SyncWorker, ThreadSyncWorker
-from store.log.members_file import load_members, save_members
+from store.log.members_file import load_members, repair_members, save_members
 from store.log.preallocation import (
     PAGE_BYTES,
     TINY_RECORD_BYTES,
@@ -62,7 +62,7 @@ from store.log.reset import reset_files
 from store.log.segment import Segment, SegmentRange, Span, segment_name
 from store.log.tail_cache import TailCache
 from store.log.verify import VerifyReport, open_error, verify_directory
-from store.log.vote_file import Vote, load_vote, recover_vote, save_vote
+from store.log.vote_file import Vote, load_vote, recover_vote, repair_vote, save_vote
 
 logger = logging.getLogger(__name__)
 
@@ -921,6 +921,18 @@ class CommitLog:
     def repairing(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which a failed write or sync fails the log."""
         return self._health.fatal_errors("repair")
+
+    def repair_small_files(self) -> None:
+        """Rewrite the vote and members files if they differ from memory. Raises like `save_vote`.
+
+        They are otherwise read only at startup, by when the damage may be too much to correct.
+        """
+        self._health.check()
+        with self._health.replacing():
+            if self._vote.term:
+                repair_vote(self._fs, self._directory, self._vote)
+            if self._members is not None:
+                repair_members(self._fs, self._directory, self._members)
 
     @property
     def index_rebuild_count(self) -> int:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dledger.errors import Corruption, CorruptRecordError, invariant
 from store.filesystem import FileSystem
-from store.log.atomic_file import read_file, replace_file
+from store.log.atomic_file import read_file, repair_file, replace_file
 from store.log.bit_correction import correct_one_bit
 
 logger = logging.getLogger(__name__)
@@ -82,3 +82,8 @@ def load_members(fs: FileSystem, directory: Path) -> bytes | None:
 def save_members(fs: FileSystem, directory: Path, content: bytes) -> None:
     """Replace the stored content. See `atomic_file.replace_file` for errors and durability."""
     replace_file(fs, directory / FILE_NAME, encode_members(content), _FILE_BYTES)
+
+
+def repair_members(fs: FileSystem, directory: Path, content: bytes) -> None:
+    """Store the content again if the file does not hold it. Raises like `save_members`."""
+    repair_file(fs, directory / FILE_NAME, encode_members(content), _FILE_BYTES)

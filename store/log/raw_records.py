@@ -127,6 +127,12 @@ class RawRecords:
             remove_segment(self._fs, self._directory, self._bases.pop())
             self._fs.sync_directory(self._directory)
 
+    def remove_segments_before(self, base: int) -> None:
+        """Durably delete the segments before the one that begins at `base`, oldest first."""
+        while self._bases[0] < base:
+            remove_segment(self._fs, self._directory, self._bases.pop(0))
+            self._fs.sync_directory(self._directory)
+
     def truncate(self, offset: int) -> None:
         """Durably delete everything from an offset on. The log must be closed."""
         with contextlib.closing(DurableMark.open(self._fs, self._directory)) as mark:

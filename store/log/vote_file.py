@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from dledger.errors import Corruption, CorruptRecordError, invariant
 from store.filesystem import FileSystem
-from store.log.atomic_file import read_file, replace_file
+from store.log.atomic_file import read_file, repair_file, replace_file
 from store.log.bit_correction import correct_one_bit
 
 logger = logging.getLogger(__name__)
@@ -122,3 +122,8 @@ def save_vote(fs: FileSystem, directory: Path, vote: Vote) -> None:
     Durability: synced on return.
     """
     replace_file(fs, directory / FILE_NAME, encode_vote(vote), _FILE_BYTES)
+
+
+def repair_vote(fs: FileSystem, directory: Path, vote: Vote) -> None:
+    """Store the vote again if the file does not hold it. Raises like `save_vote`."""
+    repair_file(fs, directory / FILE_NAME, encode_vote(vote), _FILE_BYTES)

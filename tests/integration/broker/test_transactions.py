@@ -14,7 +14,7 @@ from dledger import (
 )
 from dledger.client.config import ProducerConfig
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import MessageRejectedError
+from dledger.errors import MessageRejectedError, RepairPendingError
 from dledger.message import decode_stored, iter_stored, parse_offset_message_id
 from tests.support.brokers import TestClient, single_broker
 from tests.support.cluster import QUICK, cluster
@@ -171,6 +171,34 @@ def test_a_commit_goes_to_a_queue_that_the_topic_still_has(tmp_path):
             assert (await end(client, ext, 8)).code == 0
             (message,) = messages(await client.pull("t", queue_id=0))
             assert (message.body, message.queue_id) == (b"x", 0)
+
+    asyncio.run(run())
+
+
+def test_checks_of_a_half_message_that_awaits_repair_do_not_count(tmp_path, monkeypatch):
+    async def run():
+        settings = {**EAGER, "check_max": 1}
+        async with single_broker(tmp_path, transactions=settings) as (broker, client):
+            await client.create_topic("t", queues=2)
+            asked, failed = [], []
+            listener = TestClient(client.address)
+            listener.remoting = type(listener.remoting)(
+                on_request=lambda _, sent: asked.append(sent.code)
+            )
+            await listener.heartbeat("c", "g", {}, producers=["p"])
+            read = broker.log.read
+
+            def read_after_repair(physical_offset, size_bytes):
+                if not failed:
+                    failed.append(physical_offset)
+                    raise RepairPendingError(physical_offset)
+                return read(physical_offset, size_bytes)
+
+            monkeypatch.setattr(broker.log, "read", read_after_repair)
+            ext = await half(client, b"x")
+            await until(lambda: RequestCode.CHECK_TRANSACTION_STATE in asked, "it is asked")
+            assert failed == [ext["commitLogOffset"]]
+            await listener.remoting.close()
 
     asyncio.run(run())
 

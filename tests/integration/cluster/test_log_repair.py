@@ -20,6 +20,7 @@ from tests.support.waiting import wait_until
 
 # The cluster runs its own copies of the server's modules.
 raft_setup = import_module(f"{server_loader.__name__}.broker.cluster.raft_setup")
+segment_deleter = import_module(f"{server_loader.__name__}.broker.disk.segment_deleter")
 exchange, repairer, scrubber, startup = (
     import_module(f"{server_loader.__name__}.broker.repair.{name}")
     for name in ("exchange", "repairer", "scrubber", "startup")
@@ -228,3 +229,56 @@ def test_released_peers_are_not_asked(tmp_path: Path, monkeypatch: pytest.Monkey
                 assert consumer.pull(queue, timeout_s=0)[0].body == BODIES[3]
         wait_until(lambda: cluster.state(leader) == "down")
     assert not requests
+
+
+def test_the_scrub_rewrites_damaged_vote_and_members_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 0.1)
+    with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:
+        group = Group(cluster, tmp_path)
+        victim = group.followers()[0]
+        paths = [group.log(victim) / name for name in ("vote", "members")]
+        for path in paths:
+            overwrite(path, 4, b"damage")
+        wait_until(lambda: not any(b"damage" in path.read_bytes() for path in paths))
+        cluster.restart(victim)
+        assert group.is_running()
+
+
+def test_the_status_is_served_while_the_oldest_record_awaits_repair(group: Group) -> None:
+    leader = group.cluster.leader()
+    group.flip(leader, 0)
+    assert group.info(leader, "logDamagedRecords") == 1
+
+
+def release_without_deleting(group: Group, victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Expire all messages. Their segments are deleted, but not yet on the victim."""
+    deleter = segment_deleter.SegmentDeleter
+    delete_released = deleter.delete_released
+
+    async def delete_elsewhere(self) -> None:
+        if self._context.config.replica_id != victim:
+            await delete_released(self)
+
+    monkeypatch.setattr(deleter, "delete_released", delete_elsewhere)
+    group.cluster.advance(days=4)
+    others = [name for name in group.cluster.replicas() if name != victim]
+    wait_until(lambda: not any(group.log(name).joinpath("0" * 20).exists() for name in others))
+    index = group.info(group.cluster.leader(), "commitIndex")
+    wait_until(lambda: group.info(victim, "appliedIndex") >= index)
+
+
+def test_a_start_deletes_damage_that_the_peers_have_deleted(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(startup, "GIVE_UP_AFTER_S", 0.1)
+    victim = group.followers()[0]
+    release_without_deleting(group, victim, monkeypatch)
+    group.cluster.kill(victim)
+    damaged = group.flip(victim, 30)
+    group.cluster.restart(victim)
+    wait_until(lambda: not damaged.exists())
+    group.cluster.kill_leader()
+    with Producer("p", nameserver=group.cluster.nameserver) as producer:
+        producer.send(Message("t", b"needs the victim's vote"))
