@@ -35,7 +35,7 @@ from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.repair.repairer import Repairer
 from broker.repair.scrubber import Scrubber
-from broker.repair.startup import repair_closed_log
+from broker.repair.startup import read_retained_offset, repair_closed_log
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
@@ -399,6 +399,7 @@ class Broker:
         """Open the stores. Return them and the number of repairs that the log needed first."""
         config, count = self.config, 0
         make_node = partial(make_repair_only_node, config, self._transport_class, self._random)
+        retained = partial(read_retained_offset, config, self._boot_id)
         while True:
             try:
                 return self._open_stores(), count
@@ -406,7 +407,9 @@ class Broker:
                 self.is_repairing = True
                 try:
                     directory = config.data_directory / "log"
-                    count += await repair_closed_log(error, self._fs, directory, make_node)
+                    count += await repair_closed_log(
+                        error, self._fs, directory, make_node, retained
+                    )
                 finally:
                     self.is_repairing = False
 
