@@ -5,7 +5,7 @@ from the log, in these cases:
 
 * After a crash, which loses the buffers that were not sealed.
 * After a snapshot installation, while the log catches up with the state.
-* After an upgrade or a restore, or when an index file was damaged.
+* After an upgrade or a restore, or when the start finds an index file damaged.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from broker.replicated.command_types import CommandType
 from broker.replicated.messages_command import decode_messages
 from broker.replicated.move_command import index_move
 from broker.replicated.state_machine import Entry, messages_of
+from broker.task_health import TaskHealth
 from dledger.errors import DiskFailureError, DiskFullError, RepairPendingError
 from dledger.runtime.start_progress import StartProgress
 from store.filesystem import FileSystem
 from store.log.commit_log import CommitLog
 from store.state.index_buffer import IndexBuffer, IndexChanges
-from store.state.index_file import write_index_file
+from store.state.index_file import IndexFile, write_index_file
 from store.state.message_index import MessageIndex
 from store.state.state_store import StateStore
 
@@ -38,6 +39,8 @@ INTERVAL_S: Final = 1.0
 PROGRESS_S: Final = 5.0
 ENTRIES_PER_READ: Final = 1000
 _BYTES_PER_READ: Final = 4 << 20
+_BYTES_PER_ITERATION: Final = 256 << 10  # while the replica serves
+_TASK: Final = "indexer"
 
 
 def changes_of(entries: Iterable[Entry]) -> IndexChanges:
@@ -132,6 +135,33 @@ def _rebuild(
     write_index_file(directory, buffer)
 
 
+async def rebuild_file(
+    log: CommitLog, index: MessageIndex, damaged: IndexFile, maintenance: Maintenance
+) -> None:
+    """Replace a damaged index file while the replica runs, unless it expires meanwhile.
+
+    Raises:
+        StoreError: The log cannot be read, or the file cannot be written. The call may be repeated.
+    """
+    covered = damaged.range
+    buffer = IndexBuffer(covered.first_index)
+    while (first := max(buffer.range.last_index + 1, log.first_index)) <= covered.last_index:
+        count = min(ENTRIES_PER_READ, covered.last_index + 1 - first)
+        entries = log.read_entries(first, count, _BYTES_PER_ITERATION)
+        buffer.add(changes_of(entries), entries[-1].index, entries[-1].term)
+        await asyncio.sleep(0)
+    if buffer.range.last_index < covered.last_index:
+        return
+    # The old file goes first, so that the new one fits on a full disk.
+    await maintenance.run(partial(_remove, [damaged.path]))
+    summary = await maintenance.run(partial(write_index_file, index.directory, buffer))
+    if damaged in index.readers:
+        index.rebuilt(damaged, summary)
+        logger.warning("damaged index file rebuilt from the log: path=%s", damaged.path)
+    else:
+        await maintenance.run(partial(_remove, [damaged.path]))
+
+
 class Indexer:
     """The service that flushes the state, and completes, seals and deletes parts of the index."""
 
@@ -142,6 +172,7 @@ class Indexer:
         maintenance: Maintenance,
         fs: FileSystem,
         free_bytes_min: int,
+        health: TaskHealth | None = None,
     ) -> None:
         """Create it before Raft starts, so that the index catches up before entries are applied.
 
@@ -152,7 +183,7 @@ class Indexer:
         self._maintenance = maintenance
         self._fs = fs
         self._free_bytes_min = free_bytes_min
-        self._is_failing = False
+        self._health = health or TaskHealth()
         log.subscribe_durable(self._catch_up)
 
     def _catch_up(self, _durable_index: int = 0) -> None:
@@ -166,7 +197,8 @@ class Indexer:
         """Call `run_once` every second, forever."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            await self.run_once()
+            with self._health.attempt(_TASK):
+                await self.run_once()
 
     async def run_once(self) -> None:
         """Do all pending work. Work that finds no disk space is left for the next call."""
@@ -183,11 +215,8 @@ class Indexer:
                 )
             except (DiskFullError, DiskFailureError) as error:
                 # LMDB can report a full disk as an I/O error. A failed disk also stops the log.
-                if not self._is_failing:
-                    logger.warning("cannot write an index file, will retry: error=%s", error)
-                self._is_failing = True
+                self._health.record_failure(_TASK, error)
                 return
-            self._is_failing = False
             index.sealed(buffer, summary)
 
     def _has_space_for(self, buffer: IndexBuffer) -> bool:

@@ -17,6 +17,7 @@ import asyncio
 import logging
 import os
 import shutil
+from array import array
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -35,6 +36,7 @@ from dledger.errors import (
 )
 from dledger.raft.interfaces import SnapshotWriter
 from dledger.runtime.private_files import make_folder, open_private
+from store.state.checked_file import compute_checksums
 from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.migration import migrate
 from store.state.snapshots import NEW_DATA_FILE, SnapshotInfo, copy_checked
@@ -191,7 +193,7 @@ class Installer:
         info = await self._maintenance.run(lambda: snapshots.check_received(*key))
         source = writer.directory / DATA_FILE
         await self._maintenance.run(lambda: copy_checked(source, state_directory, info))
-        await self._maintenance.run(lambda: migrate(state_directory / NEW_DATA_FILE))
+        checksums = await self._maintenance.run(lambda: _prepare(state_directory / NEW_DATA_FILE))
         async with self._stores.copying:
             # No await from here on, so Raft sees either the old log and state or the new ones. The
             # log may have advanced during the copy, and resetting it then could discard
@@ -202,10 +204,10 @@ class Installer:
                 raise TransferFailedError(
                     "the snapshot was not installed: the log has advanced and no longer needs it"
                 )
-            self._exchange(info, record)
+            self._exchange(info, record, checksums)
         return self._store.applied_index
 
-    def _exchange(self, info: SnapshotInfo, record: bytes) -> None:
+    def _exchange(self, info: SnapshotInfo, record: bytes, checksums: array[int]) -> None:
         """Replace the log and state with the received snapshot.
 
         Raises:
@@ -217,7 +219,7 @@ class Installer:
         done = begin_installation(self._directory, info.applied_index, record)
         try:
             self._log.reset_to(record)
-            self._store.replace()
+            self._store.replace(checksums)
             self._snapshots.use(info)
             end_installation(self._directory)
         except Exception as error:  # log and state may not match, so any error is fatal
@@ -244,3 +246,10 @@ class Installer:
             )
         else:
             self._catching_up = None
+
+
+def _prepare(path: Path) -> array[int]:
+    """Convert a received state to the current format, and return its page checksums."""
+    migrate(path)
+    with store_errors(path):
+        return compute_checksums(path)

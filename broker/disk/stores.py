@@ -50,6 +50,14 @@ class Stores:
     catching_up: Installation | None = None
     copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
+    def repair_counts(self) -> dict[str, int]:
+        """Return how many damaged files were replaced since the start, by kind of file."""
+        return {
+            "index": self.store.index.rebuilt_count,
+            "snapshot": self.snapshots.damaged_count,
+            "state": int(self.store.was_damaged),
+        }
+
     def close(self, *, clean: bool) -> None:
         """Close the log and state. Mark the state clean only if the log closed successfully.
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
+from array import array
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
@@ -105,8 +106,8 @@ class ObservedInstaller(Installer):
         await asyncio.sleep(self._world.plan.install_s)  # simulates a large snapshot
         return await super()._install(writer, record, may_install)
 
-    def _exchange(self, info: SnapshotInfo, record: bytes) -> None:
-        super()._exchange(info, record)
+    def _exchange(self, info: SnapshotInfo, record: bytes, checksums: array[int]) -> None:
+        super()._exchange(info, record, checksums)
         self._world.oracle.installed(self._host.name, info.applied_index)
 
 

@@ -11,6 +11,7 @@ Layout: UTF-8 text, one field a line, the last one a CRC-32 of all before it:
     dledger-state 1
     boot_id <page cache id>
     clean 0|1
+    checksums 1          absent after a release that does not update `data.sums`
     crc <8 hex digits>
 """
 
@@ -25,6 +26,7 @@ from typing import NamedTuple
 from store.durable_io import open_file, sync_directory, sync_file
 
 _HEAD = "dledger-state 1"
+_CHECKSUMS = "checksums 1"
 _BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 _SYSFS = Path("/sys")
 _FILE_SYSTEMS = ("ext4", "xfs")
@@ -35,11 +37,13 @@ _MARK_BYTES_MAX = 4096
 class CleanMark(NamedTuple):
     """A record of whether the LMDB files can be trusted at the next start.
 
-    It names the page cache that last held them, and says whether they were synced and closed.
+    It names the page cache that last held them, and says whether they were synced and closed, and
+    whether their page checksums were kept up to date.
     """
 
     cache_id: str
     clean: bool
+    has_checksums: bool = False
 
     def trusts(self, cache_id: str) -> bool:
         """Return whether the environment is intact, given the current page cache id.
@@ -77,6 +81,8 @@ def page_cache_id(directory: Path) -> str:
 def encode_mark(mark: CleanMark) -> bytes:
     """Encode a `CleanMark` as the text of its file."""
     text = f"{_HEAD}\nboot_id {mark.cache_id}\nclean {int(mark.clean)}\n".encode()
+    if mark.has_checksums:
+        text += f"{_CHECKSUMS}\n".encode()
     return text + b"crc %08x\n" % zlib.crc32(text)
 
 
@@ -85,10 +91,10 @@ def decode_mark(data: bytes) -> CleanMark | None:
     text, separator, crc = data.rpartition(b"crc ")
     if not separator or crc != b"%08x\n" % zlib.crc32(text):
         return None
-    head, boot_id, clean, *_ = (*text.decode("utf-8", "replace").split("\n"), "", "", "")
+    head, boot_id, clean, *rest = (*text.decode("utf-8", "replace").split("\n"), "", "", "")
     if head != _HEAD or not boot_id.startswith("boot_id ") or clean not in ("clean 0", "clean 1"):
         return None
-    return CleanMark(boot_id.removeprefix("boot_id "), clean == "clean 1")
+    return CleanMark(boot_id.removeprefix("boot_id "), clean == "clean 1", _CHECKSUMS in rest)
 
 
 def read_mark(path: Path) -> CleanMark | None:

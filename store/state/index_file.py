@@ -7,13 +7,15 @@ gets that name. It can be rebuilt from the log.
     "q", topic id, queue id, end offset u64  -> up to 203 units, which end at that queue offset
     "s"                                      -> msgpack of `Summary`
 
-Every value ends with its CRC-32, because LMDB has no checksums.
+The file ends with a checksum for each page (`checked_file`). A file without them is rebuilt. Every
+value also ends with its CRC-32, so that releases without page checksums can read the file.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import logging
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from struct import Struct
 from typing import Final
@@ -21,11 +23,14 @@ from typing import Final
 import msgspec
 
 from dledger.checksum import crc32
-from dledger.errors import DiskFailureError
+from dledger.codes import ResponseCode
+from dledger.errors import StoreError
 from store.durable_io import sync_directory
 from store.state import keys
 from store.state.index_buffer import Buffer, IndexBuffer, IndexRange, Queue
-from store.state.lmdb_env import ReadOnlyFile, UnusableStateError, store_errors, write_sorted
+from store.state.lmdb_env import SortedFile, UnusableStateError, store_errors, write_sorted
+
+logger = logging.getLogger(__name__)
 
 VERSION: Final = 1
 SUFFIX: Final = ".mdb"
@@ -38,6 +43,14 @@ _SUMMARY_KEY: Final = b"s"
 _CRC_BYTES: Final = 4
 # Mapped pages count toward the process's RSS until the file is closed.
 _READS_PER_OPEN: Final = 256
+
+
+class IndexRebuildingError(StoreError):
+    """A part of the message index is damaged, and is being rebuilt from the log. Retry soon."""
+
+    definite = True
+    retryable = True
+    response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
 
 class Summary(msgspec.Struct, array_like=True):
@@ -98,8 +111,8 @@ def _rows(buffer: IndexBuffer, summary: Summary) -> Iterator[tuple[bytes, Buffer
 def read_summary(path: Path) -> Summary | None:
     """Return a file's summary, or None if the file is damaged or has another version."""
     try:
-        with contextlib.closing(ReadOnlyFile(path)) as file:
-            data = _without_crc(file.get(_SUMMARY_KEY) or b"")
+        with contextlib.closing(SortedFile(path)) as file:
+            data = _without_crc(file.first_from(_SUMMARY_KEY)[1])
         summary = msgspec.msgpack.decode(data, type=Summary)
     except (UnusableStateError, msgspec.DecodeError):
         return None
@@ -110,15 +123,17 @@ def read_summary(path: Path) -> Summary | None:
 class IndexFile:
     """A reader of one index file, which it opens on demand.
 
-    Reading a damaged file deletes it and raises `DiskFailureError`. The next start rebuilds it.
+    Once the file is known to be damaged, every read raises `IndexRebuildingError`.
     """
 
-    __slots__ = ("_file", "_reads", "path", "range")
+    __slots__ = ("_file", "_on_damaged", "_reads", "is_damaged", "path", "range")
 
-    def __init__(self, path: Path, covered: IndexRange) -> None:
+    def __init__(self, path: Path, covered: IndexRange, on_damaged: Callable[[], None]) -> None:
+        self._on_damaged = on_damaged
         self.path = path
         self.range = covered
-        self._file: ReadOnlyFile | None = None
+        self.is_damaged = False
+        self._file: SortedFile | None = None
         self._reads = 0
 
     def read(self, queue: Queue, start: int, stop: int) -> bytes:
@@ -136,9 +151,10 @@ class IndexFile:
 
     def bucket(self, number: int) -> bytes:
         """Return the slots of a bucket."""
+        wanted = _BUCKET_KEY.pack(b"k", number)
         try:
-            value = self._opened().get(_BUCKET_KEY.pack(b"k", number))
-            return b"" if value is None else _without_crc(value)
+            key, value = self._opened().first_from(wanted)
+            return _without_crc(value) if key == wanted else b""
         except UnusableStateError as error:
             raise self._damaged(str(error)) from error
 
@@ -148,21 +164,28 @@ class IndexFile:
             self._file.close()
             self._file, self._reads = None, 0
 
-    def _opened(self) -> ReadOnlyFile:
+    def _opened(self) -> SortedFile:
+        if self.is_damaged:
+            raise UnusableStateError(f"{self.path} is damaged")
         self._reads += 1
         if self._reads > _READS_PER_OPEN:
             self.close()
         if self._file is None:
-            self._file = ReadOnlyFile(self.path)
+            self._file = SortedFile(self.path)
         return self._file
 
-    def _damaged(self, reason: str) -> DiskFailureError:
-        self.close()
-        with contextlib.suppress(OSError):
-            self.path.unlink()
-        return DiskFailureError(
-            f"the index file {self.path} is damaged ({reason}); "
-            "restart the replica, which rebuilds the file from the log"
+    def set_damaged(self, reason: str) -> None:
+        """Stop reading the file, and ask for it to be rebuilt."""
+        if not self.is_damaged:
+            logger.warning("damaged index file found: path=%s reason=%s", self.path, reason)
+            self.is_damaged = True
+            self.close()
+            self._on_damaged()
+
+    def _damaged(self, reason: str) -> IndexRebuildingError:
+        self.set_damaged(reason)
+        return IndexRebuildingError(
+            f"the index file {self.path.name} is damaged and is being rebuilt; try again"
         )
 
 

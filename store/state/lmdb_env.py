@@ -8,6 +8,9 @@ is rolled back, and another attempt to extend the file distinguishes a full disk
 **Durability.** A commit reaches only the page cache. It survives a process crash but not a machine
 crash (see `clean_shutdown`). `sync` makes all commits durable.
 
+**Damage.** Pages are verified before LMDB reads them (`page_checksums`). After a damaged page was
+found, every transaction, copy and sync raises `DamagedPageError`.
+
 **Resident memory.** Every accessed page of a mapping counts toward the process's RSS, and LMDB maps
 the whole file. `MappedPages` releases the pages periodically, so the process does not appear as
 large as its state. The pages remain in the page cache.
@@ -32,11 +35,12 @@ import mmap
 import os
 import re
 import threading
+from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import lmdb
 
@@ -51,6 +55,10 @@ from dledger.errors import (
 )
 from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS, allocate, open_file
 from store.reserved_descriptors import RESERVED_DESCRIPTORS
+from store.state.checked_file import SUMS_FILE, ImmutableChecksums, LiveChecksums, append_trailer
+from store.state.checked_transaction import Cursor, Transaction
+from store.state.checked_transaction import Database as Database
+from store.state.page_checksums import UnusableStateError as UnusableStateError
 
 RELEASE_AFTER_BYTES: Final = 64 << 20
 # A check costs about 10 µs. Normal use maps far less than a megabyte between two checks.
@@ -164,12 +172,12 @@ class StateCopy:
                 flags = fcntl.fcntl(file, fcntl.F_GETFL)
                 fcntl.fcntl(file, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
             with self._lock:
-                self._check()
+                self.check()
                 self._file = file
             try:
                 copy(file)
             except Exception:
-                self._check()
+                self.check()
                 raise
         finally:
             with self._lock:
@@ -191,17 +199,17 @@ class StateCopy:
             os.close(unwritable)
         return self._ended.wait(_ABORT_TIMEOUT_S)
 
-    def _check(self) -> None:
+    def check(self) -> None:
+        """Raise `CopyAbortedError` if the copy was aborted."""
         if self._is_aborted:
             raise CopyAbortedError(
                 "the copy of the state was aborted: concurrent writes filled LMDB's memory map"
             )
 
 
-ReadTransaction: TypeAlias = "lmdb.Transaction[bytes]"
-WriteTransaction: TypeAlias = "lmdb.Transaction[bytes]"
-ReadCursor: TypeAlias = "lmdb.Cursor[bytes]"
-Database: TypeAlias = "lmdb._Database"
+ReadTransaction: TypeAlias = Transaction
+WriteTransaction: TypeAlias = Transaction
+ReadCursor: TypeAlias = Cursor
 
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
@@ -221,10 +229,6 @@ _DATABASES_MAX: Final = 64
 _SORTED_ROWS_PER_TRANSACTION: Final = 256
 # Transient shortages of disk space, descriptors or memory. The operation can be retried.
 _SHORTAGE_CODES: Final = NO_SPACE_ERRNOS | SHORTAGE_ERRNOS
-
-
-class UnusableStateError(StoreError):
-    """The files are not a valid dledger LMDB environment and must be rebuilt."""
 
 
 @contextmanager
@@ -258,7 +262,7 @@ class LmdbEnvironment:
             map_bytes_max: Maximum size of the map. Writes beyond it raise `DiskFullError`.
 
         Raises:
-            UnusableStateError: The files are not an LMDB environment.
+            UnusableStateError: The files are not an LMDB environment, or are damaged.
             DiskFullError: There is no space for an empty environment.
             DiskFailureError: The directory is unusable.
         """
@@ -272,43 +276,62 @@ class LmdbEnvironment:
         self._database_names = tuple(database_names)
         self._copy: StateCopy | None = None
         self._copy_headroom_bytes = _COPY_HEADROOM_BYTES
+        self._committing = threading.Lock()  # a copy must begin where the checksums are
         self._begin()
 
-    def _begin(self) -> None:
+    def _begin(self, checksums: array[int] | None = None) -> None:
         """Open the LMDB files that are currently in the state directory."""
         path, database_names = self._path, self._database_names
         data_file = path / DATA_FILE
-        existing_bytes = data_file.stat().st_size if data_file.exists() else 0
+        existing_bytes = data_file.stat().st_size if data_file.is_file() else 0
         # The file may have outgrown the initial map size. The map must cover the whole file.
         self._map_bytes = min(
             _rounded_up(max(self._map_bytes, existing_bytes)), self._map_bytes_max
         )
         try:
-            self._env = _open_environment(path, self._map_bytes, len(database_names))
-            _check_length(self._env, data_file)
-            self.databases: Mapping[str, Database] = {
-                name: self._env.open_db(name.encode()) for name in database_names
-            }
-            # Clear the reader slots of killed processes, which would pin their pages forever.
-            self._env.reader_check()
+            with store_errors(path), contextlib.ExitStack() as opened:
+                if not existing_bytes:
+                    (path / SUMS_FILE).unlink(missing_ok=True)
+                    _open_environment(path, self._map_bytes, len(database_names)).close()
+                # First, because LMDB trusts the meta pages when it opens the file.
+                self._checksums = LiveChecksums(data_file, checksums)
+                opened.callback(self._checksums.close)
+                self._env = _open_environment(path, self._map_bytes, len(database_names))
+                opened.callback(self._env.close)
+                # It is only this process's memory now, in which no stray write can jam a mutex.
+                (path / LOCK_FILE).unlink()
+                _check_length(self._env, data_file)
+                self.databases: Mapping[str, Database] = {
+                    name: self._open_database(name.encode()) for name in database_names
+                }
+                opened.pop_all()
         except (lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.CorruptedError) as exc:
             raise UnusableStateError(f"{path}: {exc}") from exc
         except lmdb.Error as exc:
             raise _translated(exc, path) from exc
         self._pages = MappedPages(data_file)
-        self._page_bytes: int = self._env.stat()["psize"]
         self._allocated_bytes = data_file.stat().st_size
         self._open = True
+
+    def _open_database(self, name: bytes) -> Database:
+        self._checksums.pages.leaf(None, name)
+        self._checksums.pages.verify_free_list()
+        handle = self._env.open_db(name)
+        self._checksums.committed()  # if the database is new
+        return Database(name, handle)
 
     @property
     def map_bytes(self) -> int:
         """The current size of the memory map."""
         return self._map_bytes
 
-    def replace_file(self, exchange: Callable[[], None]) -> None:
+    def replace_file(
+        self, exchange: Callable[[], None], checksums: array[int] | None = None
+    ) -> None:
         """Close the environment, call `exchange` to replace its data file, and reopen it.
 
-        This object stays valid and then reads from the new file.
+        This object stays valid and then reads from the new file. Passing the file's `checksums`
+        saves reading all of it.
 
         Raises:
             UnusableStateError: The new file is not a valid LMDB file. The environment stays closed.
@@ -317,13 +340,15 @@ class LmdbEnvironment:
         invariant(self._copy is None, "cannot replace the state during a copy")
         self.close()
         exchange()
-        self._begin()
+        self._begin(checksums)
 
     def read(self) -> ReadTransaction:
         """Begin a read transaction. Use it in a short `with` block."""
         self._check_open()
         self._pages.used()
-        return self._env.begin()
+        checksums = self._checksums.pages
+        checksums.verify_roots()
+        return Transaction(self._env.begin(), checksums)
 
     def write(self, operations: Callable[[WriteTransaction], None], *, bytes_estimate: int) -> None:
         """Run `operations` in one write transaction and commit it.
@@ -341,11 +366,17 @@ class LmdbEnvironment:
         """
         self._check_open()
         self._pages.used()
+        checksums = self._checksums.pages
+        checksums.verify_roots()
+        checksums.verify_free_list()
         self._reserve_space(_HEADROOM_BYTES_MIN + bytes_estimate)
         while True:
             try:
-                with self._env.begin(write=True) as transaction:
-                    operations(transaction)
+                with self._committing:
+                    with Transaction(self._env.begin(write=True), checksums) as transaction:
+                        operations(transaction)
+                    with store_errors(self._path):
+                        self._checksums.committed()
                 return
             except lmdb.MapFullError:
                 self._grow_map(self._map_bytes * 2)
@@ -362,11 +393,23 @@ class LmdbEnvironment:
         Raises:
             DiskFailureError: The sync failed.
         """
-        self._check_open()
+        self.check_intact()
         try:
             self._env.sync(True)
-        except lmdb.Error as exc:
+            self._checksums.sync()
+        except (lmdb.Error, OSError) as exc:
             raise DiskFailureError(f"syncing {self._path}: {exc}") from exc
+
+    def check_intact(self) -> None:
+        """Raise `DamagedPageError` if damage has been found."""
+        self._check_open()
+        self._checksums.pages.verify_roots()
+
+    def verify(self, first_page: int, size_bytes: int) -> int:
+        """Verify a part of the data file. Return the next page, or 0 after the last one."""
+        self.check_intact()
+        with store_errors(self._path):
+            return self._checksums.verify(first_page, size_bytes)
 
     def begin_copy(self) -> None:
         """Prepare for `copy_to`. Call on the owning thread, and call `end_copy` afterwards.
@@ -391,14 +434,25 @@ class LmdbEnvironment:
         Raises:
             CopyAbortedError: Concurrent writes used up the map's headroom.
             DiskFullError: There is no space.
-            DiskFailureError: The disk failed.
+            DiskFailureError: The disk failed, or the state is damaged.
         """
         environment, copy = self._env, self._copy
         if copy is None:
             raise InvariantError("copy_to() was called without begin_copy()")
+
+        def write(file: int) -> None:
+            with self._committing:
+                self._checksums.pages.verify_roots()
+                verify = self._checksums.verifier(copy.check)
+                transaction = environment.begin()
+            with transaction:
+                verify()  # LMDB must not parse a damaged page
+                environment.copyfd(file, True, transaction)
+                verify()  # nor may it have copied one
+
         try:
             with store_errors(directory):
-                copy.write(directory / DATA_FILE, lambda file: environment.copyfd(file, True))
+                copy.write(directory / DATA_FILE, write)
         except lmdb.Error as exc:
             raise _translated(exc, directory) from exc
 
@@ -409,18 +463,20 @@ class LmdbEnvironment:
     def used_bytes(self) -> int:
         """Return the size of the file up to its last used page."""
         self._check_open()
-        return (self._env.info()["last_pgno"] + 1) * self._page_bytes
+        meta = self._checksums.pages.meta
+        return meta.page_count * meta.page_bytes
 
     def live_bytes(self) -> int:
         """Return the size of the pages that hold rows, excluding freed pages."""
         with self.read() as transaction:
-            return sum(_size_bytes(transaction, database) for database in self.databases.values())
+            return sum(_size_bytes(transaction.stat(each)) for each in self.databases.values())
 
     def close(self) -> None:
         """Close the environment without syncing. Idempotent."""
         if self._open:
             self._open = False
             self._env.close()
+            self._checksums.close()
 
     def _check_open(self) -> None:
         if not self._open:
@@ -473,7 +529,7 @@ class LmdbEnvironment:
 
 
 class ReadOnlyFile:
-    """An LMDB file that does not change while it is open.
+    """An LMDB file that does not change while it is open. The caller must have verified it.
 
     Every method raises `UnusableStateError` if the file is not a valid LMDB file, and
     `DiskFullError` if the process has run out of descriptors or memory.
@@ -482,24 +538,8 @@ class ReadOnlyFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         with store_errors(path):
-            self._env = RESERVED_DESCRIPTORS.use(self._open)
+            self._env = _open_read_only(path)
             _check_length(self._env, path)
-
-    def _open(self) -> lmdb.Environment:
-        try:
-            return lmdb.open(
-                str(self._path),
-                subdir=False,
-                readonly=True,
-                lock=False,
-                readahead=False,
-                max_dbs=_DATABASES_MAX,
-            )
-        except lmdb.Error as exc:
-            code = getattr(exc, "code", 0)
-            if code in SHORTAGE_ERRNOS:
-                raise OSError(code, os.strerror(code)) from exc
-            raise UnusableStateError(f"{self._path}: {exc}") from exc
 
     def get(self, key: bytes, database_name: str | None = None) -> bytes | None:
         """Return a value, or None if the key or the database does not exist."""
@@ -509,16 +549,6 @@ class ReadOnlyFile:
                 return transaction.get(key)
         except lmdb.NotFoundError:
             return None
-        except lmdb.Error as exc:
-            raise UnusableStateError(f"{self._path}: {exc}") from exc
-
-    def first_from(self, key: bytes) -> tuple[bytes, bytes]:
-        """Return the first row at or after a key, or empty strings if there is none."""
-        try:
-            with self._env.begin() as transaction:
-                cursor = transaction.cursor()
-                cursor.set_range(key)
-                return cursor.item()
         except lmdb.Error as exc:
             raise UnusableStateError(f"{self._path}: {exc}") from exc
 
@@ -537,7 +567,7 @@ class ReadOnlyFile:
         try:
             database = self._database(database_name)
             with self._env.begin() as transaction:
-                return _size_bytes(transaction, database)
+                return _size_bytes(transaction.stat(database))
         except lmdb.NotFoundError:
             return 0
         except lmdb.Error as exc:
@@ -547,12 +577,61 @@ class ReadOnlyFile:
         """Close and unmap the file."""
         self._env.close()
 
-    def _database(self, name: str) -> Database:
+    def _database(self, name: str) -> lmdb._Database:
         return self._env.open_db(name.encode(), create=False)
 
 
+class SortedFile:
+    """A file that `write_sorted` has made. Its pages are verified as they are read.
+
+    Raises like `ReadOnlyFile`, and `UnusableStateError` also if the file is damaged or missing.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        with store_errors(path), contextlib.ExitStack() as opened:
+            checked = opened.enter_context(contextlib.closing(ImmutableChecksums(path)))
+            self._checksums = checked.pages
+            self._env = opened.enter_context(_open_read_only(path))
+            self._opened = opened.pop_all()
+
+    def first_from(self, key: bytes) -> tuple[bytes, bytes]:
+        """Return the first row at or after a key, or empty strings if there is none."""
+        self._checksums.verify_roots()
+        try:
+            with Transaction(self._env.begin(), self._checksums) as transaction:
+                cursor = transaction.cursor(Database(None, None))
+                return cursor.item() if cursor.set_range(key) else (b"", b"")
+        except lmdb.Error as exc:
+            raise UnusableStateError(f"{self._path}: {exc}") from exc
+
+    def close(self) -> None:
+        """Close and unmap the file."""
+        self._opened.close()
+
+
+def _open_read_only(path: Path) -> lmdb.Environment:
+    def attempt() -> lmdb.Environment:
+        try:
+            return lmdb.open(
+                str(path),
+                subdir=False,
+                readonly=True,
+                lock=False,
+                readahead=False,
+                max_dbs=_DATABASES_MAX,
+            )
+        except lmdb.Error as exc:
+            code = getattr(exc, "code", 0)
+            if code in SHORTAGE_ERRNOS:
+                raise OSError(code, os.strerror(code)) from exc
+            raise UnusableStateError(f"{path}: {exc}") from exc
+
+    return RESERVED_DESCRIPTORS.use(attempt)
+
+
 def write_sorted(path: Path, rows: Iterable[tuple[bytes, bytes]], size_bytes_max: int) -> None:
-    """Create an LMDB file from rows in ascending key order. May be called on any thread.
+    """Create a `SortedFile` from rows in ascending key order. May be called on any thread.
 
     Raises:
         DiskFullError, DiskFailureError: The file is incomplete.
@@ -578,9 +657,10 @@ def write_sorted(path: Path, rows: Iterable[tuple[bytes, bytes]], size_bytes_max
                 invariant(added == len(some), "rows are not in ascending key order", path=path)
             with store_errors(path):  # LMDB does not write free pages at the end
                 os.truncate(path, _length_bytes(environment))
-            environment.sync(True)
     except lmdb.Error as exc:
         raise _translated(exc, path) from exc
+    with store_errors(path):
+        append_trailer(path)
 
 
 def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.Environment:
@@ -613,9 +693,9 @@ def _check_length(environment: lmdb.Environment, path: Path) -> None:
         raise UnusableStateError(f"{path} is truncated: {size_bytes} of {needed_bytes} bytes")
 
 
-def _size_bytes(transaction: ReadTransaction, database: Database) -> int:
-    stat = transaction.stat(database)
-    return (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"]
+def _size_bytes(stat: Mapping[str, Any]) -> int:
+    pages = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
+    return int(pages * stat["psize"])
 
 
 def _rounded_up(size: int) -> int:

@@ -19,7 +19,7 @@ import logging
 from array import array
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -57,11 +57,18 @@ RECENT_MS: Final = 120_000
 
 
 class MessageIndex:
-    """The index files in a directory, followed by the buffers that are not written yet."""
+    """The index files in a directory, followed by the buffers that are not written yet.
+
+    Attributes:
+        rebuilt_count: The number of damaged files that were replaced.
+        on_damaged: Called when a file is found damaged. `rebuilt` must follow eventually.
+    """
 
     def __init__(self, directory: Path, applied_index: int) -> None:
         """Load the index files. See `load`."""
         self.directory = directory
+        self.rebuilt_count = 0
+        self.on_damaged: Callable[[], None] = lambda: None
         self._open: dict[int, IndexFile] = {}  # least recently read first
         with store_errors(directory):
             make_directory(directory)
@@ -81,7 +88,10 @@ class MessageIndex:
             for path in sorted(self.directory.iterdir()):
                 summary = read_summary(path) if path.suffix == SUFFIX else None
                 if summary is None and path.suffix == SUFFIX:
-                    logger.warning("damaged index file removed, it is rebuilt: path=%s", path)
+                    logger.warning(
+                        "damaged or old index file removed, it is rebuilt: path=%s", path
+                    )
+                    self.rebuilt_count += 1
                 if (
                     summary is None
                     or summary.range.first_index <= last_index
@@ -107,6 +117,11 @@ class MessageIndex:
     def files(self) -> list[IndexRange]:
         """The part of the log that each file covers, oldest first."""
         return [file.range for file in self._files.values()]
+
+    @property
+    def readers(self) -> list[IndexFile]:
+        """The files, oldest first."""
+        return list(self._files.values())
 
     # --- writing ----------------------------------------------------------------------------
 
@@ -139,6 +154,19 @@ class MessageIndex:
         while (buffer := self.sealable) is not None:
             self.sealed(buffer, write_index_file(self.directory, buffer))
 
+    def rebuilt(self, damaged: IndexFile, summary: Summary) -> None:
+        """Read a damaged file's replacement, which lacks the entries that have left the log."""
+        key = damaged.range.first_index
+        self._open.pop(key, None)
+        self._files[key] = self._reader_of(summary)
+        self.rebuilt_count += 1
+        if summary.range != damaged.range:
+            spans: dict[Queue, list[tuple[int, int]]] = defaultdict(list)
+            for topic_id, queue_id, first, stop, _ in EXTENT.iter_unpack(summary.extents):
+                spans[topic_id, queue_id].append((first, stop))
+            for queue, extents in self._extents.items():
+                extents.restrict(key, spans.get(queue, ()))
+
     def detach_before(self, first_index: int) -> list[Path]:
         """Forget the files and buffers that end before a log entry. Return the files to delete."""
         while (buffer := self.sealable) is not None and buffer.range.last_index < first_index:
@@ -161,8 +189,15 @@ class MessageIndex:
         for topic_id, queue_id, first, stop, size_bytes in EXTENT.iter_unpack(summary.extents):
             self._extents[topic_id, queue_id].put(Extent(first, stop, key, size_bytes))
             topic_ids.add(topic_id)
-        self._files[key] = IndexFile(path_of(self.directory, key), summary.range)
+        self._files[key] = self._reader_of(summary)
         self._topic_ids[key] = array("I", sorted(topic_ids))
+
+    def _reader_of(self, summary: Summary) -> IndexFile:
+        path = path_of(self.directory, summary.range.first_index)
+        return IndexFile(path, summary.range, self._report_damage)
+
+    def _report_damage(self) -> None:
+        self.on_damaged()
 
     # --- reading ----------------------------------------------------------------------------
 
@@ -170,7 +205,7 @@ class MessageIndex:
         """Return a queue's packed units [start, stop), up to the first that is not indexed.
 
         Raises:
-            DiskFailureError: An index file is damaged.
+            IndexRebuildingError: An index file is damaged.
         """
         pieces: list[Buffer] = []
         while start < stop:

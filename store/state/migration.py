@@ -20,6 +20,7 @@ from dledger.errors import DiskFullError
 from dledger.runtime.private_files import make_folder
 from store.durable_io import sync_directory
 from store.state import keys, timer_table
+from store.state.checked_file import SUMS_FILE
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
@@ -75,7 +76,8 @@ def migrate(path: Path) -> None:
             make_folder(work)
             _copy(old, work)
             if path.name == DATA_FILE:
-                (path.parent / LOCK_FILE).unlink(missing_ok=True)  # it refers to the old file
+                for name in (LOCK_FILE, SUMS_FILE):  # they refer to the old file
+                    (path.parent / name).unlink(missing_ok=True)
             (work / DATA_FILE).replace(path)
             sync_directory(path.parent)
     finally:

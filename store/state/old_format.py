@@ -20,6 +20,7 @@ from typing import Final
 
 from dledger.runtime.private_files import make_folder
 from store.state import keys, timer_table
+from store.state.checked_file import SUMS_FILE
 from store.state.index_buffer import IndexChanges, Queue
 from store.state.lmdb_env import (
     DATA_FILE,
@@ -86,6 +87,7 @@ class OldFormatWriter:
         """Replace the state file with the converted one, without syncing it."""
         self._close()
         with store_errors(self._path):
+            self._path.with_name(SUMS_FILE).unlink(missing_ok=True)  # they refer to the old file
             (self._directory / DATA_FILE).replace(self._path)
 
     def discard(self) -> None:

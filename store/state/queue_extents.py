@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from typing import NamedTuple
 
 
@@ -65,6 +66,18 @@ class QueueExtents:
             count += 1
         for column in self._columns():
             del column[:count]
+
+    def restrict(self, part: int, spans: Sequence[tuple[int, int]]) -> None:
+        """Keep of one index file's extents only what lies within sorted spans [first, stop)."""
+        found = [at for at, each in enumerate(self._parts) if each == part]
+        removed = [self._at(at) for at in found]
+        for at in reversed(found):
+            for column in self._columns():
+                del column[at]
+        for extent in removed:
+            for first, stop in spans:
+                if first < extent.stop and extent.first < stop:
+                    self.put(extent.within(first, stop))
 
     def _at(self, at: int) -> Extent:
         return Extent(self._firsts[at], self._stops[at], self._parts[at], self._sizes[at])

@@ -23,7 +23,7 @@ import logging
 import os
 import shutil
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import IO, Final
@@ -34,6 +34,7 @@ from dledger.errors import Corruption, CorruptRecordError, DiskFailureError, Dis
 from dledger.runtime.private_files import make_folder, open_private
 from store.durable_io import SHORTAGE_ERRNOS, make_directory, sync_directory, sync_file, write_file
 from store.state import keys
+from store.state.checked_file import SUMS_FILE
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
@@ -69,6 +70,9 @@ class Snapshots:
     """A replica's snapshot directory, which retains the newest `keep` snapshots.
 
     Concurrency: the event loop may read `newest`. Use all other methods from one thread at a time.
+
+    Attributes:
+        damaged_count: The number of snapshots that were deleted because they were damaged.
     """
 
     def __init__(self, directory: Path, *, keep: int = 1) -> None:
@@ -79,6 +83,7 @@ class Snapshots:
         """
         self.directory = directory
         self.incoming = directory / INCOMING
+        self.damaged_count = 0
         self._keep = keep
         with store_errors(directory):
             make_directory(directory)
@@ -243,6 +248,7 @@ class Snapshots:
                     ),
                     name,
                 )
+                self.damaged_count += info is None
                 self._remove(name)
 
     def verify(self, applied_index: int) -> bool:
@@ -254,8 +260,26 @@ class Snapshots:
                 if _size_and_crc(file) == (info.size_bytes, info.crc):
                     return True
         logger.error("removed a damaged snapshot: applied_index=%d", applied_index)
+        self.damaged_count += 1
         self._remove(directory.name)
         return False
+
+    def check_in_steps(self, info: SnapshotInfo, step_bytes: int) -> Iterator[bool | None]:
+        """Yield None after reading each part of a snapshot, and last whether it is intact.
+
+        Nothing is locked or deleted. False also results if the snapshot was replaced meanwhile.
+        """
+        crc, path = 0, self.data_file(info)
+        for start in range(0, info.size_bytes, step_bytes):
+            try:
+                with path.open("rb") as file:
+                    crc = zlib.crc32(os.pread(file.fileno(), step_bytes, start), crc)
+            except OSError:
+                break
+            yield None
+        with store_errors(path):
+            is_intact = crc == info.crc and _load(path.parent) == info
+        yield is_intact
 
     def restore_into(self, state_directory: Path) -> SnapshotInfo | None:
         """Copy the newest intact snapshot into an empty state directory.
@@ -274,6 +298,7 @@ class Snapshots:
             except CorruptRecordError as error:
                 # Fall back to the next older snapshot, if any.
                 logger.error("removed a damaged snapshot: reason=%s", error)
+                self.damaged_count += 1
                 self._remove(self._directory_of(info.applied_index).name)
                 continue
             logger.info(
@@ -336,8 +361,8 @@ def replace_data_file(state_directory: Path) -> None:
 
     Durability: synced on return.
     """
-    # The lock file's reader table refers to the old data file.
-    (state_directory / LOCK_FILE).unlink(missing_ok=True)
+    for name in (LOCK_FILE, SUMS_FILE):  # they refer to the old data file
+        (state_directory / name).unlink(missing_ok=True)
     (state_directory / NEW_DATA_FILE).replace(state_directory / DATA_FILE)
     sync_directory(state_directory)
 
@@ -363,7 +388,7 @@ def copy_checked(source: Path, state_directory: Path, info: SnapshotInfo) -> Non
             found = _size_and_crc(old, new)
             new.flush()
             sync_file(new.fileno())
-        # LMDB has no page checksums, so this is the last chance to detect a damaged snapshot.
+        # The page checksums are computed from the copy, so they would not reveal this damage.
         if found != (info.size_bytes, info.crc):
             raise CorruptRecordError(str(source), 0, Corruption.BAD_CHECKSUM)
     except BaseException:

@@ -6,6 +6,7 @@ the layouts.
 
 Durability: a flushed batch survives a process crash. If the page cache may have been lost (see
 `clean_shutdown`), `open` discards the state, which is then rebuilt from a snapshot and the log.
+The same happens after a damaged page was found, which raises a `DiskFailureError` from any method.
 
 Not thread-safe: use a store only on the event loop.
 """
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -34,6 +36,7 @@ from dledger.errors import (
 from dledger.model import GroupConfig, QueueUnit, TopicConfig
 from store.durable_io import make_directory
 from store.state import keys
+from store.state.checked_file import SUMS_FILE
 from store.state.clean_shutdown import CleanMark, page_cache_id, read_mark, write_mark
 from store.state.feature_tables import RowReader
 from store.state.lmdb_env import (
@@ -67,6 +70,8 @@ MAP_BYTES: Final = 1 << 30
 UNITS_READ_MAX: Final = 100_000
 CANDIDATES_MAX: Final = 65_536  # per step of a key lookup
 _RECENT_CANDIDATES_MAX: Final = 32
+# Damage that is found later costs a restart, so `open` verifies this much, usually everything.
+_VERIFIED_AT_OPEN_BYTES: Final = 64 << 20
 
 _decode_topic = msgspec.msgpack.Decoder(TopicConfig).decode
 _decode_group = msgspec.msgpack.Decoder(GroupConfig).decode
@@ -90,6 +95,7 @@ class StateStore:
     Attributes:
         index: The message index. After `open` and `replace` it may be behind the applied index, and
             must be completed from the log.
+        was_damaged: Whether `open` discarded a state that was damaged.
     """
 
     def __init__(self, path: Path, environment: LmdbEnvironment, cache_id: str) -> None:
@@ -98,6 +104,7 @@ class StateStore:
         self._cache_id = cache_id
         self._batch_open = False
         self._closed = False
+        self.was_damaged = False
         self.rows = RowReader(environment)
         # Invariant: equals the last LMDB transaction plus `_unwritten`.
         self._tables = _load_tables(environment)
@@ -118,7 +125,7 @@ class StateStore:
     ) -> StateStore:
         """Open or create the store.
 
-        A store that is untrusted (see the module docstring), unreadable or of a newer format
+        A store that is untrusted (see the module docstring), damaged or of a newer format
         is discarded and restored from a snapshot. Its applied index is then the snapshot's, or 0
         without a snapshot. An older format is converted. After a crash, the next call repeats these
         steps.
@@ -145,20 +152,27 @@ class StateStore:
             cache_id = page_cache_id(path) if boot_id is None else boot_id()
             (path / NEW_DATA_FILE).unlink(missing_ok=True)  # left by an interrupted copy
             mark = read_mark(path / MARK_FILE)
+            was_damaged = False
             if not (path / DATA_FILE).exists():
                 # The store is new, or a crash occurred between discarding and restoring it.
                 _restore(path, restore)
-            elif mark is None or not mark.trusts(cache_id):
+            elif mark is None:
+                was_damaged = True
+                _discard(path, "it was found damaged, or its mark is unreadable", restore)
+            elif not mark.trusts(cache_id):
                 # The page cache was lost with unsynced commits in it. The file may mix pages of
                 # different transactions, which LMDB cannot detect.
                 _discard(path, "unsynced, and machine stopped or volume remounted", restore)
+            elif not mark.has_checksums:
+                (path / SUMS_FILE).unlink(missing_ok=True)  # out of date after a rollback
             # Invariant: the mark on disk never says clean while LMDB has unsynced writes. Sync it
             # before the first write, or a power loss would leave a torn file that is trusted.
-            write_mark(path / MARK_FILE, CleanMark(cache_id, clean=False))
+            write_mark(path / MARK_FILE, CleanMark(cache_id, clean=False, has_checksums=True))
 
         def opened() -> StateStore:
             # An empty file is left by a crash while LMDB created it.
-            if (path / DATA_FILE).exists() and (path / DATA_FILE).stat().st_size:
+            has_data = (path / DATA_FILE).exists() and (path / DATA_FILE).stat().st_size
+            if has_data and not (path / SUMS_FILE).exists():  # else it has the current format
                 migrate(path / DATA_FILE)
             environment = LmdbEnvironment(
                 path,
@@ -167,8 +181,13 @@ class StateStore:
                 map_bytes_max=map_bytes_max,
             )
             try:
+                environment.verify(0, _VERIFIED_AT_OPEN_BYTES)
                 _check_format(environment)
-                return cls(path, environment, cache_id)
+                store = cls(path, environment, cache_id)
+                store.was_damaged = was_damaged
+                if mark is not None and not mark.has_checksums:
+                    store.index.rebuilt_count = 0  # the files were only of an earlier release
+                return store
             except BaseException:
                 environment.close()
                 raise
@@ -183,7 +202,7 @@ class StateStore:
                 f"but must have reached {applied_min}"
             )
         except UnusableStateError as exc:
-            reason = str(exc)
+            reason, was_damaged = str(exc), True
         with store_errors(path):
             _discard(path, reason, restore)
         return opened()
@@ -213,7 +232,8 @@ class StateStore:
             self._environment.close()
         if clean:
             with store_errors(self._path):
-                write_mark(self._path / MARK_FILE, CleanMark(self._cache_id, clean=True))
+                mark = CleanMark(self._cache_id, clean=True, has_checksums=True)
+                write_mark(self._path / MARK_FILE, mark)
 
     def _write_memory(self) -> None:
         """Write out everything that the next start would otherwise rebuild from the log."""
@@ -296,7 +316,7 @@ class StateStore:
         Raises:
             OffsetOutOfRangeError: `start` is outside `[min, max]`, or this replica's log does not
                 have the messages, as while it catches up with an installed snapshot.
-            DiskFailureError: An index file is damaged.
+            IndexRebuildingError: An index file is damaged.
         """
         offset_min, offset_max = self.queue_bounds(topic_id, queue_id)
         if not offset_min <= start <= offset_max:
@@ -449,10 +469,25 @@ class StateStore:
         """Release the pages that a running copy has made resident. Call periodically."""
         self._environment.release_pages()
 
-    def replace(self) -> None:
+    def check_intact(self) -> None:
+        """Raise `DiskFailureError` if any call has found the state damaged."""
+        self._environment.check_intact()
+
+    def verify(self, first_page: int, size_bytes: int) -> int:
+        """Verify a part of the data file. Return the next page, or 0 after the last one.
+
+        Raises:
+            DiskFailureError: The state is damaged, here or where an earlier call has read.
+        """
+        return self._environment.verify(first_page, size_bytes)
+
+    def replace(self, checksums: array[int] | None = None) -> None:
         """Switch to the data file that `snapshots.copy_checked` and `migrate` have prepared.
 
         The `rows.on_replaced` callbacks run before this method returns.
+
+        Args:
+            checksums: The file's page checksums, which are otherwise computed here.
 
         Raises:
             DiskFailureError: The file is unusable, and the replica must stop.
@@ -461,7 +496,7 @@ class StateStore:
         """
         invariant(not self._batch_open, "cannot replace the state during a write batch")
         with store_errors(self._path):
-            self._environment.replace_file(lambda: replace_data_file(self._path))
+            self._environment.replace_file(lambda: replace_data_file(self._path), checksums)
         _check_format(self._environment)
         self._tables = _load_tables(self._environment)
         self._unwritten = UnwrittenRows()
@@ -587,6 +622,7 @@ def _discard(path: Path, reason: str, restore: Callable[[Path], object] | None) 
 
 
 def _restore(path: Path, restore: Callable[[Path], object] | None) -> None:
-    (path / LOCK_FILE).unlink(missing_ok=True)  # its reader table refers to the old file
+    for name in (LOCK_FILE, SUMS_FILE):  # they refer to the old data file
+        (path / name).unlink(missing_ok=True)
     if restore is not None:
         restore(path)

@@ -55,7 +55,7 @@ class TimerPositions:
     def _rows(self, table: str, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         cursor = self._transaction.cursor(self._databases[table])
         if cursor.set_range(start):
-            for key, row in cursor.iternext():
+            for key, row in cursor:
                 if key >= stop:
                     return
                 yield key, row

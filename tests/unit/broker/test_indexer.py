@@ -1,18 +1,21 @@
 """Sealing, deleting and rebuilding the message index."""
 
+import os
+from random import Random
 from types import SimpleNamespace
 
 import pytest
 
 from broker.disk import indexer
-from broker.disk.indexer import Indexer, recover_index
+from broker.disk.indexer import Indexer, rebuild_file, recover_index
 from broker.disk.maintenance_thread import InlineMaintenance
 from broker.replicated.commands import encode_put_topic
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
-from dledger.errors import DiskFailureError
 from dledger.model import TopicConfig
 from dledger.runtime import start_progress
+from jepsen_tests.bit_flips import flip_bit
 from store.state import index_buffer, keys, message_index
+from store.state.index_file import IndexRebuildingError
 from store.state.state_store import StateStore
 from tests.support.state_machine import ListLog, Machine, content, find_by_key
 
@@ -91,10 +94,50 @@ def test_a_damaged_unit_is_never_returned(machine):
     unit = machine.store.read_unit_bytes(1, 0, 12, 1)
     machine.store.index.close()
     path.write_bytes(path.read_bytes().replace(unit, bytes(keys.UNIT_BYTES)))
-    with pytest.raises(DiskFailureError, match="restart the replica"):
+    with pytest.raises(IndexRebuildingError):
         machine.store.read_units(1, 0, 12, 1)
     machine.reopen()
     assert indexed(machine.store) == before
+
+
+async def rebuild(machine, log):
+    index = machine.store.index
+    [damaged] = [file for file in index.readers if file.is_damaged]
+    await rebuild_file(log, index, damaged, InlineMaintenance())
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_no_flipped_bit_changes_what_is_read(machine, is_open):
+    before, path, random = indexed(machine.store), files(machine)[1], Random(1)
+    for _ in range(60):
+        if not is_open:
+            machine.store.index.close()
+        flip_bit(path, random)
+        try:
+            assert indexed(machine.store) == before
+        except IndexRebuildingError:
+            await rebuild(machine, ListLog(machine.log))
+            assert indexed(machine.store) == before
+    assert machine.store.index.rebuilt_count > 30
+
+
+async def test_a_file_is_rebuilt_from_the_entries_that_the_log_still_has(machine):
+    index, queue = machine.store.index, (1, 0)
+    units = index.read(queue, 0, COUNT)
+    index.readers[0].set_damaged("test")
+    await rebuild(machine, ListLog(machine.log[6:]))  # without four messages
+    assert next(index.extents(queue, 0, COUNT)).first == 4
+    assert index.read(queue, 4, COUNT) == units[4 * keys.UNIT_BYTES :]
+
+
+def test_the_files_of_a_release_without_page_checksums_are_rebuilt(machine):
+    before = indexed(machine.store)
+    machine.store.index.close()
+    for path in files(machine):
+        os.truncate(path, path.stat().st_size // 4096 * 4096)
+    machine.reopen()
+    assert indexed(machine.store) == before
+    assert all(path.stat().st_size % 4096 for path in files(machine))
 
 
 def test_a_file_from_another_history_is_rebuilt(machine):
