@@ -213,6 +213,7 @@ ReadCursor: TypeAlias = Cursor
 
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
+_LOCK_FILE_BYTES: Final = 8192
 MAP_BYTES_MIN: Final = 1 << 20
 MAP_BYTES_MAX: Final = 1 << 40
 # Whether LMDB zeroes unused bytes in pages. Only the simulation needs this, for determinism.
@@ -290,6 +291,7 @@ class LmdbEnvironment:
         )
         try:
             with store_errors(path), contextlib.ExitStack() as opened:
+                _allocate_lock_file(path)
                 if not existing_bytes:
                     (path / SUMS_FILE).unlink(missing_ok=True)
                     _open_environment(path, self._map_bytes, len(database_names)).close()
@@ -298,7 +300,7 @@ class LmdbEnvironment:
                 opened.callback(self._checksums.close)
                 self._env = _open_environment(path, self._map_bytes, len(database_names))
                 opened.callback(self._env.close)
-                # It is only this process's memory now, in which no stray write can jam a mutex.
+                # Without a name, the mapped lock file is safe from writes that would jam a mutex.
                 (path / LOCK_FILE).unlink()
                 _check_length(self._env, data_file)
                 self.databases: Mapping[str, Database] = {
@@ -312,6 +314,11 @@ class LmdbEnvironment:
         self._pages = MappedPages(data_file)
         self._allocated_bytes = data_file.stat().st_size
         self._open = True
+        # A new lock file holds the space for the next start. Room for the first write comes first.
+        with contextlib.suppress(DiskFullError):
+            self._reserve_space(_HEADROOM_BYTES_MIN)
+        with contextlib.suppress(OSError):
+            _allocate_lock_file(path)
 
     def _open_database(self, name: bytes) -> Database:
         self._checksums.pages.leaf(None, name)
@@ -477,6 +484,8 @@ class LmdbEnvironment:
             self._open = False
             self._env.close()
             self._checksums.close()
+            with contextlib.suppress(OSError):  # if `_begin` found no space, there is some now
+                _allocate_lock_file(self._path)
 
     def _check_open(self) -> None:
         if not self._open:
@@ -661,6 +670,15 @@ def write_sorted(path: Path, rows: Iterable[tuple[bytes, bytes]], size_bytes_max
         raise _translated(exc, path) from exc
     with store_errors(path):
         append_trailer(path)
+
+
+def _allocate_lock_file(directory: Path) -> None:
+    """Allocate the lock file, which LMDB writes through a map: a full disk would raise SIGBUS."""
+    file = open_file(directory / LOCK_FILE, os.O_RDWR | os.O_CREAT)
+    try:
+        allocate(file, _LOCK_FILE_BYTES)
+    finally:
+        os.close(file)
 
 
 def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.Environment:
