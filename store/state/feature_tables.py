@@ -43,7 +43,7 @@ _ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page
 
 
 class RowReader:
-    """A reader of committed rows. Each call uses its own LMDB read transaction."""
+    """A reader of committed rows. A call that is not cached uses its own read transaction."""
 
     _replace_callbacks: tuple[Callable[[], None], ...] = ()
 
@@ -65,8 +65,13 @@ class RowReader:
 
     def get(self, database: str, key: bytes) -> bytes | None:
         """Return the value for `key`, or None."""
+        cache = self._environment.cache
+        if (database, key) in cache.values:
+            return cache.values[database, key]
         with self._environment.read() as transaction:
-            return transaction.get(key, db=self._environment.databases[database])
+            value = transaction.get(key, db=self._environment.databases[database])
+        cache.put_value(database, key, value)
+        return value
 
     def scan(
         self, database: str, prefix: bytes, *, start: bytes = b"", limit: int | None = None
@@ -79,10 +84,12 @@ class RowReader:
             start: Inclusive lower bound on the full key.
             limit: Maximum number of rows.
         """
+        cache, begin = self._environment.cache, max(prefix, start)
+        if (known := cache.scan(database, prefix, (begin, limit))) is not None:
+            return list(known)
         rows: list[tuple[bytes, bytes]] = []
         with self._environment.read() as transaction:
             cursor = transaction.cursor(self._environment.databases[database])
-            begin = max(prefix, start)
             found = cursor.set_range(begin) if begin else cursor.first()
             while found and (limit is None or len(rows) < limit):
                 key, value = cursor.item()
@@ -90,6 +97,7 @@ class RowReader:
                     break
                 rows.append((bytes(key), bytes(value)))
                 found = cursor.next()
+        cache.put_scan(database, prefix, (begin, limit), rows)
         return rows
 
 
