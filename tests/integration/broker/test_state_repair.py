@@ -1,0 +1,48 @@
+"""A running replica finds damage in its state, snapshot and index, and loses no message."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from broker.disk import state_repair
+from broker.disk.maintenance_thread import InlineMaintenance
+from broker.disk.snapshot_scheduler import Snapshotter
+from broker.replicated.feature_levels import Level
+from store.state.page_checksums import DamagedPageError
+from tests.integration.broker.test_disks import config, serving, until
+from tests.unit.store.test_page_checksums import flip_at
+
+
+@pytest.mark.parametrize("kind", ["index", "snapshot", "state"])
+async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeypatch, kind) -> None:
+    monkeypatch.setattr(state_repair, "PAUSE_MIN_S", 0.05)
+    settings = config(tmp_path)
+    broker, client = await serving(settings)
+    await until(lambda: broker.store.level >= Level.FIFTH_RELEASE, "the level is raised")
+    await client.create_topic("orders", queues=1)
+    assert (await client.send("orders", b"pay 100")).code == 0
+    await client.close()
+    await broker.stop()  # writes an index file
+    broker, client = await serving(settings)
+    stores = broker._services.stores
+    info = await Snapshotter(stores, InlineMaintenance()).take()
+    path = {
+        "index": stores.store.index.readers[0].path,
+        "snapshot": stores.snapshots.data_file(info),
+        "state": settings.data_directory / "state" / "data.mdb",
+    }[kind]
+    flip_at(path, 100)
+    if kind == "state":
+        await until(lambda: broker.failure is not None, "the replica stops")
+        assert isinstance(broker.failure, DamagedPageError)
+        await client.close()
+        await broker.stop()
+        broker, client = await serving(settings)
+        stores = broker._services.stores
+    await until(lambda: stores.repair_counts()[kind] == 1, "the repair is counted")
+    assert b"pay 100" in bytes((await client.pull("orders", 0)).body)
+    assert broker.failure is None
+    await client.close()
+    await broker.stop()
