@@ -25,6 +25,7 @@ from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
 from broker.disk.snapshot_scheduler import Snapshotter
+from broker.disk.state_repair import StateRepair
 from broker.disk.stores import Stores, open_stores
 from broker.dispatcher import Dispatcher
 from broker.forwarding import Forwarder, ForwarderLimits
@@ -249,8 +250,16 @@ class Broker:
             if config.metrics_port is not None:
                 await self._metrics.start(config.listen_host, config.metrics_port, self.acceptor)
             free_bytes_min = config.store.disk_free_min_bytes
-            indexer = Indexer(stores.log, stores.store, self._maintenance, self._fs, free_bytes_min)
+            indexer = Indexer(
+                stores.log,
+                stores.store,
+                self._maintenance,
+                self._fs,
+                free_bytes_min,
+                self._tasks.health,
+            )
             services.context.counters.log_repairs = repair_count
+            services.context.state_repairs = stores.repair_counts
             self._spawn_repair(services)
             await self._start_raft(services)
         except BaseException as error:
@@ -681,6 +690,10 @@ class Broker:
         guard = DeletionGuard(
             services.context, task_queues, services.peer_groups, services.lite_sweeper
         )
+        repair = StateRepair(
+            services.stores, self._maintenance, snapshotter.take, self._tasks.health
+        )
+        self._tasks.spawn(repair.run(), "state-repair")
         retention = Retention(
             services.context,
             services.stores,

@@ -411,6 +411,12 @@ class BrokerMetrics(Collector):
         yield _counter(
             "dledger_log_scrub_passes", "Completed checks of the whole log.", counters.scrub_passes
         )
+        yield from _counters(
+            "dledger_state_repairs",
+            "Damaged index files, snapshots and states that were replaced.",
+            ["kind"],
+            {(kind,): count for kind, count in context.state_repairs().items()},
+        )
         yield _counter("dledger_forwarded", "Requests forwarded to the leader.", counters.forwarded)
         yield _counter(
             "dledger_deduplicated",

@@ -1325,6 +1325,11 @@ class Engine(SyncObjAdapter):
             return
         if message["round"] < message["term"] * ROUNDS_PER_TERM:
             return  # the position refers to a transfer from an earlier term
+        if not message["position"] and outgoing.confirmed == outgoing.reader.size_bytes:
+            # The follower refused the whole file. If it is damaged, a new snapshot replaces it.
+            self._drop_outgoing(node.id)
+            self._probe_first_index(node)
+            return
         outgoing.advanced(message["position"], now)
         self._pump_snapshot(node)
 
