@@ -167,15 +167,16 @@ class StoreSection:
         flush: `sync`: a send is acknowledged when a majority has synced it to disk. `async`: when a
             majority has it in its page cache, which is synced every 200 ms.
         tail_cache_bytes: Size of the in-memory cache of the newest log entries.
-        disk_free_min_bytes: A leader with less free space rejects writes but still serves reads. A
-            new log segment must leave twice this much free.
+        disk_free_min_bytes: The unit of the disk's reserves. Sends are refused when less than
+            three times this much is left, besides the space for snapshots, compaction and pending
+            deliveries. A new log segment must leave twice this much free.
         map_bytes: Initial size of the LMDB map, which grows automatically.
         retention_hours: *group*. Messages older than this may be deleted, one segment at a time.
         retention_bytes: *group*. If the log is larger, the oldest messages are deleted; 0: no
             limit.
-        retention_free_bytes: If the leader has less free space, the oldest messages are deleted
-            regardless of age; 0: never. Full follower disks have the same effect once they block
-            writes.
+        retention_free_bytes: If a majority of the replicas, or a leader without a successor, has
+            less free space, the oldest messages are deleted regardless of age; 0: never. At least
+            four times `disk_free_min_bytes` is used.
         snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
             applied, longer if the broker is idle or the state is large. Snapshots are used after a
             machine crash and for replicas that are far behind.
@@ -290,7 +291,8 @@ class TimingSection:
         retention_check_s: Time between checks for messages to delete.
         retention_wait_s: Old messages are kept for a connected replica that still needs them until
             it makes no progress for this long. It then gets a snapshot. If disk space is low, they
-            are kept for at most this long.
+            are kept for at most this long. A replica that is down counts as having disk space for
+            this long.
         drain_s: How long a stopping broker waits for in-flight requests.
     """
 

@@ -71,6 +71,15 @@ groups:
           summary: "A background task of {{ $labels.instance }} keeps failing"
           description: "`dledger doctor` names the task and its error."
 
+      - alert: DledgerDamageFound
+        expr: >-
+          increase(dledger_log_repairs_total[1h]) > 0 or dledger_log_damaged_records > 0
+          or sum without (kind) (increase(dledger_state_repairs_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data on its disk"
+          description: Repair is automatic. Check the machine's disk and memory.
+
       - alert: DledgerDiskFilling
         expr: >-
           predict_linear(dledger_disk_free_bytes[3h], 24 * 3600) < 0
