@@ -67,7 +67,7 @@ class Campaign:
         self.figures: dict[str, Counter[str]] = {
             name: Counter() for name in ("flips", "victims", "events")
         }
-        self.replicas = Replicas(cluster, admin)
+        self.replicas = Replicas(cluster, admin, self._compact)
         self._cluster = cluster
         self._home = home
         self._kinds = kinds

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -32,10 +33,16 @@ SETTINGS = {
 # and a small log has index files.
 _CONSTANTS = {
     "broker.repair.scrubber.PASS_PAUSE_S": 0.1,
+    "broker.disk.state_repair.PAUSE_MIN_S": 0.1,
+    "broker.disk.state_repair.PAUSE_FACTOR": 0,
+    "broker.disk.state_repair.STEP_S": 0.001,
+    "broker.disk.state_repair.RETRY_S": 0.1,
+    "broker.repair.repairer.UNNEEDED_RETRY_S": 0.2,
     "store.log.reader._RECORD_CACHE_BYTES": 0,
     "store.state.index_buffer.ENTRIES_MAX": 200,
     "broker.disk.indexer.INTERVAL_S": 0.1,
 }
+_REPAIR_S = 2.0
 _NO_VERIFICATION = {"store.log.record.crc32": lambda *_: 0}
 # A file is of the first kind whose pattern it matches.
 KINDS = {
@@ -56,6 +63,10 @@ _EVENTS = {
     "repairs of log records": "repaired damage in the commit log",
     "deletions of released damage": "deleted a damaged part of the commit log",
     "repairs of segment indexes": "rebuilt a missing or damaged index file",
+    "repairs of the message index": "index file rebuilt from the log",
+    "repairs of the message index at startup": "index file removed, it is rebuilt",
+    "repairs of snapshots": "removed a damaged snapshot",
+    "repairs of the state": "broker state discarded",
     "repairs of vote or members": "check this disk: file=",
 }
 
@@ -89,7 +100,8 @@ def accelerated(*, verify: bool) -> Iterator[Counter[str]]:
 class Replicas:
     """A supervisor that restarts a replica whose state was damaged. No other replica may stop."""
 
-    def __init__(self, cluster: LocalCluster, admin: Admin) -> None:
+    def __init__(self, cluster: LocalCluster, admin: Admin, compact: Callable[[], None]) -> None:
+        self._compact = compact
         self.names = cluster.replicas()
         self.restart_count = 0
         self.refused_backup_count = 0
@@ -163,7 +175,7 @@ class Replicas:
             has_passed = self._figure(name, "logScrubPasses") not in (0, first, first + 1)
             return has_passed and not self._figure(name, "logDamagedRecords")
 
-        self._wait(f"the scrub of {name}", is_scrubbed)
+        self._wait_repaired(f"the scrub of {name}", is_scrubbed)
 
     def back_up(self, name: str, target: Path) -> None:
         """Take or update a backup of a replica. It may be refused until the damage is repaired."""
@@ -180,11 +192,24 @@ class Replicas:
                 raise
             return True
 
-        self._wait(f"the backup of {name}", attempt)
+        self._wait_repaired(f"the backup of {name}", attempt)
 
     def _figure(self, name: str, field: str) -> int:
         read = partial(self._admin.broker_runtime_info, self._cluster.address(name))
         return int(persist(f"the status of {name}", read, self.supervise)[field])
+
+    def _wait_repaired(self, what: str, attempt: Callable[[], bool]) -> None:
+        """Wait, and keep retention going: an expired record may be on no peer any more."""
+        compact_at = time.monotonic() + _REPAIR_S
+
+        def between() -> None:
+            nonlocal compact_at
+            self.supervise()
+            if time.monotonic() >= compact_at:
+                self._compact()
+                compact_at = time.monotonic() + _REPAIR_S
+
+        persist(what, attempt, between)
 
     def _wait(self, what: str, attempt: Callable[[], bool]) -> None:
         persist(what, attempt, self.supervise)

@@ -51,12 +51,14 @@ class Repairer:
         counters: Counters,
         health: TaskHealth,
         on_fatal: Callable[[BaseException], None],
+        retained_offset: Callable[[], int],
     ) -> None:
         self._log = log
         self._raft = raft
         self._counters = counters
         self._health = health
         self._on_fatal = on_fatal
+        self._retained_offset = retained_offset
         self._exchange = Exchange(raft, log.raw_records, self._standing)
         self._pending: dict[int, _Pending] = {}  # by physical offset
         self._reported = asyncio.Event()
@@ -65,7 +67,7 @@ class Repairer:
     def report(self, error: CorruptRecordError, *, is_needed: bool) -> None:
         """Schedule the repair of a record.
 
-        If no peer has it, the replica stops if it `is_needed`, and otherwise keeps asking.
+        If no peer has it, the replica stops if it `is_needed` and retained, and else keeps asking.
         """
         offset = error.physical_offset
         known = self._pending.get(offset)
@@ -140,6 +142,9 @@ class Repairer:
         now = asyncio.get_running_loop().time()
         if outcome is Outcome.UNANSWERED:
             pending.declined_since = None
+        elif offset < self._retained_offset():
+            # The peers have deleted it. It holds no retained message, and goes with its segment.
+            pending.is_needed = False
         elif pending.declined_since is None:
             pending.declined_since = now
         elif pending.is_needed and now - pending.declined_since >= GIVE_UP_AFTER_S:

@@ -897,7 +897,12 @@ class CommitLog:
             raise self._read_error(error) from None
 
     def _read_error(self, error: CorruptRecordError) -> StoreError:
-        return RepairPendingError(error.physical_offset) if self.on_damage(error) else error
+        if not self.on_damage(error):
+            return error
+        return RepairPendingError(
+            f"the log is damaged at physical offset {error.physical_offset} and awaits repair from "
+            "another replica; retry later"
+        )
 
     # --- scrub and repair -----------------------------------------------------------------------
 

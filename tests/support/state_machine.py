@@ -27,6 +27,9 @@ class ListLog:
         at = first - self.first_index
         return self.entries[at : at + count_max]
 
+    def locate(self, _physical_offset):
+        return None
+
     def term_at(self, index):
         is_held = self.first_index <= index <= self.durable_index
         return self.entries[index - self.first_index].term if is_held else None

@@ -191,7 +191,7 @@ def test_checks_of_a_half_message_that_awaits_repair_do_not_count(tmp_path, monk
             def read_after_repair(physical_offset, size_bytes):
                 if not failed:
                     failed.append(physical_offset)
-                    raise RepairPendingError(physical_offset)
+                    raise RepairPendingError("awaits repair")
                 return read(physical_offset, size_bytes)
 
             monkeypatch.setattr(broker.log, "read", read_after_repair)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from broker.replicated.feature_levels import Level
-from dledger import Admin, Message, Producer, PullConsumer, SimpleConsumer
+from dledger import Admin, LiteConsumer, Message, Producer, PullConsumer, SimpleConsumer
 from dledger.errors import CorruptRecordError, DLedgerError
 from dledger.testing import LocalCluster, server_loader
 from store.log.commit_log import CommitLog
@@ -269,6 +269,25 @@ def release_without_deleting(group: Group, victim: str, monkeypatch: pytest.Monk
     wait_until(lambda: group.info(victim, "appliedIndex") >= index)
 
 
+def test_damage_that_the_peers_have_deleted_stops_no_replica(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    victim = group.followers()[0]
+    release_without_deleting(group, victim, monkeypatch)
+    group.flip(victim, 0)
+    health = group.cluster._host(victim)._broker._tasks.health
+    # Each request for the status reads the oldest records.
+    wait_until(
+        lambda: (
+            group.info(victim, "logDamagedRecords") and health.failure_counts["log-repair"] >= 12
+        )
+    )
+    group.cluster.kill(victim)
+    group.cluster.restart(victim)
+    assert group.find(victim, 1), "the start did not need the damaged segment"
+    assert group.is_running()
+
+
 def test_a_start_deletes_damage_that_the_peers_have_deleted(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,9 +295,59 @@ def test_a_start_deletes_damage_that_the_peers_have_deleted(
     victim = group.followers()[0]
     release_without_deleting(group, victim, monkeypatch)
     group.cluster.kill(victim)
-    damaged = group.flip(victim, 30)
+    damaged, _ = group.find(victim, 30)
+    overwrite(damaged, 0, b"?")  # without an index file, a start reads the first record
+    Path(f"{damaged}.index").unlink(missing_ok=True)
     group.cluster.restart(victim)
     wait_until(lambda: not damaged.exists())
     group.cluster.kill_leader()
     with Producer("p", nameserver=group.cluster.nameserver) as producer:
         producer.send(Message("t", b"needs the victim's vote"))
+
+
+def test_a_damaged_committed_entry_is_not_given_up_while_its_other_holder_is_down(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(startup, "GIVE_UP_AFTER_S", 0.1)
+    cluster, holder = group.cluster, group.cluster.leader()
+    damaged, lagging = group.followers()
+    cluster.stop(lagging)
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        producer.send(Message("t", b"pay 100"))
+    cluster.kill(holder)
+    cluster.stop(damaged)
+    path = max(group.log(damaged).glob("[0-9]" * 20))
+    overwrite(path, path.read_bytes().index(b"pay 100"), b"pay 900")
+    cluster.restart(lagging, damaged)
+    with pytest.raises(TimeoutError):  # a leader would lack the entry
+        cluster.leader(timeout_s=1)
+    cluster.restart(holder)
+    cluster.wait_until_serving()
+    wait_until(lambda: b"pay 100" in path.read_bytes())
+    assert group.pull_all() == [*BODIES, b"pay 100"]
+
+
+@pytest.mark.parametrize("failing", [2, 3], ids=["in the apply", "in the response"])
+def test_a_lite_pop_waits_for_the_rebuild_of_an_index_file(
+    monkeypatch: pytest.MonkeyPatch, failing: int
+) -> None:
+    state_store, index_file = (
+        import_module(f"{server_loader.__name__}.store.state.{name}")
+        for name in ("state_store", "index_file")
+    )
+    read_units, calls = state_store.StateStore.read_units, []
+
+    def fail_after_the_selection(*arguments: object) -> object:
+        calls.append(arguments)
+        if len(calls) == failing:
+            raise index_file.IndexRebuildingError("the index file is being rebuilt")
+        return read_units(*arguments)
+
+    with LocalCluster(replicas=1) as cluster:
+        cluster.create_topic("t", lite=True)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"hello").with_lite_topic("a"))
+        with LiteConsumer("g", "t", lite_topics="a", nameserver=cluster.nameserver) as consumer:
+            monkeypatch.setattr(state_store.StateStore, "read_units", fail_after_the_selection)
+            assert [message.body for message in consumer.receive(wait_s=3)] == [b"hello"]
+        assert len(calls) >= failing
