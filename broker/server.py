@@ -651,7 +651,14 @@ class Broker:
 
     def _spawn_repair(self, services: Services) -> None:
         log, raft, counters = services.log, services.raft, services.context.counters
-        repairer = Repairer(log, raft, counters, self._tasks.health, self._on_fatal)
+        repairer = Repairer(
+            log,
+            raft,
+            counters,
+            self._tasks.health,
+            self._on_fatal,
+            lambda: services.store.retained_offset,
+        )
         self._tasks.spawn(repairer.run(), "log-repair")
         if bytes_per_s := self.config.store.scrub_bytes_per_s:
             scrubber = Scrubber(

@@ -146,16 +146,9 @@ class CorruptRecordError(StoreError):
 
 
 class RepairPendingError(StoreError):
-    """A read found a damaged record, which the replica is fetching from a peer."""
+    """A read found damage that the replica is repairing."""
 
     retryable = True
-
-    def __init__(self, physical_offset: int) -> None:
-        super().__init__(
-            f"the log is damaged at physical offset {physical_offset} and awaits repair from "
-            "another replica; retry later"
-        )
-        self.physical_offset = physical_offset
 
 
 class StoreClosedError(StoreError):

@@ -66,6 +66,15 @@ def _read(log: CommitLog, first: int, last: int) -> Iterator[tuple[IndexChanges,
         first += len(entries)
 
 
+def _first_retained(log: CommitLog, retained_offset: int) -> int:
+    """Return the first entry that may hold a retained message.
+
+    Earlier entries are not indexed: if one is damaged, the peers may have deleted their copies.
+    """
+    found = log.locate(retained_offset) if retained_offset else None
+    return log.first_index if found is None else found[0]
+
+
 def _missing(log: CommitLog, store: StateStore) -> Iterator[tuple[IndexChanges, int, int]]:
     """Yield the applied entries that are in the log but not yet in the index. See `_read`."""
     if store.index.last_index + 1 < log.first_index:
@@ -74,7 +83,7 @@ def _missing(log: CommitLog, store: StateStore) -> Iterator[tuple[IndexChanges, 
 
 
 def recover_index(log: CommitLog, store: StateStore) -> None:
-    """Make the index cover all applied entries in the log. Blocks, and logs its progress.
+    """Make the index cover the applied entries that are retained. Blocks, and logs its progress.
 
     Every finished file is kept, so an interrupted call does not start from the beginning again.
 
@@ -83,18 +92,21 @@ def recover_index(log: CommitLog, store: StateStore) -> None:
         DiskFullError: There is no space to replace a damaged index file.
     """
     index = store.index
-    _remove(index.detach_before(log.first_index))
+    start = _first_retained(log, store.retained_offset)
+    _remove(index.detach_before(start))
     # By Raft's log matching, if the newest file belongs to this log, the older ones do too.
     while (files := index.files) and log.term_at(files[-1].last_index) != files[-1].last_term:
         index.load(files[-1].first_index - 1)
-    gaps = _gaps(index, log.first_index)
-    tail = (max(index.last_index + 1, log.first_index), min(store.applied_index, log.durable_index))
+    gaps = _gaps(index, start)
+    tail = (max(index.last_index + 1, start), min(store.applied_index, log.durable_index))
     total = sum(last + 1 - first for first, last in (*gaps, tail))
     progress = StartProgress("rebuilding the message index from the log", total, PROGRESS_S)
     for first, last in gaps:
         _rebuild(index.directory, _read(log, first, last), first, progress)
     if gaps:
         index.load(store.applied_index)
+    if index.last_index + 1 < start:
+        index.roll(start)
     has_space = True
     for step in _missing(log, store):
         progress.advance(step[1] - index.last_index)
@@ -136,7 +148,11 @@ def _rebuild(
 
 
 async def rebuild_file(
-    log: CommitLog, index: MessageIndex, damaged: IndexFile, maintenance: Maintenance
+    log: CommitLog,
+    index: MessageIndex,
+    damaged: IndexFile,
+    maintenance: Maintenance,
+    retained_offset: int = 0,
 ) -> None:
     """Replace a damaged index file while the replica runs, unless it expires meanwhile.
 
@@ -145,7 +161,8 @@ async def rebuild_file(
     """
     covered = damaged.range
     buffer = IndexBuffer(covered.first_index)
-    while (first := max(buffer.range.last_index + 1, log.first_index)) <= covered.last_index:
+    start = min(_first_retained(log, retained_offset), covered.last_index)
+    while (first := max(buffer.range.last_index + 1, log.first_index, start)) <= covered.last_index:
         count = min(ENTRIES_PER_READ, covered.last_index + 1 - first)
         entries = log.read_entries(first, count, _BYTES_PER_ITERATION)
         buffer.add(changes_of(entries), entries[-1].index, entries[-1].term)

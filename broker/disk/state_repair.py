@@ -139,11 +139,11 @@ class StateRepair:
 
     async def rebuild_index_files(self) -> bool:
         """Rebuild the index files that are known to be damaged. Return whether none is left."""
-        log, index = self._stores.log, self._stores.store.index
+        log, store, index = self._stores.log, self._stores.store, self._stores.store.index
         with self._health.attempt("index-rebuild"):
             for file in [each for each in index.readers if each.is_damaged]:
                 try:
-                    await rebuild_file(log, index, file, self._maintenance)
+                    await rebuild_file(log, index, file, self._maintenance, store.retained_offset)
                 except (DiskFullError, DiskFailureError) as error:
                     # LMDB can report a full disk as an I/O error. A failed disk also stops the log.
                     self._health.record_failure("index-rebuild", error)

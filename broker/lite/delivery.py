@@ -395,7 +395,12 @@ class LiteDelivery:
         consumers, store = self._consumers(key), self._context.store
         if consumers is None or (ready := consumers.ready) is None:
             return
-        table, stored = LiteTable(store.rows, key[0]), self._read(key[0], offset)
+        try:
+            table, stored = LiteTable(store.rows, key[0]), self._read(key[0], offset)
+        except RepairPendingError:
+            consumers.ready = None  # the lite topic is unknown, so the next pop checks them all
+            self._wake_all(key)
+            return
         state = table.group(key[1])
         if stored is None or state is None:
             return  # retention has deleted it; the sweeper makes its lite topic ready

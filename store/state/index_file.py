@@ -24,7 +24,7 @@ import msgspec
 
 from dledger.checksum import crc32
 from dledger.codes import ResponseCode
-from dledger.errors import StoreError
+from dledger.errors import RepairPendingError
 from store.durable_io import sync_directory
 from store.state import keys
 from store.state.index_buffer import Buffer, IndexBuffer, IndexRange, Queue
@@ -45,11 +45,10 @@ _CRC_BYTES: Final = 4
 _READS_PER_OPEN: Final = 256
 
 
-class IndexRebuildingError(StoreError):
+class IndexRebuildingError(RepairPendingError):
     """A part of the message index is damaged, and is being rebuilt from the log. Retry soon."""
 
     definite = True
-    retryable = True
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
 
