@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import takewhile
 from typing import Final
 
 from dledger.errors import (
@@ -21,6 +23,7 @@ logger = logging.getLogger(__name__)
 # Errors after which this replica's state cannot be trusted. They stop the process.
 FATAL_ERRORS = (InvariantError, DiskFailureError, CorruptRecordError)
 FAILING_AFTER: Final = 3  # consecutive failed runs
+INSTANCE_IDLE_S: Final = 600.0  # an instance that has not failed for this long has ended
 
 
 class TaskHealth:
@@ -33,10 +36,12 @@ class TaskHealth:
         failure_counts: The number of failures of each task since the broker started.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self.failure_counts: Counter[str] = Counter()
+        self._monotonic = monotonic
         # By task and instance: the number of consecutive failures, and the last error.
         self._streaks: dict[tuple[str, str], tuple[int, str]] = {}
+        self._failed_s: dict[tuple[str, str], float] = {}  # of instances, oldest first
 
     @contextlib.contextmanager
     def attempt(self, task: str) -> Iterator[None]:
@@ -61,6 +66,10 @@ class TaskHealth:
             self._streaks.pop((task, instance), None)
             return
         self.failure_counts[task] += 1
+        self._forget_ended()
+        if instance:
+            self._failed_s.pop((task, instance), None)
+            self._failed_s[task, instance] = self._monotonic()
         streak = self._streaks.get((task, instance), (0, ""))[0] + 1
         reason = f"{instance}: {error}" if instance else str(error)
         self._streaks[task, instance] = streak, reason
@@ -80,5 +89,12 @@ class TaskHealth:
 
     def failing(self) -> dict[str, str]:
         """Return the last error of each task that keeps failing."""
+        self._forget_ended()
         streaks = sorted(self._streaks.items())
         return {task: reason for (task, _), (count, reason) in streaks if count >= FAILING_AFTER}
+
+    def _forget_ended(self) -> None:
+        oldest_s = self._monotonic() - INSTANCE_IDLE_S
+        for key, _ in list(takewhile(lambda each: each[1] < oldest_s, self._failed_s.items())):
+            del self._failed_s[key]
+            self._streaks.pop(key, None)

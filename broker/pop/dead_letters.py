@@ -29,6 +29,7 @@ from dledger.model import GroupConfig, TopicConfig
 
 logger = logging.getLogger(__name__)
 
+TASK = "pop-dead-letters"
 TIMEOUT_REASON = "not acknowledged in time"
 IN_FLIGHT_MAX = 4096
 POSTPONE_MS = 10_000
@@ -90,14 +91,18 @@ class PopDeadLetters:
         if config is None or not self._has_capacity():
             return False
         self._pending_changes.begin([message_key])
+        health, instance = self._context.tasks.health, f"consumer group {group}"
 
         def settled(error: DLedgerError | None) -> None:
             if callback is not None:
                 self._end(message_key, error)
                 callback(error)
             elif error is None or not error.definite:
+                if error is None:
+                    health.record_success(TASK, instance)
                 self._end(message_key, error)
             else:
+                health.record_failure(TASK, error, instance)
                 logger.warning(
                     (
                         "cannot move a popped message to the dead-letter queue, will retry: "

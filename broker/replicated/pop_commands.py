@@ -182,7 +182,7 @@ def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
     for part in checked:
         if part is not None:
             part.apply(pop_ms, until_ms, command.attempt_id)
-    for topic in dict.fromkeys(part.topic for part in command.parts):
+    for topic in dict.fromkeys(p.topic for p, ok in zip(command.parts, checked, strict=True) if ok):
         topic_groups.enter(batch, topic, command.group)
     return Popped(pop_ms, tuple(part is not None for part in checked))
 

@@ -53,6 +53,7 @@ from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
+_TASK = "transactions"
 _CHECKED_AT_ONCE = 200
 _POLL_MAX_S = 1.0
 
@@ -362,17 +363,9 @@ class TransactionService:
             await asyncio.sleep(pause_s)
             if not self._context.raft.is_serving:
                 continue
-            try:
+            with self._context.tasks.health.attempt(_TASK):
                 while await self._check_some() == _CHECKED_AT_ONCE:
                     pass
-            except FATAL_ERRORS:
-                raise
-            except DLedgerError as error:
-                logger.info(
-                    "cannot ask producers whether to commit or roll back their open "
-                    "transactions: reason=%s",
-                    error,
-                )
 
     async def _check_some(self) -> int:
         context, config = self._context, self._config
@@ -449,6 +442,7 @@ class TransactionService:
             False if that failed. The caller then retries later and continues with other
             transactions.
         """
+        health, instance = self._context.tasks.health, f"giving up transaction {half_offset}"
         try:
             topic = await self._given_up_topic()
             half = transaction_table.open_half(self._context.store.rows, half_offset)
@@ -458,15 +452,9 @@ class TransactionService:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.warning(
-                (
-                    "cannot give up a transaction that its producer never resolved, will "
-                    "retry: half_offset=%d reason=%s"
-                ),
-                half_offset,
-                error,
-            )
+            health.record_failure(_TASK, error, instance)
             return False
+        health.record_success(_TASK, instance)
         return True
 
     async def _store_given_up(self, half_offset: int, half: HalfRow, topic: TopicConfig) -> None:

@@ -1,6 +1,7 @@
 """Brokers at their size limit or on small volumes: what they delete, refuse and still accept."""
 
 import contextlib
+import json
 import os
 
 import pytest
@@ -290,7 +291,10 @@ async def test_retention_goes_on_after_a_queue_that_it_cannot_read(running, monk
         await group.run_retention()
         assert group.lost("clicks", "ticks") == [0, 30]
         assert group.leader.log.offset_min > 0 and len(bodies(group.leader, "clicks")) == 10
-        assert "unreadable" in group.context.tasks.health.failing()["retention"]
+        info = await group.client.call(RequestCode.GET_BROKER_RUNTIME_INFO)
+        table = json.loads(bytes(info.body))["table"]
+        assert table["failingTasks"] == "retention"
+        assert "unreadable" in table["failingTask.retention"]
 
 
 async def test_a_large_state_is_copied_only_for_as_much_freed_log(running, monkeypatch, caplog):

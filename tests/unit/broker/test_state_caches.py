@@ -41,7 +41,11 @@ KEPT = {
         "its own copies",
         "_idle_index _is_checked _offset_end",
     ),
-    "disk/indexer.py:Indexer": ("the outcome of its last write", "_is_failing"),
+    "disk/disk_budget.py:DiskBudget": (
+        "measurements of disks, and a size that each retention pass sets",
+        "_absent_since _kept_bytes _reports _was_full",
+    ),
+    "disk/space_reclaimer.py:SpaceReclaimer": ("only limits its own copying", "_credit_bytes"),
     "cluster/registration.py:Registrar": (
         NOTIFIED,
         "_body _tasks _topics_changed_ms _users_version",
@@ -66,7 +70,7 @@ KEPT = {
     "grpc/lease_renewal.py:LeaseReporter": ("what consumers hold by their receipts", "_is_running"),
     "delays/recall.py:RecallProcessor": (LEADER_ONLY, None),
     "disk/queue_positions.py:QueuePositions": ("a message keeps its origin", "_heads"),
-    "disk/retention.py:Retention": ("only schedules the next pass", "_checked_offset"),
+    "disk/retention.py:Retention": ("only schedules the next pass", "_checked"),
     "monitoring/backlogs.py:Backlogs": ("a stored message keeps its time", "_known"),
     "disk/segment_age.py:SegmentAges": ("files of the log, for one term", None),
     "clients/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),

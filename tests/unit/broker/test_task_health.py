@@ -4,8 +4,9 @@ import logging
 
 import pytest
 
-from broker.task_health import FAILING_AFTER, TaskHealth
+from broker.task_health import FAILING_AFTER, INSTANCE_IDLE_S, TaskHealth
 from cli.diagnosis.checks import Level, Observation, diagnose
+from dledger.clock import ManualClock
 from dledger.errors import DiskFailureError, DiskFullError, NotLeaderError
 
 
@@ -42,6 +43,18 @@ def test_one_instance_does_not_hide_the_failure_of_another():
         health.record_failure("routing", "refused", "queue a")
         health.record_success("routing", "queue b")
     assert health.failing() == {"routing": "queue a: refused"}
+
+
+def test_an_instance_that_has_ended_is_forgotten():
+    clock = ManualClock()
+    health = TaskHealth(clock.monotonic)
+    for _ in range(FAILING_AFTER):
+        health.record_failure("routing", "refused", "queue a")
+        health.record_failure("scrub", "unreadable")
+    clock.advance(INSTANCE_IDLE_S - 1)
+    assert health.failing().keys() == {"routing", "scrub"}
+    clock.advance(2)
+    assert health.failing().keys() == {"scrub"}
 
 
 def test_a_lost_leadership_is_no_failure():
