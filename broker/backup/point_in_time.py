@@ -21,8 +21,13 @@ class OutOfReachError(BackupError):
     """A backup cannot be restored to the requested time."""
 
 
+def has_messages_after(log: CommitLog, until_ms: int) -> bool:
+    """Return whether a log has a message that was stored after a time."""
+    return _stored_ms(log, _cut_index(log, until_ms)) is not None
+
+
 def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
-    """Drop the entries stored after a time, and the snapshots that include them.
+    """Drop the entries after the last message up to a time, and the snapshots that include them.
 
     Returns:
         Whether the log had such entries.
@@ -30,14 +35,7 @@ def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
     Raises:
         OutOfReachError: The log or the snapshots begin after that time.
     """
-    low, high = log.first_index, log.last_index + 1
-    while low < high:  # find the first later entry; assumes little skew between leaders
-        middle = (low + high) // 2
-        stored_ms = _stored_ms(log, middle)
-        if stored_ms is None or stored_ms > until_ms:
-            high = middle
-        else:
-            low = middle + 1
+    low = _cut_index(log, until_ms)
     snapshots.keep_only(lambda info: info.applied_index < low)
     if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
         raise OutOfReachError(
@@ -54,6 +52,19 @@ def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
             command = restamped(spool.read(size_bytes), log.offset_end + log.record_header_bytes)
             log.append(log.last_index + 1, log.last_term, command)
     return True
+
+
+def _cut_index(log: CommitLog, until_ms: int) -> int:
+    """Return the index after the last message up to a time. Assumes little skew between leaders."""
+    low, high = log.first_index, log.last_index + 1
+    while low < high:
+        middle = (low + high) // 2
+        stored_ms = _stored_ms(log, middle)
+        if stored_ms is None or stored_ms > until_ms:
+            high = middle
+        else:
+            low = middle + 1
+    return low
 
 
 def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:

@@ -15,7 +15,7 @@ from broker.backup.completeness import complete
 from broker.backup.files import STAGING, BackupError, copy_file, copy_snapshot, read_facts
 from broker.backup.generations import Generation, generations
 from broker.backup.manifest import Manifest
-from broker.backup.point_in_time import OutOfReachError, cut
+from broker.backup.point_in_time import OutOfReachError, cut, has_messages_after
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
 from dledger.errors import CorruptRecordError
@@ -82,19 +82,23 @@ def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) 
     errors = []
     for generation in reversed(found[: next(later, len(found)) + 1]):
         try:
-            is_cut = _stage_generation(generation, config, until_ms)
+            has_later = _stage_generation(generation, config, until_ms)
         except OutOfReachError as error:
             errors.append(error)
             continue
         # An archived generation lacks whatever was stored between it and the next one.
-        if is_cut or generation is found[-1] or until_ms <= generation.manifest.taken_ms:
+        if has_later or generation is found[-1] or until_ms <= generation.manifest.taken_ms:
             return generation.manifest
         break
     raise errors[-1]
 
 
 def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: int | None) -> bool:
-    """Copy a generation to the staging directory and check it. Return whether its log was cut."""
+    """Copy a generation to the staging directory and check it.
+
+    Returns:
+        Whether the generation has a message that was stored after `until_ms`.
+    """
     (backup, manifest), staging = generation, config.data_directory / STAGING
     with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
@@ -105,6 +109,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         snapshots = Snapshots(staging / "snapshots")
+        has_later = until_ms is not None and has_messages_after(log, until_ms)
         is_cut = until_ms is not None and cut(log, snapshots, until_ms)
         snapshot = _keep_newest_usable(snapshots, log)
         if snapshot is None and log.first_index > 1:
@@ -113,7 +118,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         may_lack_messages = is_cut and retained < log.offset_min
     if may_lack_messages:
         complete(staging, config)
-    return is_cut
+    return has_later
 
 
 def _open_log(config: BrokerConfig) -> CommitLog:

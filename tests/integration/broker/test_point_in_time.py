@@ -116,3 +116,20 @@ async def test_a_short_retention_does_not_shorten_the_reach_of_a_backup(tmp_path
         await restored_group(
             tmp_path / "gap", tmp_path / "copy", 1, until_ms=in_gap_ms
         ).__aenter__()
+
+
+async def test_a_time_after_an_archived_generation_is_refused(tmp_path):
+    backup = tmp_path / "backup"
+    async with running(tmp_path / "old") as group:
+        await group.send("work", 3)
+        await group.commit(1)  # the generation's last entry is not a message
+        manifest = await back_up(group.leader, group.client, backup)
+        await group.send("work", 3)
+        until_ms = await moment(group)
+        await group.send("busy", 15, 10_000)
+        await group.skip(2 * HOUR)
+        await until(lambda: group.leader.log.offset_min > manifest.log_end)
+        await snapshot_and_back_up(group, backup)
+    assert len(generations(backup)) == 2
+    with pytest.raises(OutOfReachError, match="more often"):
+        await restored_group(tmp_path / "new", backup, 1, until_ms=until_ms).__aenter__()
