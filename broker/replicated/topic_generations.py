@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from broker.replicated import topic_groups
 from broker.replicated.feature_levels import Level
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
@@ -36,7 +37,8 @@ class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
         topic_id: The ID of the latest generation.
         starts: Each queue's first offset in the latest generation or, if that was deleted, in the
             next generation.
-        groups: The consumer groups that had offsets when the topic was last deleted.
+        groups: The consumer groups that had offsets, and had not been released, when the topic was
+            last deleted.
     """
 
     topic_id: int
@@ -60,7 +62,11 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     for queue_id in batch.queue_ids(topic.topic_id):
         _, stop = batch.queue_bounds(topic.topic_id, queue_id)
         starts[queue_id] = -(-stop // QUEUE_START_ALIGNMENT) * QUEUE_START_ALIGNMENT
-    groups = batch.groups_in(topic.topic_id)[:GROUPS_MAX]
+    groups = batch.groups_in(topic.topic_id)
+    if batch.level >= Level.FIFTH_RELEASE and not topic_groups.is_seeding(rows):
+        awaited = topic_groups.groups_of(rows, topic.name)  # a released group keeps its offsets
+        groups = [group for group in groups if group in awaited]
+    groups = groups[:GROUPS_MAX]
     if not starts and not groups:
         return
     listed = [starts.get(queue_id, 0) for queue_id in range(max(starts, default=-1) + 1)]

@@ -23,7 +23,7 @@ from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.bulk_changes import PartlyDoneError
 from broker.task_health import FATAL_ERRORS
-from broker.topics.consumption import awaited_groups
+from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from broker.topics.remote_topics import remote_consumer_groups, topic_route
 from dledger.errors import DLedgerError, InvalidParameterError
@@ -206,12 +206,21 @@ class TopicChanges:
             return False
         queue = (topic.topic_id, queue_id)
         low, high = self._context.store.queue_bounds(*queue)
-        if low == high or self._consumed.get(queue) == high:
+        if low == high:
             return False
+        if self._consumed.get(queue) == high:
+            return self._has_returned_group(topic, queue_id, high)
         if not self._is_consumed(topic, queue_id, self._consumers(topic.name)):
             return True
         self._consumed[queue] = high
         return False
+
+    def _has_returned_group(self, topic: TopicConfig, queue_id: int, high: int) -> bool:
+        """Return whether a group that was released in the middle of a queue is awaited again."""
+        store = self._context.store
+        groups = self._consumers(topic.name) if has_group_table(store) else ()
+        positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
+        return any(at is not None and at < high for at in positions)
 
     def _is_consumed(self, topic: TopicConfig, queue_id: int, groups: Collection[str]) -> bool:
         """Return whether a queue is empty or all of `groups` (at least one) have consumed it."""

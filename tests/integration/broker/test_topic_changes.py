@@ -7,7 +7,8 @@ from importlib import import_module
 import msgspec
 import pytest
 
-from broker.replicated.commands import encode_put_topic
+from broker.replicated.commands import encode_entry, encode_put_topic
+from broker.replicated.topic_groups import ReleaseTopic
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.topics import queue_changes
 from dledger import AsyncAdmin, MessageQueue
@@ -232,6 +233,9 @@ def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, mo
             await commit(client, "away", 3, queue_id=1)
             await client.heartbeat("c", "away", {"u": "*"})
             await client.create_topic("t", queues=1)
+            await check_queues()
+            assert await queue_counts(client) == (2, 1)
+            await broker.raft.submit(encode_entry(ReleaseTopic("t", "away")))
             for _ in range(2):
                 await check_queues()
                 assert await queue_counts(client) == (1, 1)

@@ -15,8 +15,9 @@ from cli.streams.message_parser import MessageParser
 from cli.streams.send_report import ProduceCounts
 from cli.streams.shutdown import ShutdownSignals
 from dledger.client.admin.partial_cluster import PartialAdmin, PartialSession
-from dledger.errors import ConnectFailedError
+from dledger.errors import ConnectFailedError, DiskFullError
 from dledger.model import ConsumeFrom
+from store.filesystem import OsFileSystem
 from tests.support.cluster import cluster
 from tests.support.consuming import fill
 from tests.support.fake_broker import FakeReplica
@@ -40,6 +41,9 @@ def test_waiting_commands_report_a_full_disk(
         assert all(text.startswith("waiting: ") for text in said), what
         said.clear()
 
+    def refuse() -> None:
+        raise DiskFullError("disk full: the log has no room (test)")
+
     async def run() -> None:
         (tmp_path / "lines").write_text("y\n")
         timing = {"disk_check_s": 1000.0}
@@ -47,19 +51,21 @@ def test_waiting_commands_report_a_full_disk(
             await running.create_topic("t")
             [broker] = running.brokers.values()
             gate = broker._require().context.gate
-            gate.observe_disk(0)
+            monkeypatch.setattr(OsFileSystem, "free_bytes", lambda *_: 0)
+            gate.measure()
             job = ConsumeJob(
                 topic="t", group="new", nameserver=running.nameserver, start=ConsumeFrom.EARLIEST
             )
             with ShutdownSignals() as ending, open_input(str(tmp_path / "lines")) as source:
-                consuming = run_consume(job, Output(), ending)
-                await told(asyncio.create_task(consuming), "consume")
+                with monkeypatch.context() as patch:  # only a full log refuses offsets
+                    patch.setattr(gate, "check", refuse)
+                    consuming = run_consume(job, Output(), ending)
+                    await told(asyncio.create_task(consuming), "consume")
                 job_ = ProduceJob(
                     form=MessageParser(topic="t"), nameserver=running.nameserver, timeout_s=5.0
                 )
                 sending = run_produce(job_, source, ProduceCounts(), ending)
                 await told(asyncio.create_task(sending), "produce")
-            gate.observe_disk(1 << 40)
 
     asyncio.run(run())
 

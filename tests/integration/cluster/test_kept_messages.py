@@ -297,3 +297,14 @@ def test_an_unmarked_copy_stays_while_the_broker_group_that_keeps_it_has_never_r
     finally:
         cluster.restart("broker-a-0")
         cluster.wait_until_serving()
+
+
+def test_a_released_group_stays_released_when_the_topic_is_created_again(scene):
+    scene.create("again")
+    scene.fill("again")
+    for group in ("gone", "staying"):
+        scene.consume_all(group, "again")
+    assert scene.admin.retention().release("again", "gone")
+    scene.cluster.delete_topic("again")
+    scene.create("again")
+    assert list(scene.admin.retention().waiting_for("again")["broker-a"]) == ["staying"]

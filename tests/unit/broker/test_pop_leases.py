@@ -22,6 +22,7 @@ from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Part, PopMessages
 from broker.replicated.pop_leases import LeasedRun, all_leases
 from broker.replicated.pop_table import RunKey, runs_by_time
+from broker.task_health import TaskHealth
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from tests.support.state_machine import Machine
@@ -48,6 +49,7 @@ class Leader:
             store=self.machine.store,
             clock=self.clock,
             group_clock=GroupClock(self.machine.store, self.clock),
+            tasks=SimpleNamespace(health=TaskHealth()),
             gate=SimpleNamespace(check=lambda: None),
             raft=SimpleNamespace(propose=self._propose, is_serving=True),
             config=SimpleNamespace(timing=SimpleNamespace(hold_max_s=10_800)),

@@ -242,7 +242,7 @@ async def test_a_partial_installation_is_fatal_and_completes_on_restart(
     replica = Replica(tmp_path)
     replica.append(1, 5, 1)
 
-    def fails() -> None:
+    def fails(_checksums: object) -> None:
         raise DiskFullError("no room")
 
     monkeypatch.setattr(replica.stores.store, "replace", fails)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from broker.monitoring import runtime_info
+from broker.cluster.peer_status import PeerStatusClient
 from dledger.clock import SystemClock
 from jepsen_tests.sim.determinism import disturbed, tripwires
 from jepsen_tests.sim.explorer import Job, run_seed
@@ -78,10 +78,10 @@ def test_a_seed_fully_determines_the_run(layer: Layer, seeds: tuple[int, ...]) -
 
 
 def test_real_free_disk_space_does_not_affect_the_digest(monkeypatch) -> None:
-    """Replicas request each other's status, which includes the free disk space."""
+    """Replicas request each other's free disk space."""
     asked, digests = [], set()
-    status = runtime_info.status_for_tools
-    monkeypatch.setattr(runtime_info, "status_for_tools", lambda of: asked.append(1) or status(of))
+    fetch = PeerStatusClient.disk_report
+    monkeypatch.setattr(PeerStatusClient, "disk_report", lambda *at: asked.append(1) or fetch(*at))
     for free in (10, 900):
         facts = os.statvfs_result((4096, 4096, 1000, free, free, 0, 0, 0, 0, 255))
         monkeypatch.setattr(os, "statvfs", lambda _path, facts=facts: facts)
