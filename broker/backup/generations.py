@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from broker.backup.files import copy_file
 from broker.backup.manifest import NAME, Manifest, read_manifest, write_manifest
-from broker.backup.thinning import spread, window_start_ms
+from broker.backup.thinning import window_start_ms
 from store.durable_io import make_directory, sync_directory
 
 ARCHIVE: Final = "archive"
@@ -69,26 +69,28 @@ def archive(backup: Path, manifest: Manifest) -> None:
 
 
 def prune(backup: Path, window_ms: int) -> None:
-    """Delete the archived generations that are unfinished, too old or too many."""
-    *archived, current = found = generations(backup)
-    start_ms = window_start_ms(current.manifest.snapshots.values(), window_ms)
-    needed = [
-        int(older.directory.name)
-        for older, newer in zip(archived, found[1:], strict=True)
-        if _reach_ms(newer.manifest) > start_ms
+    """Delete the archived generations that are unfinished or older than the window.
+
+    A generation may belong to another history, so no other generation can stand in for it.
+    """
+    *archived, current = generations(backup)
+    kept = [
+        each.directory
+        for each in archived
+        if not _has_expired(each.manifest, current.manifest, window_ms)
     ]
-    kept = spread(needed)
     for path in _archived(backup):
-        if int(path.name) not in kept:
+        if path not in kept:
             (path / NAME).unlink(missing_ok=True)
             shutil.rmtree(path)
 
 
-def _reach_ms(manifest: Manifest) -> int:
-    """Return the earliest time that a generation reaches, on the group clock."""
-    if manifest.first_index == 1:
-        return 0
-    return min((facts.clock_ms for facts in manifest.snapshots.values()), default=0)
+def _has_expired(archived: Manifest, current: Manifest, window_ms: int) -> bool:
+    """Return whether a generation ends before the window, on the wall clock and the group clock."""
+    start_ms = window_start_ms(current.snapshots.values(), window_ms)
+    return archived.taken_ms < current.taken_ms - window_ms and all(
+        facts.clock_ms <= start_ms for facts in archived.snapshots.values()
+    )
 
 
 def _archived(backup: Path) -> list[Path]:

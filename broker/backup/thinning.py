@@ -1,4 +1,4 @@
-"""Choice of the snapshots and generations that a backup keeps. No I/O.
+"""Choice of the snapshots that a backup keeps. No I/O.
 
 A restore starts from a snapshot and replays the log after it. A backup reaches every entry of the
 replica's log, and every time within the cluster's retention. The two differ when compaction has
@@ -29,7 +29,7 @@ def snapshots_to_keep(
     start_ms = window_start_ms(snapshots.values(), window_ms)
     old = (index for index, facts in snapshots.items() if facts.clock_ms <= start_ms)
     oldest = max((index for index in old if index <= first_index), default=0)
-    kept = spread(index for index in snapshots if index >= max(oldest, 1))
+    kept = _spread(index for index in snapshots if index >= max(oldest, 1))
     return [0, *kept] if oldest == 0 and 0 in snapshots else kept
 
 
@@ -38,7 +38,7 @@ def window_start_ms(snapshots: Iterable[SnapshotFacts], window_ms: int) -> int:
     return max([0, *(facts.clock_ms - window_ms for facts in snapshots)])
 
 
-def spread(indexes: Iterable[int]) -> list[int]:
+def _spread(indexes: Iterable[int]) -> list[int]:
     """Return at most `SNAPSHOTS_MAX` evenly spread indexes, including the first and the last."""
     kept = sorted(indexes)
     while len(kept) > SNAPSHOTS_MAX:

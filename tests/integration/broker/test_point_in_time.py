@@ -26,11 +26,11 @@ async def moment(group):
     return until_ms
 
 
-async def snapshot_and_back_up(group, backup):
+async def snapshot_and_back_up(group, backup, taken_ms=0):
     snapshots, applied = group.leader._services.stores.snapshots, group.leader.store.applied_index
     await group.send("ordinary", 1)
     await until(lambda: snapshots.newest and snapshots.newest.applied_index > applied)
-    return await back_up(group.leader, group.client, backup)
+    return await back_up(group.leader, group.client, backup, taken_ms)
 
 
 def drop_first_segment(backup):
@@ -104,8 +104,10 @@ async def test_a_short_retention_does_not_shorten_the_reach_of_a_backup(tmp_path
         await snapshot_and_back_up(group, backup)
         assert len(generations(backup)) == 4
         shutil.copytree(backup, tmp_path / "copy")
+        await back_up(group.leader, group.client, backup, taken_ms=4 * DAY)
+        assert len(generations(backup)) == 4, "a jump of the wall clock deletes nothing"
         await group.skip(4 * DAY)
-        await snapshot_and_back_up(group, backup)
+        await snapshot_and_back_up(group, backup, taken_ms=4 * DAY)
         assert len(generations(backup)) == 2, "the others are older than the retention"
     for until_ms, count in zip(moments, counts, strict=True):
         directory = tmp_path / f"new-{count}"

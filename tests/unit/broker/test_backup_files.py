@@ -10,6 +10,7 @@ import pytest
 from broker.backup import create, restore
 from broker.backup.create import take_backup
 from broker.backup.files import BackupError
+from broker.backup.generations import generations
 from broker.backup.manifest import Manifest, read_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX
@@ -64,8 +65,8 @@ class Replica:
         store.close()
         return snapshots.data_file(info)
 
-    def back_up(self, target: Path, **options) -> Manifest:
-        return take_backup(self.config, target, MEMBERS, taken_ms=0, **options)
+    def back_up(self, target: Path, taken_ms: int = 0, **options) -> Manifest:
+        return take_backup(self.config, target, MEMBERS, taken_ms=taken_ms, **options)
 
 
 @pytest.fixture
@@ -370,3 +371,22 @@ def test_an_interrupted_change_of_history_leaves_the_previous_backup(
     assert restored_last_index(target) == 3
     replica.back_up(target)
     assert restored_last_index(target) == 40
+
+
+def back_up_histories(replica: Replica, target: Path, count: int) -> int:
+    """Back up unrelated logs at the times 1 to `count`, and return the retention in ms."""
+    for number in range(1, count + 1):
+        shutil.rmtree(replica.directory, ignore_errors=True)
+        replica.append(number, bytes([number]))
+        replica.back_up(target, taken_ms=number)
+    return int(replica.config.store.retention_hours * 3_600_000)
+
+
+def test_another_history_stays_until_it_is_older_than_the_retention(
+    replica: Replica, target: Path
+) -> None:
+    count = SNAPSHOTS_MAX + 3
+    window_ms = back_up_histories(replica, target, count)
+    assert [each.manifest.last_index for each in generations(target)] == [*range(1, count + 1)]
+    replica.back_up(target, taken_ms=window_ms + 3)
+    assert [each.manifest.last_index for each in generations(target)] == [*range(3, count + 1)]
