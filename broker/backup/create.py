@@ -28,6 +28,7 @@ from broker.backup.files import (
     copy_file,
     copy_snapshot,
     read_facts,
+    read_first_index,
 )
 from broker.backup.manifest import (
     NAME,
@@ -48,7 +49,6 @@ from store.log import recovery
 from store.log.commit_log import LOCK_NAME
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
-from store.log.record import HEADER, HEADER_BYTES
 from store.log.segment import parse_segment_name, segment_name
 from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
@@ -280,7 +280,7 @@ def _stage_log(
     paths = unchanged + [segment.path for segment in found.segments]
     return _LogCopy(
         segments={path.name: files[path.name] for path in paths},
-        first_index=_first_index(paths[0]) if paths else 1,
+        first_index=read_first_index(paths[0]) if paths else 1,
         last_index=found.last_index,
         last_term=found.last_term,
         end=found.segments[-1].end if found.segments else 0,
@@ -309,11 +309,6 @@ def _verify_and_trim(log: Path, mark: int | None) -> recovery.ScanResult:
             file.truncate(found.segments[-1].length)
             sync_file(file.fileno())
     return found
-
-
-def _first_index(segment: Path) -> int:
-    with segment.open("rb") as file:
-        return int(HEADER.unpack(file.read(HEADER_BYTES))[5])
 
 
 def _facts(target: Path, snapshot: SnapshotInfo, previous: Manifest | None) -> SnapshotFacts:
@@ -349,8 +344,10 @@ def _extended(
         has_messages = oldest.retained_offset is None or base <= oldest.retained_offset
         if (log.first_index <= index and has_messages) or not _has_size(path, base - int(name)):
             break
+        if (first_index := read_first_index(path)) >= log.first_index:  # a damaged header
+            break
         segments = {name: previous.segments[name], **log.segments}
-        log = replace(log, segments=segments, first_index=_first_index(path))
+        log = replace(log, segments=segments, first_index=first_index)
     return log
 
 

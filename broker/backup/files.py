@@ -12,6 +12,7 @@ from broker.replicated.group_clock import snapshot_clock_ms
 from dledger.errors import StoreError
 from dledger.runtime.private_files import open_private
 from store.durable_io import make_directory, sync_directory, sync_file
+from store.log.record import HEADER, HEADER_BYTES
 from store.state import keys
 from store.state.lmdb_env import ReadOnlyFile
 
@@ -46,6 +47,15 @@ def copy_snapshot(source: Path, target: Path) -> None:
     for path in source.iterdir():
         copy_file(path, target / path.name)
     sync_directory(target)
+
+
+def read_first_index(segment: Path) -> int:
+    """Return the index in a segment's first header, which is not verified."""
+    with segment.open("rb") as file:
+        header = file.read(HEADER_BYTES)
+    if len(header) < HEADER_BYTES:
+        raise BackupError(f"{segment} is damaged: it holds no record")
+    return int(HEADER.unpack(header)[5])
 
 
 def read_facts(data_file: Path) -> SnapshotFacts:

@@ -8,6 +8,7 @@ leaves a usable backup, and earlier points in time stay reachable.
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from pathlib import Path
@@ -16,7 +17,10 @@ from typing import Final, NamedTuple
 from broker.backup.files import copy_file
 from broker.backup.manifest import NAME, Manifest, read_manifest, write_manifest
 from broker.backup.thinning import window_start_ms
+from dledger.errors import StoreError
 from store.durable_io import make_directory, sync_directory
+
+logger = logging.getLogger(__name__)
 
 ARCHIVE: Final = "archive"
 
@@ -31,14 +35,21 @@ class Generation(NamedTuple):
 def generations(backup: Path) -> list[Generation]:
     """Return the complete generations of a broker group's backup, oldest first.
 
+    An earlier generation with an unreadable manifest is skipped, but the newest never is.
+
     Raises:
-        StoreError: A manifest is corrupt or has an unsupported version.
+        StoreError: The newest manifest is corrupt or has an unsupported version.
     """
-    return [
-        Generation(directory, manifest)
-        for directory in (*_archived(backup), backup)
-        if (manifest := read_manifest(directory)) is not None
-    ]
+    found: list[Generation] = []
+    for directory in (backup, *reversed(_archived(backup))):
+        try:
+            if (manifest := read_manifest(directory)) is not None:
+                found.append(Generation(directory, manifest))
+        except StoreError as error:
+            if not found:
+                raise
+            logger.warning("skipped an archived backup: %s", error)
+    return found[::-1]
 
 
 def newest_manifest(backup: Path) -> Manifest | None:
@@ -71,16 +82,19 @@ def archive(backup: Path, manifest: Manifest) -> None:
 def prune(backup: Path, window_ms: int) -> None:
     """Delete the archived generations that are unfinished or older than the window.
 
-    A generation may belong to another history, so no other generation can stand in for it.
+    A generation may belong to another history, so no other generation can stand in for it. One
+    with an unreadable manifest stays until a later one expires.
     """
     *archived, current = generations(backup)
-    kept = [
+    expired = [
         each.directory
         for each in archived
-        if not _has_expired(each.manifest, current.manifest, window_ms)
+        if _has_expired(each.manifest, current.manifest, window_ms)
     ]
+    readable = {each.directory for each in archived}
     for path in _archived(backup):
-        if path not in kept:
+        is_outlived = path not in readable and any(path < later for later in expired)
+        if path in expired or is_outlived or not (path / NAME).exists():
             (path / NAME).unlink(missing_ok=True)
             shutil.rmtree(path)
 

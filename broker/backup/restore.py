@@ -12,7 +12,14 @@ import shutil
 from pathlib import Path
 
 from broker.backup.completeness import complete
-from broker.backup.files import STAGING, BackupError, copy_file, copy_snapshot, read_facts
+from broker.backup.files import (
+    STAGING,
+    BackupError,
+    copy_file,
+    copy_snapshot,
+    read_facts,
+    read_first_index,
+)
 from broker.backup.generations import Generation, generations
 from broker.backup.manifest import Manifest
 from broker.backup.point_in_time import OutOfReachError, cut, has_messages_after
@@ -28,7 +35,7 @@ from store.log.config import StoreConfig
 from store.log.segment import parse_segment_name
 from store.log.vote_file import Vote, save_vote
 from store.state.lmdb_env import store_errors
-from store.state.snapshots import Snapshots
+from store.state.snapshots import SnapshotInfo, Snapshots
 
 
 def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
@@ -102,13 +109,24 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     (backup, manifest), staging = generation, config.data_directory / STAGING
     with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
-        _copy(manifest, backup, staging)
+        snapshots = _copy_snapshots(backup, staging)
+        names = sorted(manifest.segments)
+        if until_ms is None:
+            names = _needed_segments(generation, snapshots)
+        make_directory(staging / "log")
+        for name in names:
+            copy_file(_segment(backup, name), staging / "log" / name)
         save_vote(OsFileSystem(), staging / "log", Vote(manifest.last_term + 1, None))
-    # Without a durable mark, opening checks every record.
-    with contextlib.closing(_open_log(config)) as log:
+    try:
+        log = _open_log(config)  # without a durable mark, opening checks every record
+    except CorruptRecordError as error:
+        raise BackupError(
+            f"{backup / 'log' / Path(error.path).name} is damaged at physical offset "
+            f"{error.physical_offset}: {error.reason.value}"
+        ) from error
+    with contextlib.closing(log):
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
-        snapshots = Snapshots(staging / "snapshots")
         has_later = until_ms is not None and has_messages_after(log, until_ms)
         is_cut = until_ms is not None and cut(log, snapshots, until_ms)
         snapshot = _keep_newest_usable(snapshots, log)
@@ -142,27 +160,49 @@ def _publish(manifest: Manifest, config: BrokerConfig, *, is_new: bool) -> None:
         sync_directory(directory)
 
 
-def _copy(manifest: Manifest, backup: Path, staging: Path) -> None:
-    """Copy the snapshots, and the segments that the manifest lists."""
+def _copy_snapshots(backup: Path, staging: Path) -> Snapshots:
     make_directory(staging / "snapshots")
-    make_directory(staging / "log")
     for path in backup.glob("snapshots/*"):
         if path.name.isdigit():
             copy_snapshot(path, staging / "snapshots" / path.name)
-    for name in manifest.segments:
-        path = backup / "log" / name
-        if parse_segment_name(name) is None or not path.exists():
-            raise BackupError(f"{backup} is damaged: the segment {name!r} is missing")
-        copy_file(path, staging / "log" / name)
+    return Snapshots(staging / "snapshots")
+
+
+def _needed_segments(generation: Generation, snapshots: Snapshots) -> list[str]:
+    """Keep only the newest intact snapshot, and return the segments that a replay from it needs."""
+    backup, manifest = generation
+    names = sorted(manifest.segments)
+    snapshots.keep_only(lambda info: info.applied_index <= manifest.last_index)
+    if (newest := _keep_newest_intact(snapshots)) is None:
+        return names
+    retained = read_facts(snapshots.data_file(newest)).retained_offset or 0
+    for at in reversed(range(len(names))):
+        path = _segment(backup, names[at])
+        if int(path.name) <= retained and read_first_index(path) <= newest.applied_index:
+            return names[at:]
+    return names
+
+
+def _segment(backup: Path, name: str) -> Path:
+    """Return the path of a segment that the manifest lists."""
+    path = backup / "log" / name
+    if parse_segment_name(name) is None or not path.exists():
+        raise BackupError(f"{backup} is damaged: the segment {name!r} is missing")
+    return path
 
 
 def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> Path | None:
     """Keep only the newest intact snapshot that matches the log, and return its data file."""
     snapshots.keep_only(lambda info: log.term_at(info.applied_index) == info.applied_term)
+    newest = _keep_newest_intact(snapshots)
+    return None if newest is None else snapshots.data_file(newest)
+
+
+def _keep_newest_intact(snapshots: Snapshots) -> SnapshotInfo | None:
     while (newest := snapshots.newest) is not None and not snapshots.verify(newest.applied_index):
         pass  # `verify` has removed it
     snapshots.keep_only(lambda info: info == newest)
-    return None if newest is None else snapshots.data_file(newest)
+    return newest
 
 
 def _new_identity(

@@ -390,3 +390,41 @@ def test_another_history_stays_until_it_is_older_than_the_retention(
     assert [each.manifest.last_index for each in generations(target)] == [*range(1, count + 1)]
     replica.back_up(target, taken_ms=window_ms + 3)
     assert [each.manifest.last_index for each in generations(target)] == [*range(3, count + 1)]
+
+
+def test_an_unreadable_archived_manifest_is_skipped(replica: Replica, target: Path) -> None:
+    window_ms = back_up_histories(replica, target, 3)
+    damaged = generations(target)[0].directory
+    flip(damaged / "backup.json", 0)
+    replica.back_up(target, taken_ms=4)
+    assert restored_last_index(target) == 3
+    assert damaged.exists()
+    replica.back_up(target, taken_ms=window_ms + 4)
+    assert not damaged.exists()
+
+
+def test_an_unreadable_newest_manifest_is_not_skipped(replica: Replica, target: Path) -> None:
+    back_up_histories(replica, target, 2)
+    flip(target / "backup.json", 0)
+    with pytest.raises(StoreError, match="cannot be read"):
+        restored_last_index(target)
+
+
+@pytest.mark.parametrize("position", [2000, 24], ids=["in a body", "in the first index"])
+def test_only_damage_in_a_needed_segment_fails_a_restore(
+    replica: Replica, target: Path, position: int
+) -> None:
+    replica.append(60)
+    replica.snapshot(2)
+    replica.back_up(target)
+    old, needed, *_ = segments(target / "log")
+    (replica.log / old.name).unlink()
+    replica.snapshot(50)
+    assert replica.back_up(target).first_index == 1
+    flip(old, position)
+    assert restored_last_index(target) == 60
+    replica.back_up(target)
+    assert restored_last_index(target) == 60
+    flip(needed, 2000)  # before the snapshot's index, but it may hold retained messages
+    with pytest.raises(BackupError, match=f"{needed} is damaged at physical offset"):
+        restored_last_index(target)
