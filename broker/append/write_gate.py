@@ -74,6 +74,16 @@ class WriteGate:
         """The size of the entries that a majority can still store, if no reserve is kept."""
         return max(0, self.limits.log.offset - self._log_end() - LAST_BYTES)
 
+    @property
+    def acknowledgement_bytes(self) -> int:
+        """The part of `room_bytes` that moves leave for acknowledgements."""
+        return self._disk_free_min_bytes // 4
+
+    @property
+    def move_room_bytes(self) -> int:
+        """The size of the messages that compaction may move now."""
+        return max(0, self.room_bytes - self.acknowledgement_bytes)
+
     def check(self) -> None:
         """Raise an error if even a write that adds no message must be rejected.
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from broker.context import BrokerContext
@@ -21,6 +21,7 @@ from broker.disk.queue_positions import QueuePositions
 from broker.replicated.move_command import MESSAGE_HEAD, MoveBuilder, MovedMessage
 from broker.replicated.timer_commands import TimerMoveBuilder
 from broker.runtime.timer_bodies import until_deadline
+from dledger.errors import DiskFullError
 from store.state import keys
 from store.state.index_buffer import Queue
 from store.state.queue_extents import Extent
@@ -41,7 +42,14 @@ def moved_bytes(extents: Iterable[Extent]) -> int:
 class Compactor:
     """The service that empties old segments."""
 
-    def __init__(self, context: BrokerContext, positions: QueuePositions) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        positions: QueuePositions,
+        has_room: Callable[[int], Awaitable[bool]],
+    ) -> None:
+        """`has_room` returns whether the disks can take moved messages of a total size."""
+        self._has_room = has_room
         self._context = context
         self._positions = positions
 
@@ -50,12 +58,15 @@ class Compactor:
     ) -> AsyncIterator[int]:
         """Yield increasing physical offsets before which no queue and no timer has a message.
 
+        Stop at a segment whose messages there is no room to move.
+
         Args:
             ends: The end offsets of the oldest segments, which should be deleted.
             queues: The queues whose messages must stay.
             is_short: Whether space is short, so that the caller has chosen `ends` despite the cost.
 
         Raises:
+            DiskFullError: Other writes took the room while a segment was being emptied.
             DLedgerError: As for `RaftNode.submit`.
         """
         oldest, live_bytes = await self._survey(queues, ends[-1])
@@ -71,7 +82,11 @@ class Compactor:
             return
         logger.info("compacting the log: size_bytes=%d live_bytes=%d", size_bytes, live_bytes)
         for end in ends[len(empty) :]:
-            await self._move_before([queue for queue, at in oldest.items() if at < end], end)
+            present = [queue for queue, at in oldest.items() if at < end]
+            _, queued_bytes = await self._survey(present, end)
+            if not await self._has_room(queued_bytes + timers.log_bytes_before(end)):
+                return
+            await self._move_before(present, end)
             await self._move_timers_before(end)
             if timers.log_bytes_before(end):
                 return  # orphans, which are not worth copying because delivery is removing them
@@ -97,13 +112,13 @@ class Compactor:
                 if command.count and command.size_bytes + len(message.stored) > COMMAND_BYTES:
                     full, command = command, MoveBuilder()
                     command.add(message)  # copy it before the log can change
-                    await self._context.raft.submit(full)
+                    await self._submit(full, full.size_bytes)
                 else:
                     command.add(message)
             if number % QUEUES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         if command.count:
-            await self._context.raft.submit(command)
+            await self._submit(command, command.size_bytes)
 
     async def _move_timers_before(self, end: int) -> None:
         context, start = self._context, 0
@@ -117,7 +132,12 @@ class Compactor:
                 start, read_bytes = position + 1, read_bytes + len(stored)
                 if timers.is_waiting(timer):
                     command.add(timer.key, stored)
-            await (context.raft.submit(command) if command.count else asyncio.sleep(0))
+            await (self._submit(command, read_bytes) if command.count else asyncio.sleep(0))
+
+    async def _submit(self, command: MoveBuilder | TimerMoveBuilder, size_bytes: int) -> None:
+        if size_bytes > self._context.gate.move_room_bytes:
+            raise DiskFullError("compaction waits: the log's room is left for acknowledgements")
+        await self._context.raft.submit(command)
 
     def _messages_before(self, queue: Queue, end: int) -> Iterator[MovedMessage]:
         index, read = self._context.store.index, self._context.log.read

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from broker.append.disk_space import DiskReport, GroupSpace, Reserves
+from broker.append.disk_space import UNLIMITED, DiskReport, GroupSpace, Reserves
 from broker.context import BrokerContext
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError
@@ -23,6 +23,8 @@ logger = logging.getLogger(__name__)
 # rest keeps other topics running, and bounds how often they are moved.
 KEPT_SHARE_MAX: Final = 2 / 3
 TRANSFER_TIMEOUT_S: Final = 1.0
+ROOM_TIMEOUT_S: Final = 3.0  # followers look for segments to delete every second
+_ROOM_POLL_S: Final = 0.1
 _DELIVERY_OVERHEAD_BYTES: Final = 128  # the index records of a delivered message
 
 
@@ -43,7 +45,7 @@ class DiskBudget:
         self._fetch_report = fetch_report
         self._reports: dict[str, tuple[float, DiskReport]] = {}  # each with the time of its arrival
         self._absent_since: dict[str, float] = {}
-        self._kept_bytes = 0
+        self._movable_bytes = 0  # an upper bound of the messages that may have to be moved
         self._was_full = False
         context.gate.measure = self._update_gate
 
@@ -66,7 +68,7 @@ class DiskBudget:
                 else:
                     self._reports.clear()
                     self._absent_since.clear()
-                    self._kept_bytes = context.gate.half_bytes = 0
+                    self._movable_bytes = context.gate.half_bytes = 0
 
     async def poll_peers(self) -> None:
         """Fetch the measurements of the connected voters."""
@@ -84,6 +86,24 @@ class DiskBudget:
         """Return whether another replica has enough space to remain the leader."""
         await self.poll_peers()
         return self.measure().may_lead(replica_id)
+
+    async def has_room_to_move(self, size_bytes: int) -> bool:
+        """Return whether messages can be moved. Wait briefly for followers that are deleting."""
+        context = self._context
+        deadline_s = context.clock.monotonic() + ROOM_TIMEOUT_S
+        self.measure()
+        while size_bytes > context.gate.move_room_bytes:
+            await self.poll_peers()
+            space = self.measure()
+            is_deleting = any(
+                each.released_bytes or each.retained_offset < space.own.retained_offset
+                for each in space.peers.values()
+                if each is not None
+            )
+            if not is_deleting or context.clock.monotonic() >= deadline_s:
+                break
+            await asyncio.sleep(_ROOM_POLL_S)
+        return size_bytes <= context.gate.move_room_bytes
 
     def measure(self) -> GroupSpace:
         """Measure this replica's disk, update the write gate, and return what is known.
@@ -109,9 +129,16 @@ class DiskBudget:
         """Return whether this replica has less free space than it wants."""
         return self._free_bytes() < self._reserves().wanted
 
-    def reserve_for(self, kept_bytes: int) -> None:
-        """Update the write gate for the size of the messages that cannot be deleted early."""
-        gate, self._kept_bytes = self._context.gate, kept_bytes
+    def reserve_for(self, kept_bytes: int, *, has_policies: bool) -> None:
+        """Update the reserves and the write gate.
+
+        Args:
+            kept_bytes: The size of the messages that cannot be deleted early.
+            has_policies: Whether a topic has its own retention policy. Messages then do not expire
+                in the order of the log, so a whole segment may have to be moved.
+        """
+        gate = self._context.gate
+        self._movable_bytes = UNLIMITED if has_policies else kept_bytes
         share_bytes = max(0, KEPT_SHARE_MAX * self.measure().usable_bytes())
         is_short = kept_bytes + gate.half_bytes > share_bytes
         if is_short and not gate.is_disk_short:
@@ -192,6 +219,9 @@ class DiskBudget:
     def _reserves(self) -> Reserves:
         context, store = self._context, self._stores.store
         sizes = (segment.end - segment.base for segment in self._stores.log.segments())
+        move_bytes = min(self._movable_bytes, max(sizes, default=0))
+        if move_bytes:
+            move_bytes += context.gate.acknowledgement_bytes
         delayed_bytes = store.timers.pending_bytes()
         if delayed_bytes:
             delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()
@@ -199,7 +229,7 @@ class DiskBudget:
             unit_bytes=context.config.store.disk_free_min_bytes,
             retention_free_bytes=context.config.store.retention_free_bytes,
             snapshot_bytes=store.snapshot_bytes(),
-            move_bytes=min(self._kept_bytes, max(sizes, default=0)),
+            move_bytes=move_bytes,
             # A half message is copied at its commit, and before that if its segment is deleted.
             owed_bytes=delayed_bytes + 2 * context.gate.half_bytes,
         )

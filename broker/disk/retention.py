@@ -102,7 +102,7 @@ class Retention:
         self._deleter = SegmentDeleter(context, stores, snapshotter, maintenance, self._budget)
         self._ages = SegmentAges(context, stores)
         self._positions = QueuePositions(stores.store, stores.log)
-        self._compactor = Compactor(context, self._positions)
+        self._compactor = Compactor(context, self._positions, budget.has_room_to_move)
         self._reclaimer = SpaceReclaimer(context, self._positions, maintenance)
         self._checked = 0, 0  # the term and the end of the log at the leader's last pass
 
@@ -112,6 +112,8 @@ class Retention:
         raft = self._context.raft
         if not raft.is_serving:
             return False
+        if self._context.gate.is_disk_short:
+            return True  # only a pass finds that consumers have made room
         space, (term, offset_end) = self._budget.measure(), self._checked
         if term != raft.term:
             offset_end = self._stores.log.offset_min  # the reserves for this log are not known yet
@@ -158,7 +160,7 @@ class Retention:
         unconsumed = await self._unconsumed(policies)
         kept_bytes = await self._kept_bytes(unconsumed)
         context.gate.half_bytes = await open_half_bytes(context)
-        self._budget.reserve_for(kept_bytes)
+        self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
         try:
             await self._expire(policies, unconsumed)
         except DiskFullError as error:
@@ -180,7 +182,8 @@ class Retention:
         expired = {each: complete_by(store.rows, now_ms - each) for each in retentions}
         # The cluster's retention goes by segments. Only moved messages outlive their segment.
         old = max(old, min(expired[retentions[0]], store.retained_offset))
-        await self._trim(await self._minimums(policies, unconsumed, expired, old), policies, _AGE)
+        minimums = await self._minimums(policies, unconsumed, expired, old)
+        await self._trim(await self._reviewed(minimums), policies, _AGE)
         # Compacting up to an expiry boundary moves only the messages of longer-lived topics.
         for count in sorted({bisect_right(ends, at) for at in (old, *expired.values(), target)}):
             if some := [end for end in ends[:count] if end > store.retained_offset]:
@@ -189,21 +192,9 @@ class Retention:
 
     async def _shrink(self, kept_bytes: int) -> None:
         """Free what the size limit and the disks still require: dead bytes, then old messages."""
-        context, log, store = self._context, self._stores.log, self._stores.store
         if self._budget.measure().bytes_short():
             await self._budget.poll_peers()  # never delete on an outdated report
-        bytes_short, section = self._budget.measure().bytes_short(), context.config.store
-        size_bytes = log.offset_end - max(store.retained_offset, log.offset_min)
-        # Messages that cannot be deleted early do not count toward the size limit.
-        bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
-        is_for_disk = bytes_short > max(0, bytes_over) and (
-            bytes_over <= 0 or section.retention_free_bytes > 0
-        )
-        needed_bytes = bytes_short if is_for_disk else bytes_over
-        if needed_bytes <= 0:
-            return
-        ends = [end for end in self._releasable_ends(log.offset_end) if end > store.retained_offset]
-        if not ends:
+        if self._excess(kept_bytes)[0] <= 0:
             return
         policies = self._policies()
         unconsumed = await self._unconsumed(policies)
@@ -211,22 +202,73 @@ class Retention:
             queue: self._first_kept(queue, policies, unconsumed)
             async for queue in paced(self._queues(expendable=False))
         }
+        if not await self._evict(deletable_before, policies, kept_bytes):
+            # A review of the whole log is costly, so it waits until a plan has been refused.
+            allowed = dict(await self._reviewed(list(deletable_before.items())))
+            bounds = self._stores.store.queue_bounds
+            deletable_before = {
+                queue: allowed.get(queue, bounds(*queue)[0])
+                async for queue in paced(deletable_before)
+            }
+            held = {q: at for q, at in deletable_before.items() if at < bounds(*q)[1]}
+            await self._evict(deletable_before, policies, await self._kept_bytes(held))
+
+    def _excess(self, kept_bytes: int) -> tuple[int, str]:
+        """Return the number of bytes to free, if positive, and the reason."""
+        log, store, section = self._stores.log, self._stores.store, self._context.config.store
+        bytes_short = self._budget.measure().bytes_short()
+        size_bytes = log.offset_end - max(store.retained_offset, log.offset_min)
+        # Messages that cannot be deleted early do not count toward the size limit.
+        bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
+        is_for_disk = bytes_short > max(0, bytes_over) and (
+            bytes_over <= 0 or section.retention_free_bytes > 0
+        )
+        return (bytes_short, _DISK) if is_for_disk else (bytes_over, _AGE)
+
+    async def _evict(
+        self,
+        deletable_before: Mapping[Queue, int],
+        policies: Mapping[int, RetentionPolicy],
+        kept_bytes: int,
+    ) -> bool:
+        """Plan how to free the excess, and do so. Return False if the review refuses the plan.
+
+        A refused plan moves nothing, because it has no room for the messages that it would delete.
+        """
+        context, log, store = self._context, self._stores.log, self._stores.store
+        needed_bytes, reason = self._excess(kept_bytes)
+        if needed_bytes <= 0:
+            return True
+        ends = [end for end in self._releasable_ends(log.offset_end) if end > store.retained_offset]
+        if not ends:
+            return True
         eviction = await self._reclaimer.plan(
             ends,
             deletable_before,
             needed_bytes,
-            may_delete=not is_for_disk or section.retention_free_bytes > 0,
+            may_delete=reason != _DISK or context.config.store.retention_free_bytes > 0,
             is_stuck=context.gate.is_disk_full and ends[-1] == log.segments()[-1].end,
         )
-        reason = _DISK if is_for_disk else _AGE
-        await self._trim(eviction.minimums, policies, reason)
+        minimums = await self._reviewed(eviction.minimums)
+        allowed = dict(minimums)
+        if any(allowed.get(q, store.queue_bounds(*q)[0]) < at for q, at in eviction.minimums):
+            return False
+        await self._trim(minimums, policies, reason)
+        self._reclaimer.charge(eviction)
         await self._release(eviction.ends, reason, is_short=True)
+        return True
 
     def _releasable_ends(self, target: int) -> list[int]:
         """Return the ends up to `target` of the segments that no replica is about to read."""
         log = self._stores.log
         needed_index = self._deleter.needed_index(is_due=target > log.offset_min)
         return [s.end for s in log.segments() if s.end <= target and s.last_index < needed_index]
+
+    async def _reviewed(self, minimums: Sequence[tuple[Queue, int]]) -> Sequence[tuple[Queue, int]]:
+        """Return the minimums as the review lowers them. It omits queues that may lose nothing."""
+        if not minimums or self._review is None:
+            return minimums
+        return await self._review(list(minimums), lambda q: self._positions.first_from(q, 0))
 
     async def _trim(
         self,
@@ -235,10 +277,6 @@ class Retention:
         reason: str,
     ) -> None:
         """Raise minimum offsets, except in topics whose policy has changed since `policies`."""
-        if minimums and self._review is not None:
-            minimums = await self._review(
-                list(minimums), lambda q: self._positions.first_from(q, 0)
-            )
         if minimums:
             now = self._policies()
             valid = [each for each in minimums if now.get(each[0][0]) == policies.get(each[0][0])]
@@ -307,11 +345,11 @@ class Retention:
         policy = policies.get(queue[0])
         return unconsumed.get(queue, low) if policy and policy.keep_until_consumed else high
 
-    async def _kept_bytes(self, unconsumed: Mapping[Queue, int]) -> int:
-        """Return the size of the unconsumed and the pending delayed messages in the log."""
+    async def _kept_bytes(self, first_kept: Mapping[Queue, int]) -> int:
+        """Return the size of the messages from these offsets on, and of pending delayed ones."""
         store = self._stores.store
         kept_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
-        async for queue, start in paced(unconsumed.items()):
+        async for queue, start in paced(first_kept.items()):
             stop = store.queue_bounds(*queue)[1]
             kept_bytes += moved_bytes(store.index.extents(queue, start, stop))
         return kept_bytes

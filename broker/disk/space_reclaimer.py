@@ -25,10 +25,15 @@ WINDOW_SEGMENTS_MAX: Final = 256  # unless it takes more to free enough
 
 
 class Eviction(NamedTuple):
-    """The new minimum offsets of queues, and the ends of the segments to empty afterwards."""
+    """The new minimum offsets of queues, and the ends of the segments to empty afterwards.
+
+    Attributes:
+        credit_bytes: The credit that is left once this is carried out.
+    """
 
     minimums: Sequence[tuple[Queue, int]]
     ends: Sequence[int]
+    credit_bytes: int
 
 
 class SpaceReclaimer:
@@ -82,8 +87,13 @@ class SpaceReclaimer:
         if not plan.freed_bytes and is_stuck and may_delete:
             survey, plan = await plan_within(count, skips_gaps=True)
         credit_bytes += AMPLIFICATION * plan.freed_bytes - plan.moved_bytes
-        self._credit_bytes = max(0, min(credit_bytes, CREDIT_BYTES_MAX))
-        return Eviction(await survey.minimums(plan.cutoff), ends[: plan.segment_count])
+        return Eviction(
+            await survey.minimums(plan.cutoff), ends[: plan.segment_count], credit_bytes
+        )
+
+    def charge(self, eviction: Eviction) -> None:
+        """Update the credit for a plan that is being carried out."""
+        self._credit_bytes = max(0, min(eviction.credit_bytes, CREDIT_BYTES_MAX))
 
     async def movable(self, ends: Sequence[int], queues: Sequence[Queue]) -> Sequence[int]:
         """Return the first of `ends`, up to a segment whose messages there is no room to move."""
@@ -96,4 +106,4 @@ class SpaceReclaimer:
 
     def _room_bytes(self) -> int:
         can_move = self._context.store.level >= Level.FOURTH_RELEASE
-        return self._context.gate.room_bytes if can_move else 0
+        return self._context.gate.move_room_bytes if can_move else 0

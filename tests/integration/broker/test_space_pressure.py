@@ -58,6 +58,9 @@ class Group:
             log = self.brokers[name].log
             self.volumes[name] = log.size_bytes + log.preallocated_bytes + free_bytes
 
+    def reserves(self):
+        return self.leader._retention._retention._budget.measure().reserves
+
     def followers(self):
         return [name for name, broker in self.brokers.items() if broker is not self.leader]
 
@@ -174,7 +177,7 @@ async def test_a_little_pressure_deletes_a_few_of_the_oldest_messages(
         log, sent = group.leader.log, bodies(group.leader, "history")
         limit = log.size_bytes - 20 * KIB
         if pressure == "disk":
-            group.leave_free(WANTED + group.leader.store.snapshot_bytes() - 20 * KIB)
+            group.leave_free(group.reserves().wanted - 20 * KIB)
         else:
             group.limit_log(limit)
         await group.run_retention(5)
@@ -208,6 +211,45 @@ async def test_a_log_that_stays_at_its_limit_is_not_rewritten_over_and_over(runn
             assert group.leader.log.size_bytes <= limit + SEGMENT
         assert group.bounds("history")[0] <= 300 - 65
         assert group.leader.log.offset_end <= 5 * 360 * BODY
+
+
+@pytest.mark.parametrize("pressure", ["size limit", "disk"])
+async def test_messages_that_the_guard_holds_are_not_moved_in_place_of_their_deletion(
+    running, monkeypatch, pressure
+):
+    async with running() as group:
+        await group.send("clicks", 20)
+        await group.send("history", 150)
+        await group.send("clicks", 20)
+        retention, log = group.leader._retention._retention, group.leader.log
+        held = group.leader.store.topic("history").topic_id
+
+        async def review(minimums, _first_stored):
+            return [(queue, at) for queue, at in minimums if queue[0] != held]
+
+        monkeypatch.setattr(retention, "_review", review)
+        await group.run_retention(1)
+        if pressure == "disk":
+            group.leave_free(group.reserves().wanted - MIB)
+        else:
+            group.limit_log(4 * SEGMENT)
+        await group.run_retention()
+        offset_end = log.offset_end
+        await group.run_retention()
+        assert log.offset_end - offset_end < BODY
+        assert group.lost("history") == [0] and group.lost("clicks")[0] >= 13
+        await group.commit("clicks", 40)
+
+
+async def test_a_filling_disk_reclaims_dead_bytes_behind_full_segments_of_live_messages(running):
+    store = {"segment_bytes": 2 * MIB, "disk_free_min_bytes": 256 * KIB, "retention_free_bytes": 0}
+    async with running(store=store) as group:
+        group.leave_free(14 * MIB)
+        await group.send("history", 700)
+        for _ in range(24):
+            await group.send("ticks", 40)
+            await group.skip(2 * HOUR)
+        assert group.lost("history") == [0]
 
 
 @pytest.mark.parametrize("small", ["all", "followers"])

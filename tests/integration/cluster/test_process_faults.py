@@ -459,7 +459,8 @@ def test_a_full_disk_on_one_follower_does_not_affect_the_group(tmp_path: Path) -
 
 
 def test_a_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> None:
-    with cluster_on_small_disks(tmp_path, ["broker-a-0"]) as cluster:
+    # By default, this disk would be short from the start, and its replica would never stay leader.
+    with cluster_on_small_disks(tmp_path, ["broker-a-0"], retention_free_bytes=8 * MIB) as cluster:
         leader = "broker-a-0"
         make_leader(cluster, leader)
         fill(cluster, 100, 1000)

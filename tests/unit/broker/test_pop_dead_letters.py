@@ -13,6 +13,7 @@ from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import decode_entry
 from broker.replicated.pop_commands import Change
 from broker.replicated.pop_table import RunKey
+from broker.task_health import TaskHealth
 from dledger.clock import ManualClock
 from dledger.errors import CommitTimeoutError, DiskFullError, DLedgerError, FlowControlError
 
@@ -36,6 +37,7 @@ class ScriptedDeadLetters(PopDeadLetters):
             store=store,
             gate=gate,
             clock=ManualClock(),
+            tasks=SimpleNamespace(health=TaskHealth()),
             group_clock=SimpleNamespace(stamp_ms=lambda: 1),
         )
         catalog: Any = SimpleNamespace(ensure_topic=lambda _config, made: made(object(), None))

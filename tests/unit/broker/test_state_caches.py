@@ -43,7 +43,7 @@ KEPT = {
     ),
     "disk/disk_budget.py:DiskBudget": (
         "measurements of disks, and a size that each retention pass sets",
-        "_absent_since _kept_bytes _reports _was_full",
+        "_absent_since _movable_bytes _reports _was_full",
     ),
     "disk/space_reclaimer.py:SpaceReclaimer": ("only limits its own copying", "_credit_bytes"),
     "cluster/registration.py:Registrar": (
