@@ -18,7 +18,7 @@ from broker.config import BrokerConfig
 from broker.disk.stores import open_stores
 from broker.messages.retention_policy import policy_of
 from broker.replicated import transaction_table
-from broker.replicated.commands import encode_trim_queues
+from broker.replicated.commands import encode_trim_log, encode_trim_queues
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.topics.consumption import Consumption
 from dledger.clock import SystemClock
@@ -56,6 +56,8 @@ def complete(directory: Path, config: BrokerConfig) -> None:
         for at in range(0, len(minimums), _STEP):
             command = encode_trim_queues(minimums[at : at + _STEP])
             log.append(log.last_index + 1, log.last_term, command)
+        if store.retained_offset < log.offset_min:
+            log.append(log.last_index + 1, log.last_term, encode_trim_log(log.offset_min))
 
 
 def _check_waiting(log: CommitLog, store: StateStore) -> None:

@@ -40,7 +40,7 @@ from broker.backup.manifest import (
 )
 from broker.backup.thinning import snapshots_to_keep
 from broker.config import BrokerConfig
-from dledger.errors import CorruptRecordError
+from dledger.errors import Corruption, CorruptRecordError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private
 from store.durable_io import make_directory, sync_directory, sync_file
@@ -252,6 +252,11 @@ def _stage_log(
     bases = sorted(
         base for name in os.listdir(source) if (base := parse_segment_name(name)) is not None
     )
+    # The start is read last, because it is raised before a segment is deleted.
+    start = DurableMark.peek_start(OsFileSystem(), source)
+    if start is not None and bases and start < bases[0]:
+        path = source / segment_name(start)
+        raise CorruptRecordError(str(path), start, Corruption.MISSING_SEGMENT)
     before = {} if previous is None else previous.segments
     files: dict[str, SourceFile] = {}
     unchanged: list[Path] = []

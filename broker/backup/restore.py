@@ -149,6 +149,7 @@ def _publish(manifest: Manifest, config: BrokerConfig, *, is_new: bool) -> None:
     directory = config.data_directory
     staging = directory / STAGING
     with contextlib.closing(_open_log(config)) as log:
+        log.record_start(log.offset_min)
         write_joining(directory, _new_identity(manifest, config, log.last_index, log.last_term))
     with store_errors(directory):
         for name in ("snapshots", "log"):

@@ -11,13 +11,14 @@ from broker.disk.indexer import recover_index
 from broker.disk.install_marker import Installation, finish_installation
 from broker.disk.join_marker import DATA_NAMES
 from dledger.clock import Clock
-from dledger.errors import ConfigError, StoreError
+from dledger.errors import ConfigError, Corruption, CorruptRecordError, StoreError
 from dledger.runtime.private_files import make_private
 from store.durable_io import make_directory
 from store.filesystem import FileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import StoreConfig
 from store.log.group_commit import SyncWorker
+from store.log.segment import segment_name
 from store.log.verify import open_error
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
@@ -115,6 +116,7 @@ def open_stores(
     log = CommitLog.open(log_directory, log_config, fs, sync_worker=sync_worker, clock=clock)
     ahead_max = 0 if catching_up is None else catching_up.applied_index
     try:
+        _check_start(config, log, snapshots, boot_id)
         # Keep only snapshots that match the log's index and term. The exception is a snapshot just
         # installed, which the log has not reached yet.
         snapshots.keep_only(
@@ -144,6 +146,43 @@ def open_stores(
         log.close()
         raise
     return Stores(log, store, snapshots, catching_up)
+
+
+def read_retained_offset(
+    config: BrokerConfig, boot_id: Callable[[], str] | None, snapshots: Snapshots | None = None
+) -> int:
+    """Return the offset below which retention has released a stopped replica's log.
+
+    Raises:
+        StoreError: The state cannot be opened.
+    """
+    store = StateStore.open(
+        config.data_directory / "state",
+        map_bytes=config.store.map_bytes,
+        boot_id=boot_id,
+        restore=(snapshots or Snapshots(config.data_directory / "snapshots")).restore_into,
+    )
+    try:
+        return store.retained_offset
+    finally:
+        store.close(clean=False)
+
+
+def _check_start(
+    config: BrokerConfig, log: CommitLog, snapshots: Snapshots, boot_id: Callable[[], str] | None
+) -> None:
+    """Check that the log has not lost its oldest segments, unless retention had released them.
+
+    The state alone cannot tell: after a crash or a snapshot installation, it may not have applied
+    the entry that released a deleted segment.
+    """
+    start = log.recorded_start
+    if start is not None and start < log.offset_min:
+        start = max(start, read_retained_offset(config, boot_id, snapshots))
+        if start < log.offset_min:
+            path = config.data_directory / "log" / segment_name(start)
+            raise CorruptRecordError(str(path), start, Corruption.MISSING_SEGMENT)
+    log.record_start(log.offset_min)
 
 
 def _check(config: BrokerConfig, log: CommitLog, store: StateStore, ahead_max: int) -> None:

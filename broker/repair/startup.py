@@ -13,7 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from broker.config import BrokerConfig
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
 from broker.repair.rules import Damage, Offer, follow_leader, proven_entries
 from dledger.errors import ConfigError, CorruptRecordError
@@ -30,30 +29,10 @@ from store.log.record import LogEntry
 from store.log.segment import parse_segment_name
 from store.log.verify import open_error
 from store.log.vote_file import load_vote
-from store.state.snapshots import Snapshots
-from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 5.0
-
-
-def read_retained_offset(config: BrokerConfig, boot_id: Callable[[], str] | None) -> int:
-    """Return the offset below which retention has released a stopped replica's log.
-
-    Raises:
-        StoreError: The state cannot be opened.
-    """
-    store = StateStore.open(
-        config.data_directory / "state",
-        map_bytes=config.store.map_bytes,
-        boot_id=boot_id,
-        restore=Snapshots(config.data_directory / "snapshots").restore_into,
-    )
-    try:
-        return store.retained_offset
-    finally:
-        store.close(clean=False)
 
 
 async def repair_closed_log(
@@ -118,7 +97,8 @@ class _ClosedLog:
     async def repair(self, error: CorruptRecordError) -> int:
         offset, files = error.physical_offset, self._files
         is_intact = files.record_at(offset) is not None  # the files do not fit together
-        if is_intact or not files.covers(offset) or not self._node.peer_ids():
+        has_segments = files.covers(offset) or files.next_base(offset) is not None
+        if is_intact or not has_segments or not self._node.peer_ids():
             raise error
         logger.error(
             "found damage in the commit log, and cannot start until a peer has sent a copy: "
@@ -194,6 +174,7 @@ class _ClosedLog:
             # The leader's records may be of other sizes, and no later segment has a record.
             files.remove_segments_after(damage.offset)
             entries = decision
+        files.cover(damage.offset)
         end = write_entries(files, entries, peer_id)
         limit = self._synced_offset if damage.after is None else damage.after.offset
         self._damage = Damage(end, files.intact_before(end), damage.after) if end < limit else None

@@ -36,7 +36,7 @@ from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS
 from store.filesystem import FileLock, FileSystem, OsFileSystem
 from store.log import recovery
 from store.log.config import StoreConfig
-from store.log.durable_mark import DurableMark
+from store.log.durable_mark import DurableMark, sync_mark
 from store.log.group_commit import GroupCommit, Seal, SyncWorker, ThreadSyncWorker
 from store.log.members_file import load_members, repair_members, save_members
 from store.log.preallocation import (
@@ -311,6 +311,8 @@ class SegmentDeletion:
             OSError: The disk failed. The next open finds the remaining files, and retention
                 deletes them again.
         """
+        # Without the log's new start, the next open would take these segments for lost.
+        sync_mark(self._fs, self._directory)
         for segment in self.segments:
             remove_segment(self._fs, self._directory, segment.base)
             self._fs.sync_directory(self._directory)
@@ -502,6 +504,24 @@ class CommitLog:
     def offset_min(self) -> int:
         """The physical offset of the oldest byte."""
         return self._reader.offset_min
+
+    @property
+    def recorded_start(self) -> int | None:
+        """The offset before which the log was deleted on purpose, or None if that is unknown."""
+        return self._mark.start
+
+    def record_start(self, physical_offset: int) -> None:
+        """Record that the log must reach back to an offset, and no further.
+
+        Raises:
+            DiskFailureError: The log has failed permanently.
+
+        Durability: synced on return.
+        """
+        if self._mark.start != physical_offset:
+            with self._health.fatal_errors("write"):
+                self._mark.set_start(physical_offset)
+                sync_mark(self._fs, self._directory)
 
     @property
     def offset_end(self) -> int:
@@ -736,6 +756,8 @@ class CommitLog:
         )
         if not count:
             return None
+        with self._health.fatal_errors("write"):
+            self._mark.set_start(self._segments[count].base)
         dropped = self._segments[:count]
         del self._segments[:count]
         self._reader.forget_before(self._segments[0])

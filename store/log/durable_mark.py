@@ -10,13 +10,18 @@ The mark is written to the page cache after every log sync. It is itself synced 
 `SYNC_INTERVAL_S`, at every segment roll and at close. It is therefore current after a process
 crash, and may lag by that interval after a power loss. Before a truncation, it is lowered and
 synced.
+
+The file also records the *start*: the offset before which the log was deleted on purpose. It is
+synced before any segment is deleted, so a log that begins later has lost its oldest segments.
 """
 
 from __future__ import annotations
 
 import struct
+import threading
 import zlib
 from pathlib import Path
+from typing import NamedTuple
 
 from store.filesystem import FileSystem
 
@@ -33,10 +38,20 @@ SYNC_INTERVAL_S = 0.2
 #    |       |          |          | offset   |
 #    +-------+----------+----------+----------+
 #      u32     u32        u64        u64
+#
+# The start (u64) and a CRC-32 of [8, 32) follow. Releases that do not record the start write only
+# [0, 24), and thereby invalidate it.
 _SLOT = struct.Struct(">IIQQ")
 _CHECKED = struct.Struct(">QQ")
 _MAGIC = 0x444C4D01  # "DLM" and version 1
 _SLOT_DISTANCE = 4096
+_START_BYTES = 8 + 4
+
+
+class _Slot(NamedTuple):
+    sequence: int
+    offset: int
+    start: int | None
 
 
 def encode_slot(sequence: int, offset: int) -> bytes:
@@ -59,7 +74,7 @@ class DurableMark:
     """The open file that records the physical offset up to which the log is synced.
 
     Concurrency: the sync worker calls `raise_to` and `sync`. The event loop may use the mark only
-    while the worker is idle.
+    while the worker is idle, except that it may call `set_start` at any time.
     """
 
     def __init__(self, fs: FileSystem, file: int) -> None:
@@ -67,10 +82,12 @@ class DurableMark:
         self._file = file
         self._sequence = 0
         self.offset: int | None = None
+        self.start: int | None = None
         self.is_dirty = False
+        self._writing = threading.Lock()
         found = _newest_slot(fs, file)
         if found is not None:
-            self._sequence, self.offset = found
+            self._sequence, self.offset, self.start = found
 
     @classmethod
     def open(cls, fs: FileSystem, directory: Path) -> DurableMark:
@@ -90,14 +107,14 @@ class DurableMark:
     @classmethod
     def peek(cls, fs: FileSystem, directory: Path) -> int | None:
         """Return the synced offset from the mark file, or None. Do not keep the file open."""
-        if FILE_NAME not in fs.list_directory(directory):
-            return None
-        file = fs.open(directory / FILE_NAME)
-        try:
-            found = _newest_slot(fs, file)
-        finally:
-            fs.close(file)
-        return None if found is None else found[1]
+        found = _peek(fs, directory)
+        return None if found is None else found.offset
+
+    @classmethod
+    def peek_start(cls, fs: FileSystem, directory: Path) -> int | None:
+        """Return the start from the mark file, or None. Do not keep the file open."""
+        found = _peek(fs, directory)
+        return None if found is None else found.start
 
     def raise_to(self, offset: int) -> None:
         """Record that the log is synced up to `offset`.
@@ -106,8 +123,8 @@ class DurableMark:
         """
         if self.offset is not None and offset <= self.offset:
             return
-        self._write(offset)
-        self.offset = offset
+        with self._writing:
+            self._write(offset)
         self.is_dirty = True
 
     def lower_to(self, offset: int) -> None:
@@ -116,8 +133,14 @@ class DurableMark:
         # would bring that offset back, and recovery would report corruption.
         self._write(offset)
         self._write(offset)
-        self.offset = offset
         self.sync()
+
+    def set_start(self, start: int) -> None:
+        """Record in both slots that the log begins at `start`. Durable after a sync of the file."""
+        with self._writing:
+            self.start = start
+            self._write(self.offset or 0)
+            self._write(self.offset or 0)
 
     def sync(self) -> None:
         """Sync the file, which makes the recorded offset durable."""
@@ -131,9 +154,43 @@ class DurableMark:
     def _write(self, offset: int) -> None:
         self._sequence += 1
         at = (self._sequence % 2) * _SLOT_DISTANCE
-        self._fs.write(self._file, at, [encode_slot(self._sequence, offset)])
+        slot = encode_slot(self._sequence, offset)
+        if self.start is not None:
+            slot += _encode_start(slot, self.start)
+        self._fs.write(self._file, at, [slot])
+        self.offset = offset
 
 
-def _newest_slot(fs: FileSystem, file: int) -> tuple[int, int] | None:
-    slots = [decode_slot(fs.read(file, slot * _SLOT_DISTANCE, _SLOT.size)) for slot in range(2)]
-    return max((slot for slot in slots if slot is not None), default=None)
+def sync_mark(fs: FileSystem, directory: Path) -> None:
+    """Sync the mark file through a descriptor of its own. May be called on any thread."""
+    file = fs.open(directory / FILE_NAME)
+    try:
+        fs.sync(file)
+    finally:
+        fs.close(file)
+
+
+def _encode_start(slot: bytes, start: int) -> bytes:
+    data = start.to_bytes(8)
+    return data + zlib.crc32(slot[8 : _SLOT.size] + data).to_bytes(4)
+
+
+def _peek(fs: FileSystem, directory: Path) -> _Slot | None:
+    if FILE_NAME not in fs.list_directory(directory):
+        return None
+    file = fs.open(directory / FILE_NAME)
+    try:
+        return _newest_slot(fs, file)
+    finally:
+        fs.close(file)
+
+
+def _newest_slot(fs: FileSystem, file: int) -> _Slot | None:
+    slots = []
+    for at in (0, _SLOT_DISTANCE):
+        data = fs.read(file, at, _SLOT.size + _START_BYTES)
+        if (found := decode_slot(data)) is not None:
+            start = int.from_bytes(data[_SLOT.size : _SLOT.size + 8])
+            is_valid = data[_SLOT.size :] == _encode_start(data, start)
+            slots.append(_Slot(*found, start if is_valid else None))
+    return max(slots, key=lambda slot: slot.sequence, default=None)

@@ -7,7 +7,7 @@ index file, and in a log that is too damaged to open. The caller must hold the l
 from __future__ import annotations
 
 import contextlib
-from bisect import bisect_right
+from bisect import bisect_right, insort
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from store.log.recovery import remove_segment
 from store.log.segment import parse_segment_name, segment_name
 
 _SEARCH_STEP_BYTES = 256 << 10
+_EXTENDED_BYTES_MAX = 1 << 30  # positions in a segment have 32 bits
 
 
 class RecordId(NamedTuple):
@@ -111,6 +112,19 @@ class RawRecords:
             else:
                 start = following
         return None
+
+    def cover(self, offset: int) -> None:
+        """Begin a segment at an offset of a closed log, unless one can be extended to it.
+
+        Durability: synced on return.
+        """
+        if self.covers(offset) and (
+            offset - self._base_of(offset) < _EXTENDED_BYTES_MAX or self.read(offset, 1)
+        ):
+            return
+        self._fs.close(self._fs.create(self._directory / segment_name(offset), 0))
+        self._fs.sync_directory(self._directory)
+        insort(self._bases, offset)
 
     def write(self, offset: int, data: bytes) -> None:
         """Overwrite or extend the segment that covers an offset.

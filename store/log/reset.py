@@ -45,6 +45,7 @@ def reset_files(
     fs.sync_directory(directory)
     # Set the mark last, once the record is synced. Until then, the mark describes the old log,
     # which is why an interrupted reset must be repeated before recovery runs.
+    mark.start = base
     mark.lower_to(base + len(record))
 
 
