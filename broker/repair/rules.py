@@ -64,8 +64,10 @@ def proven_entries(
 
     def is_proven(entry: LogEntry) -> bool:
         offset, record = identify(entry.record).offset, bytes(entry.record)
-        # Log Matching: logs that share an entry are equal up to it.
-        if offer.has_after and damage.after is not None and offset < damage.after.offset:
+        # Log Matching: logs that share an entry are equal up to it. Leader Append-Only: a log with
+        # an entry of a term also has the earlier entries of that term.
+        after = damage.after
+        if after and offset < after.offset and (offer.has_after or entry.term == after.term):
             return True
         # State Machine Safety: all replicas commit the same entries.
         if entry.index <= min(commit_index, offer.commit_index):
@@ -79,6 +81,26 @@ def proven_entries(
         )
 
     return list(takewhile(is_proven, offer.entries))
+
+
+def follow_peer(
+    damage: Damage, offer: Offer, term: int, may_have_had: Callable[[LogEntry], bool]
+) -> int | list[LogEntry] | None:
+    """Decide about a damaged end of the log without a leader. See `follow_leader`.
+
+    A peer's log prevails up to an entry that is committed, or that the leader of `term` created.
+    If this log had other entries there, they were not committed in any term up to `term`, and this
+    replica has acknowledged nothing in a later one.
+    """
+    # An intact later record could follow another entry than the peer's.
+    if damage.after is not None or not offer.has_before:
+        return None
+    entries = list(offer.entries)
+    while entries and entries[-1].index > offer.commit_index and entries[-1].term != term:
+        entries.pop()
+    if not entries:
+        return None
+    return list(takewhile(may_have_had, entries)) or damage.offset
 
 
 def follow_leader(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
-from broker.repair.rules import Damage, Offer, follow_leader, proven_entries
+from broker.repair.rules import Damage, Offer, follow_leader, follow_peer, proven_entries
 from dledger.errors import ConfigError, CorruptRecordError
 from dledger.raft.membership import configurations_in
 from dledger.raft.repair_only_node import RepairOnlyNode
@@ -167,11 +167,13 @@ class _ClosedLog:
                 return False
             decision = follow_leader(damage, offer, self._term, self._may_have_had)
             if decision is None:
+                decision = follow_peer(damage, offer, self._term, self._may_have_had)
+            if decision is None:
                 return False
             if isinstance(decision, int):
                 self._truncate(damage, decision, peer_id)
                 return True
-            # The leader's records may be of other sizes, and no later segment has a record.
+            # The peer's records may be of other sizes, and no later segment has a record.
             files.remove_segments_after(damage.offset)
             entries = decision
         files.cover(damage.offset)
@@ -180,12 +182,12 @@ class _ClosedLog:
         self._damage = Damage(end, files.intact_before(end), damage.after) if end < limit else None
         return True
 
-    def _truncate(self, damage: Damage, offset: int, leader_id: str) -> None:
+    def _truncate(self, damage: Damage, offset: int, peer_id: str) -> None:
         logger.warning(
-            "discarding uncommitted log entries at or after the damage, which the leader lacks: "
-            "physical_offset=%d leader=%s",
+            "discarding uncommitted log entries at or after the damage, which a peer's log "
+            "overrules: physical_offset=%d peer=%s",
             offset,
-            leader_id,
+            peer_id,
         )
         self._files.truncate(offset)
         self._synced_offset = min(self._synced_offset, offset)

@@ -154,6 +154,23 @@ def test_a_lost_segment_and_a_zeroed_tail_are_fetched(group: Group) -> None:
     assert group.is_running()
 
 
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
+def test_two_zeroed_tails_are_fetched_from_the_third_replica(group: Group, restarts: bool) -> None:
+    cluster, intact, victims = group.cluster, group.cluster.leader(), group.followers()
+    for name in victims:
+        cluster.kill(name)
+        path, start = group.find(name, 89)
+        overwrite(path, start, bytes(path.stat().st_size - start))
+    if restarts:
+        cluster.restart(intact)
+    wait_until(lambda: cluster._host(intact).serving_term is None)
+    cluster.restart(*victims)
+    cluster.wait_until_serving()
+    wait_until(lambda: all(group.find(name, 89) for name in victims))
+    assert group.pull_all() == BODIES
+    assert group.is_running()
+
+
 def test_a_damaged_entry_that_was_never_committed_is_discarded(group: Group) -> None:
     victim = group.followers()[0]
     group.cluster.stop(victim)

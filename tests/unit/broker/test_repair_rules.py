@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.repair.rules import Damage, Offer, follow_leader, proven_entries
+from broker.repair.rules import Damage, Offer, follow_leader, follow_peer, proven_entries
 from store.log.raw_records import RecordId
 from store.log.record import decode_records, encode_record
 
@@ -31,12 +31,37 @@ def test_after_any_flipped_bit_only_the_original_is_accepted() -> None:
 
 
 def test_a_wiped_record_needs_a_later_entry_or_two_commit_indexes() -> None:
-    wiped, damage = bytes(len(OURS)), Damage(100, BEFORE, AFTER)
+    wiped, damage = bytes(len(OURS)), Damage(100, BEFORE, AFTER._replace(term=3))
     assert not is_proven(damage, offer(OURS), wiped)
     assert is_proven(damage, offer(OURS, has_after=True), wiped)
     assert is_proven(damage, offer(OURS, commit_index=5), wiped, 5)
     assert not is_proven(damage, offer(OURS, commit_index=4), wiped, 5)
     assert not is_proven(damage, offer(OURS, commit_index=5), wiped, 4)
+
+
+def test_a_later_entry_proves_the_earlier_entries_of_its_term() -> None:
+    wiped, damage = bytes(len(OURS)), Damage(100, BEFORE, AFTER._replace(term=3))
+    assert is_proven(damage, offer(OTHER_TERM), wiped)
+    assert not is_proven(damage, offer(OURS), wiped)
+
+
+@pytest.mark.parametrize(
+    ("damage", "offered", "term", "expected"),
+    [
+        (LAST, offer(OURS, commit_index=5), 3, offer(OURS).entries),
+        (LAST, offer(OURS, commit_index=4), 3, None),  # this log may have had one of term 3
+        (LAST, offer(OURS), 2, offer(OURS).entries),
+        (LAST, offer(OTHER_TERM), 2, None),
+        (LAST, offer(OTHER_TERM, commit_index=5), 2, 100),
+        (LAST, offer(OURS, commit_index=5, has_before=False), 2, None),
+        (LAST, offer(b"", commit_index=4), 2, None),  # the peer lags
+        (Damage(100, BEFORE, AFTER), offer(OTHER_TERM, commit_index=5), 3, None),
+    ],
+)
+def test_any_peer_settles_the_end_with_what_cannot_be_overruled(
+    damage, offered, term, expected
+) -> None:
+    assert follow_peer(damage, offered, term, lambda entry: entry.term <= term) == expected
 
 
 @pytest.mark.parametrize(
