@@ -27,6 +27,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -56,6 +57,9 @@ RESTORE_EVERY = 100
 FILLER_BYTES = 256 << 10
 # Segments hold most of a replica's bytes, and the state has the most structure.
 WEIGHTS = dict.fromkeys(KINDS, 1) | {"segment": 5, "state": 3, "message-index": 2}
+# Instead of a kind of file: the body of a message, on a replica that then leads. Without checksums,
+# a flip elsewhere in a segment may show in any way, or not at all.
+BODY = "body"
 
 
 class Campaign:
@@ -119,7 +123,7 @@ class Campaign:
             steps = [self._compact, lambda: self._back_up(victim, backup)]
             for step in random.sample(steps, 2):  # either may be the first to meet the damage
                 step()
-        elif random.random() < 0.2:
+        elif random.random() < 0.2 or BODY in self._kinds:
             replicas.make_leader(victim)
         self._backlog.check()
         self._backlog.send(random.choice(TOPICS), random)
@@ -138,7 +142,20 @@ class Campaign:
             self.figures["flips"][kind] += is_flipped
             return is_flipped
 
-        persist(f"finding a file of {name}", attempt, lambda: None)
+        flip = partial(self._flip_body, name) if BODY in self._kinds else attempt
+        persist(f"finding a file of {name}", flip, lambda: None)
+
+    def _flip_body(self, name: str) -> bool:
+        """Flip a bit in the newest copy of a plain message. Return whether the replica has one."""
+        body = self._random.choice(self._ledger.sent[PLAIN])
+        for path in reversed(self.replicas.files(name)["segment"]):
+            with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
+                if (at := file.readall().rfind(body)) >= 0:
+                    file.seek(at)
+                    file.write(bytes([body[0] ^ 1]))
+                    self.figures["flips"][BODY] += 1
+                    return True
+        return False
 
     def _flip_in(self, path: Path) -> bool:
         with suppress(FileNotFoundError):  # a running replica has deleted it
@@ -233,7 +250,10 @@ def main() -> int:
     parser.add_argument("--flips", type=int, default=1000, help="number of rounds (default: 1000)")
     parser.add_argument("--seed", type=int, default=Random().randrange(10_000))
     parser.add_argument(
-        "--kind", action="append", choices=KINDS, help="damage only such files; repeatable"
+        "--kind",
+        action="append",
+        choices=[*KINDS, BODY],
+        help=f"damage only such files; repeatable. {BODY}: only the bodies of messages",
     )
     parser.add_argument(
         "--no-verification",

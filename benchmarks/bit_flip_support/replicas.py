@@ -43,7 +43,6 @@ _CONSTANTS = {
     "broker.disk.indexer.INTERVAL_S": 0.1,
 }
 _REPAIR_S = 2.0
-_NO_VERIFICATION = {"store.log.record.crc32": lambda *_: 0}
 # A file is of the first kind whose pattern it matches.
 KINDS = {
     "segment": "log/" + "[0-9]" * 20,
@@ -86,8 +85,11 @@ class _EventCounter(logging.Handler):
 def accelerated(*, verify: bool) -> Iterator[Counter[str]]:
     """Adapt the servers of this process to the campaign, and count their `_EVENTS`."""
     with ExitStack() as stack:
-        for name, value in (_CONSTANTS if verify else _CONSTANTS | _NO_VERIFICATION).items():
+        for name, value in _CONSTANTS.items():
             stack.enter_context(patch(f"{server_loader.__name__}.{name}", value))
+        # The servers have their own copy of each module. Backups and restores use the original.
+        for prefix in () if verify else (f"{server_loader.__name__}.", ""):
+            stack.enter_context(patch(f"{prefix}store.log.record.crc32", lambda *_: 0))
         counter = _EventCounter()
         servers = logging.getLogger(server_loader.__name__)
         stack.callback(servers.setLevel, servers.level)

@@ -159,14 +159,20 @@ class Repairer:
         entries = proven_entries(damage, offer, self._raft.commit_index, files.read)
         if not entries:
             return False
+        if (base := log.recreate_if_lost(damage.offset)) is not None:
+            files = log.raw_records()
+            if base < damage.offset:
+                self._report_more(pending, base)
         with log.repairing():
             end = write_entries(files, entries, peer_id)
         self._counters.log_repairs += 1
         if end < log.offset_end and files.record_at(end) is None:  # the damage goes on
-            error = pending.error
-            rest = CorruptRecordError(error.path, end, error.reason)
-            self.report(rest, is_needed=False)
+            self._report_more(pending, end)
         return True
+
+    def _report_more(self, pending: _Pending, offset: int) -> None:
+        error = pending.error
+        self.report(CorruptRecordError(error.path, offset, error.reason), is_needed=False)
 
     def _standing(self, damage: Damage, has_record: bool) -> tuple[int, int]:
         """Return this replica's commit index and `Offer.leader_term`."""

@@ -89,9 +89,8 @@ class Scrubber:
             found = await self._maintenance.run(partial(find_damage, self._fs, span))
         except OSError as error:
             found = None
-            if first >= self._log.first_index:  # otherwise retention has deleted the file
-                self._health.record_failure(TASK, f"cannot read {span.path}: {error}")
-        if found is None or first < self._log.first_index:
+            self._health.record_failure(TASK, f"cannot read {span.path}: {error}")
+        if found is None or first < self._log.first_index:  # or retention has deleted the file
             return span.last_index + 1, span.size_bytes
         index, damage = found
         self._repairer.report(damage, is_needed=False)

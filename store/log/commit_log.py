@@ -949,6 +949,25 @@ class CommitLog:
         """Return a context in which a failed write or sync fails the log."""
         return self._health.fatal_errors("repair")
 
+    def recreate_if_lost(self, physical_offset: int) -> int | None:
+        """Replace the lost file of an offset's segment with an empty one, and return its base.
+
+        Return None if the file exists.
+
+        Raises:
+            DiskFailureError: The log has failed, for example because it was writing to that file.
+        """
+        segment = self._reader.segment_at(physical_offset)
+        with self.repairing():
+            if segment.path.name in self._fs.list_directory(self._directory):
+                return None
+            if segment is self._active.segment:
+                raise FileNotFoundError(f"{segment.path} has vanished, and a restart fetches it")
+            self._fs.close(self._fs.create(segment.path, 0))
+            self._fs.sync_directory(self._directory)
+            segment.unmap()
+        return segment.base
+
     def repair_small_files(self) -> None:
         """Rewrite the vote and members files if they differ from memory. Raises like `save_vote`.
 

@@ -26,7 +26,7 @@ class StoreConfig:
         flush: "sync" confirms an entry once it is on disk. "async" confirms it once it is in the
             page cache, so a machine that loses power loses up to `flush_interval_ms` of writes.
         flush_interval_ms: Interval between syncs when `flush` is "async".
-        segments_mapped_max: Maximum number of sealed segments that are memory-mapped at once.
+        segments_mapped_max: Maximum number of sealed segments that are open for reading at once.
         disk_free_bytes_min: Free space that a new segment must leave for other files on the file
             system (LMDB, votes, logs).
     """

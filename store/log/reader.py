@@ -15,7 +15,7 @@ _RECORD_CACHE_BYTES = 4 << 20
 
 
 class LogReader:
-    """A reader of entries and byte ranges that limits the number of mapped sealed segments.
+    """A reader of entries and byte ranges that limits the number of open sealed segments.
 
     The segment list is shared with the log. The reader never modifies it.
     """
@@ -94,8 +94,7 @@ class LogReader:
         """See `CommitLog.locate`."""
         if not self._segments or not self.offset_min <= physical_offset < self._segments[-1].end:
             return None
-        position = bisect_right(self._segments, physical_offset, key=_base_of) - 1
-        segment = self._segments[position]
+        segment = self.segment_at(physical_offset)
         self.mark_recently_used(segment)
         index = segment.index_at(physical_offset)
         return index, segment.term_at(index)
@@ -111,6 +110,10 @@ class LogReader:
         # Only the newest segment can be empty. Its key then sorts after every index.
         position = bisect_right(self._segments, index, key=_first_index_of) - 1
         return self._segments[position]
+
+    def segment_at(self, physical_offset: int) -> Segment:
+        """Return the segment that contains an offset, which must be in the log."""
+        return self._segments[bisect_right(self._segments, physical_offset, key=_base_of) - 1]
 
     def mark_recently_used(self, segment: Segment) -> None:
         """Mark a segment as most recently used, and unmap the oldest if too many are mapped."""
@@ -170,8 +173,7 @@ class LogReader:
         end = self._segments[-1].end if self._segments else 0
         if stop <= physical_offset or physical_offset < self.offset_min or stop > end:
             raise OffsetOutOfRangeError(physical_offset, self.offset_min, end)
-        position = bisect_right(self._segments, physical_offset, key=_base_of) - 1
-        segment = self._segments[position]
+        segment = self.segment_at(physical_offset)
         if stop > segment.end:
             raise OffsetOutOfRangeError(stop, segment.base, segment.end)
         self.mark_recently_used(segment)

@@ -21,7 +21,11 @@ def find_damage(fs: FileSystem, span: Span) -> tuple[int, CorruptRecordError] | 
 
     Blocks, and may be called on any thread.
     """
-    view = memoryview(fs.read_uncached(span.path, span.position, span.size_bytes))
+    try:
+        view = memoryview(fs.read_uncached(span.path, span.position, span.size_bytes))
+    except FileNotFoundError:
+        lost = CorruptRecordError(str(span.path), span.offset, Corruption.MISSING_SEGMENT)
+        return span.first_index, lost
     starts = checked_starts(view, span.offset, span.first_index)
     index, start = span.first_index + len(starts) - 1, starts[-1]
     if index > span.last_index:

@@ -1,6 +1,7 @@
 """A segment file of the CommitLog: its record index and verified reads.
 
-A mapping shows later changes of the file, so records are first copied out of it and then verified.
+Records are copied out of the file and then verified. Only a scan maps the file, because a mapped
+page that is truncated or unreadable kills the process with SIGBUS.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from dledger.errors import Corruption, CorruptRecordError, invariant
+from dledger.errors import Corruption, CorruptRecordError, DiskFailureError, invariant
 from store.filesystem import FileSystem, Mapping
 from store.log.index_file import encode_index, load_index, save_index
 from store.log.record import (
@@ -28,10 +29,6 @@ logger = logging.getLogger(__name__)
 
 NAME_DIGITS = 20
 SCAN_STEP_BYTES = 8 << 20
-# Mapped pages count toward the process's RSS, so they are released after this many bytes have been
-# read. A non-sequential read also maps neighbouring pages (the kernel's fault-around).
-_RELEASE_AFTER_BYTES = 4 << 20
-_FAULT_AROUND_BYTES = 64 << 10
 
 
 def segment_name(base: int) -> str:
@@ -94,8 +91,7 @@ class Segment:
         self._is_indexed = False  # `_positions` can be loaded from the index file
         self._scan_damage: tuple[int, Corruption] | None = None  # what stopped the last rebuild
         self._mapping: Mapping | None = None
-        self._touched_bytes = 0
-        self._touched_until = 0
+        self._read_file: int | None = None  # a descriptor of the sealed file
 
     def __repr__(self) -> str:
         state = "sealed" if self.file is None else "open"
@@ -117,8 +113,8 @@ class Segment:
 
     @property
     def is_mapped(self) -> bool:
-        """Whether the file is memory-mapped."""
-        return self._mapping is not None
+        """Whether the file is mapped, or open for reading."""
+        return self._mapping is not None or self._read_file is not None
 
     # --- bookkeeping for writes (the caller does the I/O) ---------------------------------------
 
@@ -296,25 +292,30 @@ class Segment:
                 return scanner, stop
 
     def whole_view(self) -> memoryview:
-        """Return a view of the whole file, including unused capacity."""
-        # A mapping created before the seal extends past the end of the truncated file. Accessing
-        # that part would raise SIGBUS.
-        return self._map().view[: self.capacity] if self.capacity else memoryview(b"")
+        """Return a view of the whole file, including unused capacity. It replaces the last one."""
+        self._close_mapping()
+        file = self._fs.open(self.path)
+        try:
+            if not (size_bytes := min(self.capacity, self._fs.size(file))):
+                return memoryview(b"")
+            self._mapping = self._fs.map(file, size_bytes)
+        finally:
+            self._fs.close(file)
+        return self._mapping.view[:]
 
     def release_pages(self) -> None:
         """Release the mapping's resident pages. Exported views stay valid."""
         if self._mapping is not None:
             self._mapping.release_pages()
-        self._touched_bytes = 0
 
     def unmap(self) -> None:
-        """Unmap the segment, and free the positions if the index file has them."""
-        if self._mapping is not None:
-            self._mapping.close()
-            self._mapping = None
+        """Release what reading holds, including the positions if the index file has them."""
+        self._close_mapping()
+        if self._read_file is not None:
+            file, self._read_file = self._read_file, None
+            self._fs.close(file)
         if self._is_indexed:
             self._positions = None
-        self._touched_bytes = 0
 
     def close(self) -> None:
         """Unmap and close the file without syncing it."""
@@ -326,27 +327,34 @@ class Segment:
     # --- private --------------------------------------------------------------------------------
 
     def _copy(self, start: int, stop: int) -> bytes:
-        mapping = self._mapping or self._map()
-        near = abs(start - self._touched_until) <= _FAULT_AROUND_BYTES
-        self._touched_bytes += stop - start if near else stop - start + _FAULT_AROUND_BYTES
-        self._touched_until = stop
-        data = bytes(mapping.view[start:stop])
-        if self._touched_bytes > _RELEASE_AFTER_BYTES:
-            self.release_pages()
-        return data
-
-    def _map(self) -> Mapping:
-        if self._mapping is not None:
-            return self._mapping
-        if self.file is not None:
-            self._mapping = self._fs.map(self.file, self.capacity)
-            return self._mapping
-        file = self._fs.open(self.path)
+        """Return unverified bytes, or fewer if the file was truncated."""
         try:
-            self._mapping = self._fs.map(file, self.capacity)
-        finally:
-            self._fs.close(file)
-        return self._mapping
+            file = self._readable()
+        except FileNotFoundError:
+            raise self._missing(start) from None
+        try:
+            return self._fs.read(file, start, stop - start)
+        except OSError as error:
+            raise DiskFailureError(
+                f"cannot read {self.path} at physical offset {self.base + start}: {error}; if the "
+                "other replicas are intact, move this file away and restart to fetch it from them"
+            ) from error
+
+    def _readable(self) -> int:
+        """Return a descriptor of the file."""
+        if self.file is not None:
+            return self.file
+        if self._read_file is None:
+            self._read_file = self._fs.open(self.path)
+        return self._read_file
+
+    def _close_mapping(self) -> None:
+        if self._mapping is not None:
+            self._mapping.close()
+            self._mapping = None
+
+    def _missing(self, position: int) -> CorruptRecordError:
+        return CorruptRecordError(str(self.path), self.base + position, Corruption.MISSING_SEGMENT)
 
     def _check(self, index: int, view: memoryview, origin: int) -> None:
         start, stop = self.bounds(index)
@@ -359,7 +367,10 @@ class Segment:
         if found is not None and (found[0], len(found[1])) == (self.first_index, self.count):
             self._is_indexed = True
             return found[1]
-        positions = self._scan_positions()
+        try:
+            positions = self._scan_positions()
+        except FileNotFoundError:
+            raise self._missing(0) from None
         data = encode_index(self.base, self.first_index, self.length, positions)
         self._is_indexed = save_index(self._fs, self.path, data)
         logger.warning("rebuilt a missing or damaged index file: segment=%s", self.path)

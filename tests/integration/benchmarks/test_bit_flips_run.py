@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.bit_flips import run
+from benchmarks.bit_flips import BODY, run
 
 
 def test_a_short_campaign_passes(tmp_path: Path) -> None:
@@ -17,5 +17,5 @@ def test_a_short_campaign_passes(tmp_path: Path) -> None:
 
 
 def test_the_campaign_fails_without_verification(tmp_path: Path) -> None:
-    report = run(tmp_path, flip_count=200, seed=1, kinds=["segment"], verify=False)
+    report = run(tmp_path, flip_count=200, seed=1, kinds=[BODY], verify=False)
     assert "wrong message" in report["violation"]

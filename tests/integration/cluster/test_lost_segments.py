@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from tests.integration.cluster.test_log_repair import (
     SETTINGS,
     Group,
     release_without_deleting,
+    scrubber,
     segment_deleter,
     startup,
 )
@@ -99,6 +101,45 @@ def test_a_lost_segment_that_retention_has_released_is_not_needed(
     segments(group, victim)[0].unlink()
     group.cluster.restart(victim)
     make_leader(group, victim)
+
+
+@pytest.mark.parametrize("loss", ["deleted", "deleted with its index", "truncated"])
+def test_a_read_fetches_a_segment_that_is_lost_while_running(group: Group, loss: str) -> None:
+    leader = group.cluster.leader()
+    host, (path, _) = group.cluster._host(leader), group.find(leader, 30)
+
+    async def lose() -> None:
+        [segment] = [each for each in host._broker.log._segments if each.path == path]
+        segment.read(segment.first_index, segment.last_index)
+        if loss == "truncated":
+            os.truncate(path, 4096)
+            return
+        segment.unmap()  # as for any segment but the most recently read ones
+        path.unlink()
+
+    if loss == "deleted with its index":
+        Path(f"{path}.index").unlink()
+    host._loop.run(lose())
+    assert group.pull_all() == BODIES
+    wait_until(lambda: is_whole(group, leader))
+    assert group.is_running()
+
+
+def test_the_scrub_fetches_a_lost_segment_and_stops_without_the_active_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 0.1)
+    with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:
+        group = Group(cluster, tmp_path)
+        victim = group.followers()[0]
+        segments(group, victim)[0].unlink()
+        wait_until(lambda: is_whole(group, victim))
+        assert group.is_running()
+        segments(group, victim)[-1].unlink()
+        wait_until(lambda: cluster.state(victim) == "down")
+        assert "has vanished" in str(cluster._host(victim).failure)
+        cluster.restart(victim)
+        wait_until(lambda: is_whole(group, victim))
 
 
 def test_a_backup_is_refused_without_the_oldest_segment(group: Group, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from dledger.errors import (
     RemoteProtocolError,
     StoreClosedError,
 )
-from store.log import segment
+from store.filesystem import OsFileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import KIB, StoreConfig
 from store.log.group_commit import InlineSyncWorker, ManualSyncWorker
@@ -411,18 +412,15 @@ def test_no_old_entry_is_readable_after_a_reset(log: CommitLog) -> None:
     assert contents(log)[1:] == [(index, 6, body_of(index, 800)) for index in range(61, 91)]
 
 
-def test_large_reads_release_mapped_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    released: list[int] = []
-    release = segment.Segment.release_pages
+def test_an_unreadable_sector_is_a_disk_failure_that_names_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_arguments: object) -> bytes:
+        raise OSError(errno.EIO, "Input/output error")
 
-    def note(self: segment.Segment) -> None:
-        released.append(self.base)
-        release(self)
-
-    monkeypatch.setattr(segment, "_RELEASE_AFTER_BYTES", 10_000)
-    monkeypatch.setattr(segment.Segment, "release_pages", note)
     log = CommitLog.open(tmp_path, COLD, sync_worker=ManualSyncWorker())
-    fill(log, 1, 50)
-    assert len(contents(log)) == 50
-    assert released
+    fill(log, 1, 5)
+    monkeypatch.setattr(OsFileSystem, "read", fail)
+    with pytest.raises(DiskFailureError, match=f"cannot read {tmp_path}/0+ at physical offset 0"):
+        log.read_entries(1, 1, 1)
     log.close()
