@@ -26,7 +26,7 @@ from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.state_repair import StateRepair
-from broker.disk.stores import Stores, open_stores
+from broker.disk.stores import Stores, open_stores, read_retained_offset
 from broker.dispatcher import Dispatcher
 from broker.forwarding import Forwarder, ForwarderLimits
 from broker.grpc.listener import GrpcListener
@@ -36,7 +36,7 @@ from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.repair.repairer import Repairer
 from broker.repair.scrubber import Scrubber
-from broker.repair.startup import read_retained_offset, repair_closed_log
+from broker.repair.startup import repair_closed_log
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine

@@ -25,6 +25,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.disk.compaction import Compactor, moved_bytes
 from broker.disk.disk_budget import DiskBudget
+from broker.disk.log_start import confirm_log_start
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_trimmer import trim_queues
@@ -131,6 +132,7 @@ class Retention:
             try:
                 if context.raft.is_serving and store.index.last_index == store.applied_index:
                     self._checked = context.raft.term, self._stores.log.offset_end
+                    await confirm_log_start(context, self._stores.log, self._budget)
                     await self._expire_and_shrink()
             except FATAL_ERRORS:
                 raise
