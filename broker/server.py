@@ -712,6 +712,7 @@ class Broker:
             budget,
             PeerStatusClient(services.client, services.context.address_of).wall_clocks,
             review=guard.review,
+            held_topics=guard.held_topics,
         )
         self._retention = RetentionSchedule(retention, task_queues)
         self._tasks.spawn(self._retention.run(self.config.timing.retention_check_s), "retention")

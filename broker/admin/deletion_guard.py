@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from broker.admin.peer_groups import Heard, PeerGroups, may_span
@@ -73,6 +73,10 @@ class DeletionGuard:
                     await asyncio.sleep(0)
         lowered = ((queue, min(minimum, limits.get(queue, minimum))) for queue, minimum in minimums)
         return [(queue, at) for queue, at in lowered if at > store.queue_bounds(*queue)[0]]
+
+    def held_topics(self) -> Collection[str]:
+        """Return the topics that lose no messages until another broker group responds."""
+        return self._peers.unknown
 
     def _needs_review(self, topic: TopicConfig) -> bool:
         is_kept = policy_of(topic).keep_until_consumed and (may_span(topic) or topic.is_lite)

@@ -68,9 +68,14 @@ def may_span(topic: TopicConfig) -> bool:
 
 
 class PeerGroups:
-    """Both sides of the exchange of consumer groups between broker groups."""
+    """Both sides of the exchange of consumer groups between broker groups.
+
+    Attributes:
+        unknown: `Heard.unknown` of the latest exchange. These topics lose no messages.
+    """
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
+        self.unknown: Collection[str] = ()
         self._context = context
         self._others = others
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
@@ -150,6 +155,7 @@ class PeerGroups:
                 for name, answer in answers.items():
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
                         await self._store(name, answer)
+            self.unknown = heard.unknown
             return heard
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:

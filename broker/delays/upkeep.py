@@ -59,13 +59,14 @@ class TimerUpkeep:
         """Move every intact inline message into the log, one small command at a time.
 
         Raises:
-            DLedgerError: As for `WriteGate.check` and `RaftNode.submit`.
+            DLedgerError: As for the checks of `WriteGate`, and for `RaftNode.submit`.
         """
         context, last_key = self._context, b""
         timers = context.store.timers
         logger.info("moving delayed messages into the log: count=%d", timers.inline_count())
         while self._has_inline_timers():
             context.gate.check()
+            context.gate.check_messages(COMMAND_BYTES_MAX)
             some = timers.after(last_key, count_max=TIMERS_PER_COMMAND, bytes_max=COMMAND_BYTES_MAX)
             if not some:
                 return

@@ -41,7 +41,11 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
-from broker.transactions.half_message_preservation import open_half_bytes, preserve_half_messages
+from broker.transactions.half_message_preservation import (
+    open_half_bytes,
+    preservable_end,
+    preserve_half_messages,
+)
 from dledger.errors import DiskFullError, DLedgerError
 from dledger.retention import FOREVER_MS
 from store.state.index_buffer import Queue
@@ -90,11 +94,14 @@ class Retention:
         wall_clocks: Callable[[Iterable[str]], Awaitable[list[int]]],
         *,
         review: Review | None = None,
+        held_topics: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """`wall_clocks` fetches the wall clock times of other replicas.
 
-        `review` may lower the new minimum offsets; see `broker.admin.deletion_guard`.
+        `review` may lower the new minimum offsets, and `held_topics` returns the topics in which it
+        currently allows no deletion; see `broker.admin.deletion_guard`.
         """
+        self._held_topics = held_topics
         self._review = review
         self._context = context
         self._stores = stores
@@ -160,7 +167,7 @@ class Retention:
             await self._ages.replicate_time(self._retentions(policies), count)
         self._positions.forget_deleted()
         unconsumed = await self._unconsumed(policies)
-        kept_bytes = await self._kept_bytes(unconsumed)
+        kept_bytes = await self._kept_bytes(unconsumed | self._held_queues())
         context.gate.half_bytes = await open_half_bytes(context)
         self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
         try:
@@ -173,11 +180,12 @@ class Retention:
         self, policies: Mapping[int, RetentionPolicy], unconsumed: Mapping[Queue, int]
     ) -> None:
         """Delete the messages that are older than their retention."""
-        context, log, store = self._context, self._stores.log, self._stores.store
+        context, store = self._context, self._stores.store
         retentions = self._retentions(policies)
         old = await self._age_boundary(self._ages.dated(), retentions[0])
         # A shorter retention than the cluster's frees space anywhere in the log.
-        target = log.offset_end if min(retentions) < retentions[0] else old
+        is_shorter = min(retentions) < retentions[0]
+        target = max(old, await preservable_end(context)) if is_shorter else old
         ends = self._releasable_ends(target)
         old = min(old, max(ends, default=0))
         now_ms = context.group_clock.now_ms()
@@ -241,7 +249,9 @@ class Retention:
         needed_bytes, reason = self._excess(kept_bytes)
         if needed_bytes <= 0:
             return True
-        ends = [end for end in self._releasable_ends(log.offset_end) if end > store.retained_offset]
+        is_short = self._budget.measure().bytes_short() > 0
+        target = await preservable_end(context) if is_short else log.offset_end
+        ends = [end for end in self._releasable_ends(target) if end > store.retained_offset]
         if not ends:
             return True
         eviction = await self._reclaimer.plan(
@@ -338,6 +348,13 @@ class Retention:
                 if (topic := store.topic_by_id(queue[0])) is not None:
                     offsets[queue] = consumption.first_unconsumed(topic, queue[1]).offset
         return offsets
+
+    def _held_queues(self) -> dict[Queue, int]:
+        """Return the minimum offset of each queue in which the review allows no deletion."""
+        store = self._stores.store
+        held = {topic.topic_id for topic in map(store.topic, self._held_topics()) if topic}
+        bounds = store.queues.items() if held else ()
+        return {queue: low for queue, (low, _) in bounds if queue[0] in held}
 
     def _first_kept(
         self, queue: Queue, policies: Mapping[int, RetentionPolicy], unconsumed: Mapping[Queue, int]

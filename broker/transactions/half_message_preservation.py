@@ -2,12 +2,14 @@
 
 The messages are copied into the replicated state, where a later commit or rollback finds them.
 Blocking retention instead would let one dead producer fill the disks of all replicas. A message
-that cannot be copied does keep its segment.
+that cannot be copied does keep its segment. Before they are old, only a few are copied to free
+space, because a copy in the state and its snapshots takes several times the space that it frees.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 
 from broker.context import BrokerContext
 from broker.replicated.commands import encode_entry
@@ -22,18 +24,34 @@ from dledger.errors import DiskFullError, OffsetOutOfRangeError
 
 _SCAN_BATCH_SIZE = 200
 _COMMAND_BYTES = 1 << 20
+_COPY_AMPLIFICATION = 4  # the log, the state, its snapshot, and the reserve for the next snapshot
 
 
 async def open_half_bytes(context: BrokerContext) -> int:
     """Return the size of the open transactions' half messages."""
-    rows, start, size_bytes = context.store.rows, 0, 0
+    return sum([half.size_bytes async for half in _open_halves(context)])
+
+
+async def preservable_end(context: BrokerContext) -> int:
+    """Return the physical offset before which the half messages are few enough to copy early."""
+    allowed_bytes = context.config.store.disk_free_min_bytes // _COPY_AMPLIFICATION
+    async for half in _open_halves(context):
+        allowed_bytes -= half.size_bytes
+        if allowed_bytes < 0 and half.physical_offset >= context.store.retained_offset:
+            return half.physical_offset
+    return context.log.offset_end
+
+
+async def _open_halves(context: BrokerContext) -> AsyncIterator[HalfRow]:
+    """Yield the open transactions' half messages, oldest first."""
+    start = 0
     while half_messages := transactions_before(
-        rows, context.log.offset_end, start=start, limit=_SCAN_BATCH_SIZE
+        context.store.rows, context.log.offset_end, start=start, limit=_SCAN_BATCH_SIZE
     ):
-        size_bytes += sum(half.size_bytes for _, half in half_messages)
+        for _, half in half_messages:
+            yield half
         start = half_messages[-1][0] + 1
         await asyncio.sleep(0)
-    return size_bytes
 
 
 async def preserve_half_messages(context: BrokerContext, physical_offset: int) -> int | None:

@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from broker.admin.peer_groups import PeerGroups
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import encode_put_topic
@@ -314,6 +315,41 @@ async def test_an_open_transaction_that_cannot_be_copied_keeps_its_segment(runni
         assert [each.body for each in messages(await group.client.pull("t", queue_id=1))] == [
             b"pay 100"
         ]
+
+
+async def test_a_short_disk_does_not_copy_many_open_transactions_into_the_state(running):
+    async with running() as group:
+        await group.client.create_topic("t", queues=2)
+        transactions = [await half(group.client, os.urandom(BODY)) for _ in range(60)]
+        await group.send("clicks", 20)
+        state_bytes = group.leader.store.snapshot_bytes()
+        group.leave_free(WANTED)
+        await group.run_retention()
+        assert group.leader.store.snapshot_bytes() - state_bytes < 30 * BODY
+        assert group.lost("clicks") == [0]
+        for transaction in transactions:
+            assert (await end(group.client, transaction, 8)).code == 0
+        assert group.leader.store.queue_bounds(group.leader.store.topic("t").topic_id, 1) == (0, 60)
+
+
+async def test_consumed_messages_that_wait_for_another_broker_group_count_as_kept(
+    running, monkeypatch
+):
+    async def unreachable(_self, _topics):
+        return {"broker-b": StoreError("no response (test)")}
+
+    async with running() as group:
+        await group.send("jobs", 100)
+        await group.commit("jobs", 100)
+        await group.run_retention(1)
+        group.leave_free(group.reserves().wanted + 10 * BODY)
+        await group.run_retention(1)
+        assert not group.context.gate.is_disk_short
+        monkeypatch.setattr(PeerGroups, "_ask_all", unreachable)
+        await group.leader._retention._retention._review.__self__._peers.ask()
+        await group.run_retention(1)
+        assert not await is_stored(group, "jobs")
+        assert await is_stored(group, "clicks")
 
 
 async def test_retention_goes_on_after_a_queue_that_it_cannot_read(running, monkeypatch):
