@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import json
 import threading
@@ -21,6 +22,7 @@ from benchmarks.growth_experiments.instrumented_broker import FILE
 from benchmarks.growth_experiments.results import Check, Outcome, Plot, Point, Series, Setup
 from cli.cluster import LocalCluster
 from cli.commands.bench import run_cases
+from dledger import MessageQueue
 from dledger.bench import Load
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.errors import OffsetOutOfRangeError
@@ -34,6 +36,7 @@ SETTLE_S = 60.0
 TURNOVERS = 2.0
 WRITTEN_MIN = 3.0
 SLOW_MAX = 15.0
+SEEKS_MAX = 5
 
 
 class Sample(NamedTuple):
@@ -167,11 +170,19 @@ async def reports_out_of_range(nameserver: str) -> bool:
             try:
                 await consumer.pull(queue, timeout_s=1.0)
             except OffsetOutOfRangeError:
-                await consumer.seek_to_begin(queue)
-                if await consumer.pull(queue, timeout_s=5.0):
+                if await reads_from_the_start(consumer, queue):
                     continue
             return False
     return True
+
+
+async def reads_from_the_start(consumer: AsyncPullConsumer, queue: MessageQueue) -> bool:
+    """Return whether the oldest message can be pulled. Retention may still be deleting."""
+    for _ in range(SEEKS_MAX):
+        await consumer.seek_to_begin(queue)
+        with contextlib.suppress(OffsetOutOfRangeError):
+            return bool(await consumer.pull(queue, timeout_s=5.0))
+    return False
 
 
 @dataclasses.dataclass(frozen=True)

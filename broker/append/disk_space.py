@@ -110,6 +110,7 @@ class Limits(NamedTuple):
     new_data: Limit = Limit()
     copies: Limit = Limit()
     log: Limit = Limit(0)
+    optional: Limit = Limit()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,7 +146,8 @@ class GroupSpace:
             usable = 0 if name in self.full else max(0, report.free_bytes - reserves.for_log)
             return report.allocated_end + usable
 
-        return Limits(new_data, self._limit(reserves.for_copies), self._lowest(log_end))
+        copies, optional = self._limit(reserves.for_copies), self._limit(reserves.wanted)
+        return Limits(new_data, copies, self._lowest(log_end), optional)
 
     def usable_bytes(self) -> int:
         """Return the size to which the log can grow before the broker group is short of space."""

@@ -2,10 +2,11 @@
 
 Freeing space takes writes too, so a disk that fills refuses them by kind, in this order:
 
-1. *New data*: sends and imports (`check_new_data`).
-2. *Copies* of stored messages: deliveries of delayed messages, commits of transactions, retries and
+1. *Optional work*, which must not make the disk short: migrations (`check_optional`).
+2. *New data*: sends and imports (`check_new_data`).
+3. *Copies* of stored messages: deliveries of delayed messages, commits of transactions, retries and
    dead letters (`check_messages`, which the appender calls). New data leaves room for them.
-3. Everything else, such as acknowledgements, leases, locks, settings and deletions (`check`). These
+4. Everything else, such as acknowledgements, leases, locks, settings and deletions (`check`). These
    are refused only if the log itself is full, for example because of another program's files.
 
 `broker.append.disk_space` has the thresholds, and `broker.disk.disk_budget` keeps them up to date.
@@ -13,7 +14,7 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from broker.append.disk_space import DiskReport, Limits
@@ -35,6 +36,7 @@ class WriteGate:
         measure: Updates `limits` and `report`.
         is_disk_short: Whether messages that cannot be deleted early take so much of the disk that
             no more are accepted. Set by retention.
+        held_topics: The topics that count as such messages until another broker group responds.
         half_bytes: An upper bound of the size of the open transactions' messages.
     """
 
@@ -57,6 +59,7 @@ class WriteGate:
         self.report: DiskReport | None = None
         self.measure: Callable[[], None] = lambda: None
         self.is_disk_short = False
+        self.held_topics: Collection[str] = ()
         self.half_bytes = 0
 
     @property
@@ -102,6 +105,16 @@ class WriteGate:
             raise FlowControlError(
                 f"[OVERLOAD] limits.pending_bytes_max = {self._pending_bytes_max} is "
                 f"reached: {raft.pending_bytes} bytes are waiting to be replicated"
+            )
+
+    def check_optional(self, what: str, size_bytes: int) -> None:
+        """Raise an error if `size_bytes` more would make the disks short. See `check`."""
+        self.check()
+        limit = self.limits.optional
+        if (missing_bytes := self._log_end() + size_bytes - limit.offset) > 0:
+            raise DiskFullError(
+                f"{what} waits for {missing_bytes} more bytes of free space "
+                f"at {', '.join(limit.replicas)}"
             )
 
     def check_new_data(self) -> None:

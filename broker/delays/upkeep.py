@@ -1,7 +1,8 @@
 """Background work on pending timers other than their delivery. Leader only.
 
 From `Level.FIFTH_RELEASE`, the leader moves the messages of inline timers into the log. The timers
-themselves record the progress, so the next leader continues where this one stopped.
+themselves record the progress, so the next leader continues where this one stopped. It waits until
+the disks have room for all of them, so that the move causes no early deletion.
 
 A leader that finds a timer damaged in its state transfers leadership. The next leader has its own
 copy. It delivers that, or moves it into the log, which replaces a damaged inline message.
@@ -65,8 +66,8 @@ class TimerUpkeep:
         timers = context.store.timers
         logger.info("moving delayed messages into the log: count=%d", timers.inline_count())
         while self._has_inline_timers():
-            context.gate.check()
-            context.gate.check_messages(COMMAND_BYTES_MAX)
+            context.gate.measure()
+            context.gate.check_optional("the move of delayed messages", timers.inline_bytes())
             some = timers.after(last_key, count_max=TIMERS_PER_COMMAND, bytes_max=COMMAND_BYTES_MAX)
             if not some:
                 return

@@ -222,9 +222,9 @@ class DiskBudget:
         move_bytes = min(self._movable_bytes, max(sizes, default=0))
         if move_bytes:
             move_bytes += context.gate.acknowledgement_bytes
-        delayed_bytes = store.timers.pending_bytes()
-        if delayed_bytes:
-            delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()
+        # An inline timer owes nothing more: its delivery frees its share of the snapshot reserve.
+        delayed_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
+        delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()
         return Reserves(
             unit_bytes=context.config.store.disk_free_min_bytes,
             retention_free_bytes=context.config.store.retention_free_bytes,

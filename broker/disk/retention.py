@@ -167,6 +167,7 @@ class Retention:
             await self._ages.replicate_time(self._retentions(policies), count)
         self._positions.forget_deleted()
         unconsumed = await self._unconsumed(policies)
+        context.gate.held_topics = frozenset(self._held_topics())
         kept_bytes = await self._kept_bytes(unconsumed | self._held_queues())
         context.gate.half_bytes = await open_half_bytes(context)
         self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
@@ -351,8 +352,8 @@ class Retention:
 
     def _held_queues(self) -> dict[Queue, int]:
         """Return the minimum offset of each queue in which the review allows no deletion."""
-        store = self._stores.store
-        held = {topic.topic_id for topic in map(store.topic, self._held_topics()) if topic}
+        store, names = self._stores.store, self._context.gate.held_topics
+        held = {topic.topic_id for topic in map(store.topic, names) if topic}
         bounds = store.queues.items() if held else ()
         return {queue: low for queue, (low, _) in bounds if queue[0] in held}
 

@@ -88,7 +88,7 @@ ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] 
     transaction_table.KeepHalfMessages: transaction_table.apply_keep,
     live_settings.PutSettings: live_settings.apply_settings,
     users.ChangeAccess: users.apply_access,
-    topic_groups.ReleaseTopic: topic_groups.apply_release,
+    topic_groups.ReleaseTopic: topic_generations.apply_release,
 }
 _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], object]]] = {
     offset_resets.ResetOffsets: offset_resets.apply_reset,
@@ -463,6 +463,8 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case DeleteGroup(name, delete_offsets):
             if delete_offsets:
                 group_deleted(batch, name)
+            elif batch.level >= Level.FIFTH_RELEASE:
+                topic_generations.drop_group(batch.rows, name)
             topic_groups.drop_group(batch.rows, name)
             existed = batch.delete_group(name, delete_offsets=delete_offsets)
             if existed:

@@ -91,16 +91,21 @@ def begin_generation(batch: WriteBatch, topic: TopicConfig) -> None:
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Remove a consumer group, deleted with its offsets, from the records of deleted topics."""
+    """Remove a deleted consumer group from the records of deleted topics."""
     for key, value in rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX):
-        generation = _decode(value)
-        if group in generation.groups:
-            left = [name for name in generation.groups if name != group]
-            rows.put(
-                TOPIC_GENERATIONS,
-                key,
-                _encode(TopicGeneration(generation.topic_id, generation.starts, left)),
-            )
+        _remove_group(rows, key, _decode(value), group)
+
+
+def apply_release(rows: RowChanges, command: topic_groups.ReleaseTopic) -> bool:
+    """Release a topic from a consumer group, in its next generation as well."""
+    _remove_group(rows, command.topic.encode(), generation_of(rows, command.topic), command.group)
+    return topic_groups.release(rows, command.topic, command.group)
+
+
+def _remove_group(rows: RowChanges, key: bytes, generation: TopicGeneration, group: str) -> None:
+    if group in generation.groups:
+        left = [name for name in generation.groups if name != group]
+        rows.put(TOPIC_GENERATIONS, key, _encode(msgspec.structs.replace(generation, groups=left)))
 
 
 def first_offset(rows: RowReader, topic: str, queue_id: int) -> int:

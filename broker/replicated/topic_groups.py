@@ -102,11 +102,12 @@ def is_seeding(rows: Rows) -> bool:
 
 
 def seed(batch: WriteBatch) -> None:
-    """Enter the next groups that have offsets, or the first ones."""
+    """Enter the next groups that have offsets and were not deleted, or the first ones."""
     after = bytes(batch.rows.get(POP, _SEEDED) or b"")
     found = batch.topics_with_offsets(after, SEEDED_PER_COMMAND)
     for _, topic, group in found:
-        enter(batch, topic, group)
+        if batch.group(group) is not None:
+            enter(batch, topic, group)
     if len(found) == SEEDED_PER_COMMAND:
         batch.rows.put(POP, _SEEDED, found[-1][0])
     else:
@@ -129,10 +130,10 @@ def apply_change(batch: WriteBatch, command: ChangeTopicGroups) -> None:
         _put(rows, topic, group, others)
 
 
-def apply_release(rows: RowChanges, command: ReleaseTopic) -> bool:
-    """Remove a group from a topic. Its offsets stay."""
-    was_listed = bool(sources_of(rows, command.topic, command.group))
-    _put(rows, command.topic, command.group, [])
+def release(rows: RowChanges, topic: str, group: str) -> bool:
+    """Remove a group from a topic, and return whether it was listed. Its offsets stay."""
+    was_listed = bool(sources_of(rows, topic, group))
+    _put(rows, topic, group, [])
     return was_listed
 
 

@@ -177,9 +177,10 @@ class BacklogLimits:
         if topic.name.startswith(_EXEMPT):
             return None
         if policy.keep_until_consumed and self._context.gate.is_disk_short:
-            raise DiskFullError(
-                self._refusal(topic, "the disk is nearly full, and unconsumed messages must stay")
-            )
+            cause = "the disk is nearly full, and unconsumed messages must stay"
+            if topic.name in self._context.gate.held_topics:
+                cause += ", as must consumed ones until every other broker group responds"
+            raise DiskFullError(self._refusal(topic, cause))
         if not policy.has_backlog_limit:
             self._refusals.pop(topic.name, None)
             return None

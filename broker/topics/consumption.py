@@ -2,8 +2,9 @@
 
 The groups are those in `broker.replicated.topic_groups`, whether online or not. A group that has
 just subscribed counts while its row is on the way. Below the feature level of that table, every
-group with offsets in the topic counts. A retry topic also waits for its own group, and a
-dead-letter topic for the replay. Broadcasting groups never count: their offsets are unknown.
+group with offsets in the topic counts, unless it was deleted. A retry topic also waits for its own
+group, and a dead-letter topic for the replay. Broadcasting groups never count: their offsets are
+unknown.
 
 The committed offset is enough for every kind of consumer: pull and push consumers commit their
 lowest unacknowledged offset, and popping stores a lower bound of the in-flight offsets.
@@ -50,7 +51,9 @@ def has_group_table(store: StateStore) -> bool:
 
 def waits_for(store: StateStore, topic: str, group: str) -> bool:
     """Return whether a topic waits for a consumer group that has offsets in it."""
-    return not has_group_table(store) or bool(topic_groups.sources_of(store.rows, topic, group))
+    if has_group_table(store):
+        return bool(topic_groups.sources_of(store.rows, topic, group))
+    return store.group(group) is not None
 
 
 def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
@@ -64,7 +67,7 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
         return groups.union(topic_groups.groups_of(store.rows, topic))
     return groups.union(
         group
-        for group in store.groups_with_offsets()
+        for group in filter(store.group, store.groups_with_offsets())
         if any(name == topic for name, _ in store.consumer_offsets(group))
     )
 
@@ -90,7 +93,7 @@ class Consumption:
         store = context.store
         groups: defaultdict[str, set[str]] = defaultdict(set)
         with_offsets = () if has_group_table(store) else store.groups_with_offsets()
-        for number, group in enumerate(with_offsets, 1):
+        for number, group in enumerate(filter(store.group, with_offsets), 1):
             for topic, _ in store.consumer_offsets(group):
                 groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:

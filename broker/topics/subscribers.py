@@ -47,16 +47,18 @@ class Subscribers:
         self._context = context
         self._catalog = catalog
         self._client = client
-        self._pending: dict[Pair, None] = {}  # not empty while the reporting task runs
+        # Each with whether its group existed. Not empty while the reporting task runs.
+        self._pending: dict[Pair, bool] = {}
 
     def subscribed(self, group: str, topics: Iterable[str]) -> None:
         """Record in the background that a group, which does not broadcast, subscribes to topics."""
-        if system_topics.is_system_group(group):
+        store = self._context.store
+        if system_topics.is_system_group(group) or store.level < Level.FIFTH_RELEASE:
             return
         was_idle = not self._pending
         for topic in topics:
             if len(self._pending) < PENDING_MAX and self._is_new(topic, group):
-                self._pending[topic, group] = None
+                self._pending[topic, group] = store.group(group) is not None
         if was_idle and self._pending:
             self._context.tasks.spawn(self._report_pending(), TASK)
 
@@ -75,13 +77,18 @@ class Subscribers:
             pairs, is_reported = list(islice(self._pending, PAIRS_PER_COMMAND)), False
             if has_group_table(context.store):
                 with context.tasks.health.attempt(TASK):
-                    await (self._record if context.raft.is_serving else self._tell_leader)(pairs)
+                    report = self._record if context.raft.is_serving else self._tell_leader
+                    await report([pair for pair in pairs if not self._was_deleted(pair)])
                     is_reported = True
             if is_reported:
                 for pair in pairs:
                     del self._pending[pair]
             else:
                 await asyncio.sleep(RETRY_S)
+
+    def _was_deleted(self, pair: Pair) -> bool:
+        """Return whether the group of a pending subscription has been deleted since."""
+        return self._pending[pair] and self._context.store.group(pair[1]) is None
 
     async def _tell_leader(self, pairs: list[Pair]) -> None:
         raft = self._context.raft

@@ -347,16 +347,12 @@ class TimerReader:
             state_bytes = sum(map(tables.size_bytes, DATABASE_NAMES))
             return state_bytes + tables.positions.bytes_before(LOG_END)
 
-    def pending_bytes(self) -> int:
-        """Return the size of the undelivered messages, wherever they are, in constant time.
-
-        Delivery appends each of them to the log. Inline messages are counted in whole pages.
-        """
+    def inline_bytes(self) -> int:
+        """Return an upper bound of the size of the messages in the state, in constant time."""
         with self._environment.read() as transaction:
             tables = _Tables(self._environment, transaction)
             has_inline = tables.count(TIMERS) > tables.count(TIMER_POSITIONS)
-            inline_bytes = tables.size_bytes(TIMERS) if has_inline else 0
-            return inline_bytes + tables.positions.bytes_before(LOG_END)
+            return tables.size_bytes(TIMERS) if has_inline else 0
 
     def log_bytes_before(self, physical_offset: int) -> int:
         """Return what compaction must append to move the messages before a physical offset.

@@ -130,12 +130,12 @@ async def serving_leader(brokers):
     return await until(leader, "a leader serves")
 
 
-async def ready_leader(brokers):
+async def ready_leader(brokers, level=NEWEST):
     """Wait until the leader of a new broker group has raised the feature level."""
 
     async def leader():
         found = await serving_leader(brokers)
-        return found if found.store.level == NEWEST else None
+        return found if found.store.level == level else None
 
     return await until(leader, "the level is raised")
 

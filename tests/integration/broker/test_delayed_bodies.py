@@ -5,10 +5,9 @@ import contextlib
 
 import pytest
 
-from broker.cluster import raft_setup
 from broker.delays import delivery, upkeep
 from broker.replicated.commands import encode_raise_level, encode_trim_log
-from broker.replicated.feature_levels import NEWEST, Level
+from broker.replicated.feature_levels import NEWEST
 from dledger.clock import SystemClock
 from dledger.codes import RequestCode
 from dledger.remoting.admin_headers import ListTimersHeader
@@ -99,16 +98,6 @@ async def running(directory, level=NEWEST, count=3):
             await group.client.close()
 
 
-@pytest.fixture
-def older_release(monkeypatch):
-    """Keep new broker groups at the last level that stores delayed messages in the state."""
-    node = raft_setup.RaftNode
-    level = Level.FOURTH_RELEASE
-    monkeypatch.setattr(raft_setup, "RaftNode", lambda **more: node(**{**more, "level": level}))
-    monkeypatch.setattr(upkeep, "CHECK_S", 0.05)
-    return level
-
-
 def damage(broker):
     """Change the payment in a replica's state, as a release without checksums would have it."""
     environment = broker.store._environment
@@ -129,7 +118,7 @@ async def test_pending_messages_are_moved_and_do_not_pin_the_log(tmp_path):
         await group.turn_log_over()
         timers = group.leader.store.timers
         assert (timers.count(), timers.inline_count()) == (2, 0)
-        assert timers.pending_bytes() < 1000
+        assert timers.log_bytes_before(group.leader.log.offset_end) < 1000
         await group.everywhere(lambda broker: broker.log.size_bytes < 2 * SEGMENT, "a small log")
 
         header = ListTimersHeader(unique_key=PAYMENT.hex(), with_message=True, count=10)

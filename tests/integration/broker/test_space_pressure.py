@@ -3,19 +3,23 @@
 import contextlib
 import json
 import os
+from dataclasses import replace
 
 import pytest
 
 from broker.admin.peer_groups import PeerGroups
+from broker.delays import upkeep
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
-from broker.replicated.commands import encode_put_topic
+from broker.replicated.commands import encode_put_topic, encode_raise_level
+from broker.replicated.feature_levels import NEWEST
 from dledger.codes import RequestCode
 from dledger.errors import DiskFullError, StoreError
 from dledger.model import TopicConfig
 from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
+from tests.integration.broker.test_delays import PARKING
 from tests.integration.broker.test_transactions import end, half, messages
 from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader
 from tests.support.waiting import until
@@ -37,13 +41,13 @@ TOPICS = {
 class Group:
     """A broker group whose replicas each have a volume that only their log fills."""
 
-    def __init__(self, brokers):
-        self.brokers, self.volumes, self.client = brokers, {}, None
+    def __init__(self, brokers, level):
+        self.brokers, self.level, self.volumes, self.client = brokers, level, {}, None
 
     async def connect(self):
         if self.client is not None:
             await self.client.close()
-        self.leader = await ready_leader(self.brokers)
+        self.leader = await ready_leader(self.brokers, self.level)
         self.client = TestClient(self.leader.address)
         self.context = self.leader._services.context
 
@@ -108,10 +112,10 @@ class Group:
 @pytest.fixture
 def running(tmp_path, monkeypatch):
     @contextlib.asynccontextmanager
-    async def run(count=1, *, store=None, timing=None, **more):
+    async def run(count=1, *, level=NEWEST, store=None, timing=None, **more):
         store, timing = STORE | (store or {}), TIMING | (timing or {})
         async with broker_group(tmp_path, count, store=store, timing=timing, **more) as brokers:
-            group = Group(brokers)
+            group = Group(brokers, level)
             monkeypatch.setattr(OsFileSystem, "free_bytes", lambda _, path: group.free_bytes(path))
             await group.connect()
             for name, attributes in TOPICS.items():
@@ -348,8 +352,31 @@ async def test_consumed_messages_that_wait_for_another_broker_group_count_as_kep
         monkeypatch.setattr(PeerGroups, "_ask_all", unreachable)
         await group.leader._retention._retention._review.__self__._peers.ask()
         await group.run_retention(1)
-        assert not await is_stored(group, "jobs")
+        refusal = await group.client.send("jobs", b"refused")
+        assert "until every other broker group responds" in refusal.remark
         assert await is_stored(group, "clicks")
+
+
+async def test_delayed_messages_of_an_older_release_cause_no_early_deletion(running, older_release):
+    async with running(level=older_release) as group:
+        store, health = group.leader.store, group.context.tasks.health
+        await until(lambda: store.topic(PARKING))
+        await group.send("clicks", 100)
+        for _ in range(100):
+            delay = {"TIMER_DELAY_SEC": "86400"}
+            assert (await group.client.send("history", bytes(BODY), properties=delay)).code == 0
+        group.leave_free(1 << 30)
+        await group.run_retention()
+        others = replace(group.reserves(), snapshot_bytes=0, owed_bytes=0).wanted
+        group.leave_free(others + store.snapshot_bytes() + 30 * BODY)
+        await group.leader.raft.submit(encode_raise_level(NEWEST))
+        await until(lambda: upkeep.MIGRATION_TASK in health.failing(), "the migration waits")
+        assert "more bytes of free space" in health.failing()[upkeep.MIGRATION_TASK]
+        await group.run_retention()
+        assert (group.lost("clicks"), store.timers.inline_count()) == ([0], 100)
+        assert store.retained_offset == 0
+        group.volumes.clear()
+        await until(lambda: not store.timers.inline_count(), "there is room for the migration")
 
 
 async def test_retention_goes_on_after_a_queue_that_it_cannot_read(running, monkeypatch):

@@ -308,3 +308,18 @@ def test_a_released_group_stays_released_when_the_topic_is_created_again(scene):
     scene.cluster.delete_topic("again")
     scene.create("again")
     assert list(scene.admin.retention().waiting_for("again")["broker-a"]) == ["staying"]
+
+
+@pytest.mark.parametrize("way", ["release", "delete"])
+def test_a_group_that_leaves_a_deleted_topic_does_not_return_with_it(scene, way):
+    scene.create("again")
+    scene.fill("again")
+    for group in ("gone", "staying"):
+        scene.consume_all(group, "again")
+    scene.cluster.delete_topic("again")
+    if way == "release":
+        scene.admin.retention().release("again", "gone")
+    else:
+        scene.admin.delete_group("gone", clean_offsets=False)
+    scene.create("again")
+    assert list(scene.admin.retention().waiting_for("again")["broker-a"]) == ["staying"]

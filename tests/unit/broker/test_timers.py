@@ -616,6 +616,6 @@ def test_a_move_that_races_with_a_delivery_neither_repeats_nor_loses_it(
         bench.clock.advance(5)
         bench.timers.parked(0)
         await bench.drain()
-        assert (bench.delivered, timers.pending_bytes()) == (2, 0)
+        assert (bench.delivered, timers.log_bytes_before(len(bench.written))) == (2, 0)
 
     run(script)

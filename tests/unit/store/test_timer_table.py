@@ -162,7 +162,8 @@ def test_the_positions_agree_with_a_model(tmp_path: Path, seed: int) -> None:
             assert [(timer.location().position, timer.key) for _, timer in found] == expected
             size_bytes = sum(len(key) + len(message(key)) for _, key in expected)
             assert timers.log_bytes_before(stop) == size_bytes
-        assert size_bytes <= timers.pending_bytes() <= timers.used_bytes()
+        assert size_bytes + timers.inline_bytes() <= timers.used_bytes()
+        assert bool(timers.inline_bytes()) == bool(timers.inline_count())
     store.close()
 
 

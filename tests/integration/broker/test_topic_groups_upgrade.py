@@ -1,0 +1,68 @@
+"""Deleted consumer groups, before and after the feature level of the table of awaited groups."""
+
+import contextlib
+
+from broker.replicated import commands, topic_groups
+from broker.replicated.feature_levels import NEWEST
+from broker.topics.consumption import Consumption
+from broker.topics.subscribers import Subscribers
+from dledger.codes import RequestCode
+from dledger.errors import StoreError
+from tests.support.brokers import TestClient, broker_group, ready_leader
+from tests.support.waiting import until
+
+
+@contextlib.asynccontextmanager
+async def running(directory, level):
+    async with broker_group(directory, 1) as brokers:
+        leader = await ready_leader(brokers, level)
+        client = TestClient(leader.address)
+        try:
+            await client.create_topic("t", 1)
+            yield leader, client
+        finally:
+            await client.close()
+
+
+async def commit(client, group):
+    fields = {"consumerGroup": group, "topic": "t", "queueId": 0, "commitOffset": 0}
+    assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)).code == 0
+
+
+async def subscribe_and_delete(leader, client, group):
+    """Delete a group that has subscribed and gone offline. Its offsets stay."""
+    await commit(client, group)
+    await client.heartbeat("member", group, {"t": "*", "u": "*"})
+    await client.call(RequestCode.UNREGISTER_CLIENT, {"clientID": "member", "consumerGroup": group})
+    await leader.raft.submit(commands.encode_delete_group(group, delete_offsets=False))
+
+
+async def wait_for_later_subscription(leader, client):
+    await client.heartbeat("member", "later", {"u": "*"})
+    await until(lambda: "later" in topic_groups.groups_of(leader.store.rows, "u"))
+
+
+async def test_a_group_that_was_deleted_before_the_raise_stays_deleted(tmp_path, older_release):
+    async with running(tmp_path, older_release) as (leader, client):
+        await commit(client, "staying")
+        await subscribe_and_delete(leader, client, "gone")
+        assert (await Consumption.load(leader._services.context)).groups_of("t") == {"staying"}
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        await wait_for_later_subscription(leader, client)
+        assert list(topic_groups.groups_of(leader.store.rows, "t")) == ["staying"]
+        assert leader.store.group("gone") is None
+
+
+async def test_a_late_report_of_a_subscription_does_not_restore_a_deleted_group(
+    tmp_path, monkeypatch
+):
+    async def fail(_self, _pairs):
+        raise StoreError("no leader (test)")
+
+    async with running(tmp_path, NEWEST) as (leader, client):
+        with monkeypatch.context() as patch:
+            patch.setattr(Subscribers, "_record", fail)
+            await subscribe_and_delete(leader, client, "gone")
+        await wait_for_later_subscription(leader, client)
+        assert topic_groups.topics_of(leader.store.rows, "gone") == []
+        assert leader.store.group("gone") is None
