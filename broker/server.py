@@ -34,6 +34,7 @@ from broker.handler_registry import routes_of
 from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
 from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
+from broker.repair.released_head import remove_released_head
 from broker.repair.repairer import Repairer
 from broker.repair.scrubber import Scrubber
 from broker.repair.startup import repair_closed_log
@@ -260,7 +261,8 @@ class Broker:
             )
             services.context.counters.log_repairs = repair_count
             services.context.state_repairs = stores.repair_counts
-            self._spawn_repair(services)
+            snapshotter = Snapshotter(stores, self._maintenance)
+            self._spawn_repair(services, snapshotter)
             await self._start_raft(services)
         except BaseException as error:
             await self._stop_listening(0)
@@ -276,7 +278,7 @@ class Broker:
         self._tasks.spawn(indexer.run(), "indexer")
         peers = PeerStatusClient(services.client, services.context.address_of)
         budget = DiskBudget(services.context, services.stores, self._fs, peers.disk_report)
-        self._spawn_housekeeping(services, budget)
+        self._spawn_housekeeping(services, budget, snapshotter)
         self._spawn_leadership(services, budget)
         self._tasks.spawn(services.transactions.run(), "transactions")
         services.registrar.start()
@@ -649,7 +651,7 @@ class Broker:
         if self._services is not None:
             self._services.registrar.connection_lost(connection.address)
 
-    def _spawn_repair(self, services: Services) -> None:
+    def _spawn_repair(self, services: Services, snapshotter: Snapshotter) -> None:
         log, raft, counters = services.log, services.raft, services.context.counters
         repairer = Repairer(
             log,
@@ -657,7 +659,8 @@ class Broker:
             counters,
             self._tasks.health,
             self._on_fatal,
-            lambda: services.store.retained_offset,
+            retained_offset=lambda: services.store.retained_offset,
+            remove_head=partial(remove_released_head, log, snapshotter, self._maintenance),
         )
         self._tasks.spawn(repairer.run(), "log-repair")
         if bytes_per_s := self.config.store.scrub_bytes_per_s:
@@ -683,7 +686,9 @@ class Broker:
             )
             self._tasks.spawn(preferred, "prefer-leader")
 
-    def _spawn_housekeeping(self, services: Services, budget: DiskBudget) -> None:
+    def _spawn_housekeeping(
+        self, services: Services, budget: DiskBudget, snapshotter: Snapshotter
+    ) -> None:
         self._tasks.spawn(budget.watch_disk(), "watch-disk")
         self._tasks.spawn(expire_clients(services.clients), "expire-clients")
         self._tasks.spawn(sample_statistics(services.context), "statistics")
@@ -692,7 +697,6 @@ class Broker:
         self._tasks.spawn(TimerUpkeep(services.context).run(), "timer-upkeep")
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
         self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
-        snapshotter = Snapshotter(services.stores, self._maintenance)
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s, self._tasks.health), "snapshots")
         self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")

@@ -140,6 +140,8 @@ class PeerGroups:
                 known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
                 for name, answer in answers.items():
                     if isinstance(answer, DLedgerError):
+                        if isinstance(answer, OlderVersionError):
+                            known[name] = set()  # its version cannot keep a topic
                         last = known[name]
                         doubtful = kept - self._absent.get(name, set())
                         doubtful |= unmarked if last is None else unmarked & last

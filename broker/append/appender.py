@@ -262,8 +262,8 @@ class Appender:
         self.group_ms = group_ms or clock.wall_ms
         # Returns whether a consumer is long-polling a queue, given topic ID and queue ID.
         self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
-        # Raises `DiskFullError` if there is no room for this many more bytes of messages.
-        self.check_space: Callable[[int], None] = lambda _size_bytes: None
+        # Raises `DiskFullError` if there is no room for this many more bytes, owed or not.
+        self.check_space: Callable[[int, bool], None] = lambda _size_bytes, _is_owed: None
         self._store_timestamp_ms = 0
         self._waiting: deque[_PendingBatch] = deque()  # the last one may still grow
         self._flush_callbacks: list[Callable[[], None]] = []
@@ -296,6 +296,7 @@ class Appender:
         *,
         attached: AttachedCommand | None = None,
         flush_response: Callable[[], None] | None = None,
+        is_owed: bool = False,
     ) -> bool:
         """Append the messages of one request at consecutive offsets of one queue.
 
@@ -312,6 +313,7 @@ class Appender:
             attached: A command to apply atomically with the messages.
             flush_response: Sends the response that `callback` wrote. If given, `callback` may run
                 between commit and apply, so it must not read the messages from the store.
+            is_owed: Whether disk space was reserved for the messages.
 
         Returns:
             Whether the request is a duplicate. A duplicate is not appended, and `callback` receives
@@ -340,7 +342,7 @@ class Appender:
         size = part.command_bytes + (
             attached_commands.prefix_bytes([(attached, part, 0)]) if attached else 0
         )
-        self._check_capacity(len(messages), size)
+        self._check_capacity(len(messages), size, is_owed)
         batch = self._pending_batch(size, attached)
         before = batch.size_bytes
         request = AppendRequest(part, topic, queue_id, callback, flush_response)
@@ -451,7 +453,7 @@ class Appender:
             self._pending_bytes += batch.size_bytes
         return batch
 
-    def _check_capacity(self, count: int, size: int) -> None:
+    def _check_capacity(self, count: int, size: int, is_owed: bool = False) -> None:
         """Raise an error if a request is too large or too many bytes await replication."""
         config = self._config
         if size > config.request_bytes_max:
@@ -464,7 +466,7 @@ class Appender:
                 f"limits.pending_bytes_max = {config.pending_bytes_max} is reached: "
                 f"{self._pending_bytes} bytes are waiting to be replicated"
             )
-        self.check_space(self._pending_bytes + size)
+        self.check_space(self._pending_bytes + size, is_owed)
 
     def append_within(
         self,
@@ -472,7 +474,7 @@ class Appender:
         items: Sequence[tuple[TopicConfig, int, Sequence[EncodedMessage]]],
         callback: ProposalCallback,
     ) -> None:
-        """Propose messages as the tail of another command, in a separate log entry.
+        """Propose owed messages as the tail of another command, in a separate log entry.
 
         Queue offsets are assigned as in `append`. If the command did not store its messages, later
         appends in this term would leave a gap. The caller must therefore ensure that any condition
@@ -490,7 +492,7 @@ class Appender:
             part = Part(topic.topic_id, messages)
             batch.add(AppendRequest(part, topic, queue_id, _nothing))
         size = batch.size_bytes
-        self._check_capacity(sum(len(messages) for _, _, messages in items), size)
+        self._check_capacity(sum(len(messages) for _, _, messages in items), size, is_owed=True)
         self._waiting.append(batch)
         self._pending_bytes += size
         self._schedule_flush()

@@ -5,7 +5,8 @@ As a disk fills, the broker group gives way in steps. With `store.disk_free_min_
     space left                            what happens
     4 units + maintenance + owed bytes    leadership moves to a larger disk, or space is reclaimed
     3 units + maintenance + owed bytes    new data is refused
-    2 units + maintenance                 copies of stored messages wait
+    2 units + maintenance + owed bytes    retries, dead letters and other copies wait
+    2 units + maintenance                 the owed copies wait: deliveries and commits
     2 units                               the log cannot grow beyond its active segment
 
 The first step is at `store.retention_free_bytes` instead of 4 units if that is more. A step is
@@ -81,14 +82,19 @@ class Reserves:
         return 2 * self.unit_bytes
 
     @property
-    def for_copies(self) -> int:
-        """The space that copies of stored messages must leave."""
+    def for_owed_copies(self) -> int:
+        """The space that deliveries of delayed messages and commits of transactions must leave."""
         return self.for_log + self.snapshot_bytes + self.move_bytes
+
+    @property
+    def for_copies(self) -> int:
+        """The space that other copies of stored messages must leave."""
+        return self.for_owed_copies + self.owed_bytes
 
     @property
     def for_new_data(self) -> int:
         """The space that new data must leave."""
-        return self.for_copies + self.unit_bytes + self.owed_bytes
+        return self.for_copies + self.unit_bytes
 
     @property
     def wanted(self) -> int:
@@ -107,10 +113,11 @@ class Limit(NamedTuple):
 class Limits(NamedTuple):
     """How far each kind of write may extend the log. See `WriteGate`."""
 
+    optional: Limit = Limit()
     new_data: Limit = Limit()
     copies: Limit = Limit()
+    owed_copies: Limit = Limit()
     log: Limit = Limit(0)
-    optional: Limit = Limit()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,10 +142,11 @@ class GroupSpace:
     def limits(self) -> Limits:
         """Return the limits that keep the reserves on this replica and on a majority."""
         reserves, end = self.reserves, self.own.offset_end
-        new_data = self._limit(reserves.for_new_data)
-        if new_data.offset > end:
+
+        def cautious(reserved_bytes: int) -> Limit:
             # Until the next measurement, assume that each new byte is owed again.
-            new_data = new_data._replace(offset=end + (new_data.offset - end + 1) // 2)
+            limit = self._limit(reserved_bytes)
+            return limit._replace(offset=min(limit.offset, end + (limit.offset - end + 1) // 2))
 
         def log_end(name: str, report: DiskReport | None) -> int:
             if report is None or report.preallocated_bytes is None:
@@ -146,8 +154,13 @@ class GroupSpace:
             usable = 0 if name in self.full else max(0, report.free_bytes - reserves.for_log)
             return report.allocated_end + usable
 
-        copies, optional = self._limit(reserves.for_copies), self._limit(reserves.wanted)
-        return Limits(new_data, copies, self._lowest(log_end), optional)
+        return Limits(
+            optional=self._limit(reserves.wanted),
+            new_data=cautious(reserves.for_new_data),
+            copies=cautious(reserves.for_copies),
+            owed_copies=self._limit(reserves.for_owed_copies),
+            log=self._lowest(log_end),
+        )
 
     def usable_bytes(self) -> int:
         """Return the size to which the log can grow before the broker group is short of space."""

@@ -4,9 +4,11 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 
 1. *Optional work*, which must not make the disk short: migrations (`check_optional`).
 2. *New data*: sends and imports (`check_new_data`).
-3. *Copies* of stored messages: deliveries of delayed messages, commits of transactions, retries and
-   dead letters (`check_messages`, which the appender calls). New data leaves room for them.
-4. Everything else, such as acknowledgements, leases, locks, settings and deletions (`check`). These
+3. *Copies* of stored messages, such as retries and dead letters (`check_messages`, which the
+   appender calls).
+4. *Owed copies*: deliveries of delayed messages and commits of transactions. The kinds above leave
+   room for all of them.
+5. Everything else, such as acknowledgements, leases, locks, settings and deletions (`check`). These
    are refused only if the log itself is full, for example because of another program's files.
 
 `broker.append.disk_space` has the thresholds, and `broker.disk.disk_budget` keeps them up to date.
@@ -130,12 +132,16 @@ class WriteGate:
                 f"{what} are refused: the disk is nearly full of messages that must stay"
             )
 
-    def check_messages(self, size_bytes: int) -> None:
-        """Raise `DiskFullError` if messages would take the space that retention needs."""
+    def check_messages(self, size_bytes: int, is_owed: bool = False) -> None:
+        """Raise `DiskFullError` if messages would take space that is reserved for other work."""
         if self._disk_error is not None:
             raise DiskFullError(self._disk_error)
-        if self._log_end() + size_bytes > self.limits.copies.offset:
-            raise DiskFullError(_no_room(self.limits.copies.replicas))
+        end = self._log_end() + size_bytes
+        if not is_owed and end > self.limits.copies.offset:
+            self._measure_if_grown()
+        limit = self.limits.owed_copies if is_owed else self.limits.copies
+        if end > limit.offset:
+            raise DiskFullError(_no_room(limit.replicas))
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""
@@ -156,10 +162,14 @@ class WriteGate:
         end = self._log_end()
         if end < self.limits.new_data.offset:
             return None
-        if self.report is not None and self.report.offset_end != end:
-            self.measure()  # the limit is a cautious estimate
+        self._measure_if_grown()
         limit = self.limits.new_data
         return None if end < limit.offset else _no_room(limit.replicas)
+
+    def _measure_if_grown(self) -> None:
+        """Update the limits that are cautious estimates."""
+        if self.report is not None and self.report.offset_end != self._log_end():
+            self.measure()
 
 
 def _no_room(replicas: Iterable[str]) -> str:

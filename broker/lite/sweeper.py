@@ -53,23 +53,36 @@ class _Pass:
         self.is_kept = policy_of(topic).keep_until_consumed
         awaited = awaited_groups(context, topic.name)
         self.groups = {name: row for name, row in self.table.groups().items() if name in awaited}
-        # The other groups read the parent as a whole, or have yet to subscribe to a lite topic.
-        self._others_offset = min(
-            (
-                context.store.consumer_offset(name, topic.name, QUEUE_ID) or 0
-                for name in awaited - self.groups.keys()
-            ),
-            default=self._high,
-        )
+        self._name = topic.name
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)
 
-    def visit(self, name: str, topic: TopicRow) -> int:
+    def visit_page(self, page: Sequence[tuple[str, TopicRow]]) -> list[tuple[str, int]]:
+        """Count the backlog of some lite topics; return their `SweepLite.removals`."""
+        needed_offset = self._needed_offset()
+        stops = ((name, self._visit(name, row, needed_offset)) for name, row in page)
+        return [(name, stop) for name, stop in stops if stop]
+
+    def _needed_offset(self) -> int:
+        """Return the lowest offset that a group needs, whatever this pass finds of its progress.
+
+        The offsets of such a group were reset. In a kept parent, it may also read the parent as a
+        whole, or have yet to subscribe to a lite topic.
+        """
+        store, offsets = self._context.store, [self._high]
+        for group in awaited_groups(self._context, self._name) if self.is_kept else self.groups:
+            offset = store.consumer_offset(group, self._name, QUEUE_ID)
+            seen, now = self.groups.get(group), self.table.current_group(group, offset)
+            if not (seen and now and seen.generation == now.generation):
+                offsets.append(offset or 0)
+        return min(offsets)
+
+    def _visit(self, name: str, topic: TopicRow, needed_offset: int) -> int:
         """Count a lite topic's backlog; return the offset below which to remove messages, or 0."""
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
         followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
-        is_consumed = bool(followers) and not (self.is_kept and self._others_offset < topic.end)
+        is_consumed = bool(followers) and topic.end <= needed_offset
         for group in followers or self.groups:
             progress = table.progress(name, group, self.groups[group], low)
             found = table.messages(name, progress.cursor, 1) if progress.cursor < topic.end else []
@@ -189,8 +202,7 @@ class LiteSweeper:
         if not sweep.is_kept:
             self._kept_terms.pop(topic.topic_id, None)
         while page := sweep.table.topics(after=after, limit=PAGE):
-            stops = [(name, sweep.visit(name, row)) for name, row in page]
-            await self._remove(topic.topic_id, [(name, stop) for name, stop in stops if stop])
+            await self._remove(topic.topic_id, sweep.visit_page(page))
             if len(page) < PAGE:
                 break
             after = page[-1][0]

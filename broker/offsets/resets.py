@@ -26,6 +26,7 @@ from broker.runtime.bulk_changes import change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
+from broker.topics.consumption import waits_for
 from broker.topics.history_recorder import HistoryRecorder, is_skip
 from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import RequestCode as Code
@@ -125,7 +126,7 @@ class ResetProcessor:
         """Copy one consumer group's offsets to another consumer group, for one topic or all.
 
         If the source consumer group has members online, topics that they do not subscribe to are
-        skipped, unless the request sets `offline`.
+        skipped, unless the request sets `offline`. So are released topics, unless it names one.
         """
         header = command.header(CloneGroupOffsetHeader)
         validate_group(header.source_group)
@@ -137,7 +138,8 @@ class ResetProcessor:
         offsets = self._context.store.consumer_offsets(header.source_group)
         for (topic, queue_id), offset in sorted(offsets.items()):
             is_consumed = header.offline or online is None or topic in online.subscriptions
-            if is_consumed and header.topic in ("", topic):
+            is_awaited = waits_for(self._context.store, topic, header.source_group)
+            if is_consumed and (topic == header.topic if header.topic else is_awaited):
                 by_topic.setdefault(topic, []).append((queue_id, offset))
         await change_each(
             by_topic, lambda topic: self._propose(header.target_group, topic, by_topic[topic])

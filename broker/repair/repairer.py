@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,10 +17,11 @@ from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, 
 from broker.repair.rules import Damage, Offer, proven_entries
 from broker.runtime.statistics import Counters
 from broker.task_health import TaskHealth
-from dledger.errors import CorruptRecordError
+from dledger.errors import CorruptRecordError, DiskFullError, RepairPendingError
 from dledger.model import Role
 from dledger.raft.node import RaftNode
 from store.log.commit_log import CommitLog
+from store.log.raw_records import RecordId, identify
 
 logger = logging.getLogger(__name__)
 
@@ -51,8 +52,12 @@ class Repairer:
         counters: Counters,
         health: TaskHealth,
         on_fatal: Callable[[BaseException], None],
+        *,
         retained_offset: Callable[[], int],
+        remove_head: Callable[[RecordId], Awaitable[None]],
     ) -> None:
+        """`remove_head` deletes the oldest segment's records before a given one."""
+        self._remove_head = remove_head
         self._log = log
         self._raft = raft
         self._counters = counters
@@ -104,7 +109,7 @@ class Repairer:
                 for pending in sorted(self._pending.values(), key=lambda it: not it.is_needed):
                     try:
                         await self._repair(pending)
-                    except OSError as error:
+                    except (OSError, DiskFullError, RepairPendingError) as error:
                         self._health.record_failure(TASK, error)
                     await asyncio.sleep(0)
 
@@ -131,6 +136,10 @@ class Repairer:
             outcome = await self._exchange.ask(
                 damage, lambda peer_id, offer: self._use(pending, damage, peer_id, offer)
             )
+        is_released = offset < self._retained_offset()
+        if is_released and outcome is not Outcome.REPAIRED and self._is_current(pending):
+            pending.is_needed = False  # until the next read
+            await self._skip(pending)
         if outcome is Outcome.REPAIRED or not self._is_current(pending):
             if self._pending.get(offset) is pending:
                 del self._pending[offset]
@@ -140,15 +149,23 @@ class Repairer:
         text = f"{pending.error.path} is damaged at physical offset {offset}, and {outcome.value}"
         self._health.record_failure(TASK, text)
         now = asyncio.get_running_loop().time()
-        if outcome is Outcome.UNANSWERED:
+        if outcome is Outcome.UNANSWERED or is_released:
             pending.declined_since = None
-        elif offset < self._retained_offset():
-            # The peers have deleted it. It holds no retained message, and goes with its segment.
-            pending.is_needed = False
         elif pending.declined_since is None:
             pending.declined_since = now
         elif pending.is_needed and now - pending.declined_since >= GIVE_UP_AFTER_S:
             self._on_fatal(pending.error)
+
+    async def _skip(self, pending: _Pending) -> None:
+        """Delete a released record that the peers have deleted too, if its segment must stay."""
+        log, retained = self._log, self._retained_offset()
+        oldest = log.oldest_segment()
+        if oldest is not None and oldest.end <= retained:
+            return  # retention deletes it whole
+        if (record := log.raw_records().record_at(retained)) is None:
+            self._report_more(pending, retained)
+        else:
+            await self._remove_head(identify(record))
 
     def _use(self, pending: _Pending, damage: Damage, peer_id: str, offer: Offer) -> bool:
         """Write the proven entries of an offer. Return whether there were any."""

@@ -131,24 +131,31 @@ class _ClosedLog:
             elif self._node.refusal is not None:
                 raise self._node.refusal
             elif loop.time() >= give_up_at:
-                if not self._delete_if_released(self._damage):
+                if not self._skip_if_released(self._damage):
                     raise error
-                return count + 1
+                give_up_at = loop.time() + GIVE_UP_AFTER_S
+                count += self._damage is None
             else:
                 await asyncio.sleep(RETRY_S)
             progress.advance(0)
         return count
 
-    def _delete_if_released(self, damage: Damage) -> bool:
-        """Delete the log up to the damaged segment's end, if retention has released all of that.
+    def _skip_if_released(self, damage: Damage) -> bool:
+        """Delete a damaged part of the log that retention has released. Return False if it has not.
 
         The peers have deleted it already. This is the last resort, because the snapshot may not
-        cover these entries, and the state then has no copy until the next snapshot.
+        cover these entries, and the state then has no copy until the next snapshot. If the damage
+        includes the first retained record, that is what must be repaired first.
         """
-        end = self._files.next_base(damage.offset)
-        if end is None or end > self._retained_offset():
+        files, retained = self._files, self._retained_offset()
+        if damage.offset >= retained:
             return False
-        self._files.remove_segments_before(end)
+        end = min(files.next_base(damage.offset) or retained, retained)
+        if end != files.next_base(damage.offset) and files.record_at(end) is None:
+            self._damage = Damage(end, None, files.intact_after(end))
+            return True
+        files.remove_before(end)
+        self._damage = None
         logger.warning(
             "deleted a damaged part of the commit log that retention has released; "
             "check this disk: physical_offset=%d offset_min=%d",

@@ -297,7 +297,7 @@ class TransactionService:
         await self._propose_end(
             half_offset,
             lambda done: self._context.appender.append(
-                topic, queue_id, [message], done, attached=attached
+                topic, queue_id, [message], done, attached=attached, is_owed=True
             ),
         )
         took_s = self._context.clock.monotonic() - began_s
@@ -481,7 +481,7 @@ class TransactionService:
         await self._propose_end(
             half_offset,
             lambda done: self._context.appender.append(
-                topic, 0, [encoded], done, attached=attached
+                topic, 0, [encoded], done, attached=attached, is_owed=True
             ),
         )
 

@@ -227,6 +227,7 @@ class TearsBatches(Appender):
         *,
         attached: AttachedCommand | None = None,
         flush_response: Callable[[], None] | None = None,
+        is_owed: bool = False,
     ) -> bool:
         """Append the first message now, and each further one after its predecessor is stored."""
         if len(messages) < 2 or attached is not None:
@@ -238,6 +239,7 @@ class TearsBatches(Appender):
                 identity,
                 attached=attached,
                 flush_response=flush_response,
+                is_owed=is_owed,
             )
         messages = _one_by_one(messages)
         places: list[int] = []

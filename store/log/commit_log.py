@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from dledger.clock import Clock, SystemClock
@@ -34,7 +35,7 @@ from dledger.errors import (
 )
 from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS
 from store.filesystem import FileLock, FileSystem, OsFileSystem
-from store.log import recovery
+from store.log import head_removal, recovery
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark, sync_mark
 from store.log.group_commit import GroupCommit, Seal, SyncWorker, ThreadSyncWorker
@@ -47,7 +48,7 @@ from store.log.preallocation import (
     headroom_bytes,
     margin_bytes,
 )
-from store.log.raw_records import RawRecords
+from store.log.raw_records import RawRecords, RecordId
 from store.log.reader import LogReader
 from store.log.record import (
     HEADER_BYTES,
@@ -745,7 +746,7 @@ class CommitLog:
 
         Returns:
             The pending deletion, or None if no segment qualifies. If the process exits before the
-            deletion has run, the segments reappear at the next open.
+            deletion has run, the next open deletes the segments.
         """
         self._health.check()
         count = count_deletable(
@@ -772,6 +773,41 @@ class CommitLog:
         return SegmentDeletion(
             self._fs, self._directory, [segment.to_range() for segment in dropped]
         )
+
+    async def detach_head(
+        self, first: RecordId, run: Callable[[Callable[[], None]], Awaitable[None]]
+    ) -> SegmentDeletion | None:
+        """Detach the oldest segment's records before `first`. See `store.log.head_removal`.
+
+        Args:
+            first: A committed record.
+            run: Runs the blocking copy of the rest of the segment.
+
+        Returns:
+            The pending deletion, or None if `first` is not, or no longer, inside that segment.
+
+        Raises:
+            OSError: The copy failed, and the log is unchanged. Other errors are as in `roll`.
+        """
+        fs, directory, old = self._fs, self._directory, self._segments[0]
+        if not old.base < first.offset < old.end:
+            return None
+        if old is self._active.segment:
+            self.roll()
+        self.sync()
+        truncation_count = self.truncation_count
+        await run(partial(head_removal.copy_rest, fs, directory, old.base, first.offset, old.end))
+        self._health.check()
+        if self._segments[0] is not old or self.truncation_count != truncation_count:
+            head_removal.discard_rest(fs, directory)
+            return None
+        self.record_start(first.offset)
+        with self._health.fatal_errors("replacement"):
+            head_removal.publish_rest(fs, directory, first.offset)
+        self._segments[0] = old.rest(first.offset, first.index, first.term)
+        self._reader.forget_before(self._segments[0])
+        old.close()
+        return SegmentDeletion(fs, directory, [old.to_range()])
 
     def _drop_after(self, target: Segment) -> None:
         position = self._segments.index(target)

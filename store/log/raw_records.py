@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from store.filesystem import FileSystem
 from store.log.durable_mark import DurableMark
+from store.log.head_removal import copy_rest, publish_rest
 from store.log.record import HEADER, HEADER_BYTES, MAGIC_BYTES, check_record
-from store.log.recovery import remove_segment
+from store.log.recovery import remove_segment, remove_segments_before
 from store.log.segment import parse_segment_name, segment_name
 
 _SEARCH_STEP_BYTES = 256 << 10
@@ -141,11 +142,21 @@ class RawRecords:
             remove_segment(self._fs, self._directory, self._bases.pop())
             self._fs.sync_directory(self._directory)
 
-    def remove_segments_before(self, base: int) -> None:
-        """Durably delete the segments before the one that begins at `base`, oldest first."""
-        while self._bases[0] < base:
-            remove_segment(self._fs, self._directory, self._bases.pop(0))
-            self._fs.sync_directory(self._directory)
+    def remove_before(self, start: int) -> None:
+        """Durably delete everything before a record. The log must be closed."""
+        fs, directory, base = self._fs, self._directory, self._base_of(start)
+        if base < start:
+            with self._opened(start) as (file, _):
+                end = self.next_base(start) or base + fs.size(file)
+            copy_rest(fs, directory, base, start, end)
+        with contextlib.closing(DurableMark.open(fs, directory)) as mark:
+            if mark.offset is not None:
+                mark.set_start(start)
+                mark.sync()
+        if base < start:
+            publish_rest(fs, directory, start)
+        remove_segments_before(fs, directory, start)
+        self._bases = [start, *(each for each in self._bases if each > start)]
 
     def truncate(self, offset: int) -> None:
         """Durably delete everything from an offset on. The log must be closed."""

@@ -35,6 +35,7 @@ from store.durable_io import NO_SPACE_ERRNOS
 from store.filesystem import FileSystem
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
+from store.log.head_removal import COPY_NAME
 from store.log.index_file import SUFFIX, TEMPORARY_SUFFIX, load_index
 from store.log.preallocation import PAGE_BYTES, SMALL_SEGMENT_BYTES
 from store.log.record import HEADER, HEADER_BYTES, ScanStop, check_record, find_record
@@ -78,6 +79,8 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
     Durability: all records in the returned segments are synced.
     """
     remove_leftovers(fs, directory)
+    if mark.start is not None:
+        remove_segments_before(fs, directory, mark.start)
     found = scan_log(fs, directory, config, mark.offset)
     if found.cut_at is not None:
         logger.warning(
@@ -199,6 +202,15 @@ def remove_segment(fs: FileSystem, directory: Path, base: int) -> None:
             fs.remove(directory / name)
 
 
+def remove_segments_before(fs: FileSystem, directory: Path, start: int) -> None:
+    """Durably delete the segments before `start`, oldest first, if a segment begins there."""
+    names = fs.list_directory(directory)
+    bases = sorted(base for base in map(parse_segment_name, names) if base is not None)
+    for base in bases[: bases.index(start)] if start in bases else ():
+        remove_segment(fs, directory, base)
+        fs.sync_directory(directory)
+
+
 def reopen(fs: FileSystem, segment: Segment, config: StoreConfig) -> None:
     """Open the newest segment for appending and zero the space after its last record.
 
@@ -226,10 +238,10 @@ def reopen(fs: FileSystem, segment: Segment, config: StoreConfig) -> None:
 
 
 def remove_leftovers(fs: FileSystem, directory: Path) -> None:
-    """Delete temporary index files and index files without a segment."""
+    """Delete temporary files and index files without a segment."""
     names = set(fs.list_directory(directory))
     for name in sorted(names):
-        if name.endswith(TEMPORARY_SUFFIX) or (
+        if name.endswith((TEMPORARY_SUFFIX, COPY_NAME)) or (
             name.endswith(SUFFIX)
             and parse_segment_name(name.removesuffix(SUFFIX)) is not None
             and name.removesuffix(SUFFIX) not in names

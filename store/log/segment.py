@@ -166,6 +166,16 @@ class Segment:
             return
         self.first_index = self.first_term = 0
 
+    def rest(self, base: int, first_index: int, first_term: int) -> Segment:
+        """Return the segment that a copy of this sealed one is, from one of its records on."""
+        path = self.path.with_name(segment_name(base))
+        rest = Segment(self._fs, path, base, record_bytes_max=self._record_bytes_max)
+        rest.length = rest.capacity = self.end - base
+        rest.first_index, rest.first_term = first_index, first_term
+        rest.count = self.last_index - first_index + 1
+        rest.on_index_rebuilt = self.on_index_rebuilt
+        return rest
+
     def save_index(self) -> bool:
         """Write the index file of this sealed segment. Return False on a (harmless) failure.
 

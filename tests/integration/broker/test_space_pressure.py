@@ -19,7 +19,7 @@ from dledger.model import TopicConfig
 from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
-from tests.integration.broker.test_delays import PARKING
+from tests.integration.broker.test_delays import PARKING, send_back
 from tests.integration.broker.test_transactions import end, half, messages
 from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader
 from tests.support.waiting import until
@@ -276,6 +276,28 @@ async def test_consumers_drain_a_volume_that_delayed_jobs_have_filled(running, s
             await until(lambda: is_stored(group, "jobs"), "there is space again")
         finally:
             del group.context.clock.wall_ms
+
+
+async def test_retries_leave_room_for_the_delivery_of_delayed_messages(running):
+    async with running(store={"segment_bytes": 512 * KIB}) as group:
+        await group.commit("jobs", 0)
+        await group.client.send("jobs", bytes(100_000))
+        [failing] = messages(await group.client.pull("jobs"))
+        for _ in range(10):
+            delay = {"TIMER_DELAY_SEC": "3600"}
+            assert (await group.client.send("history", bytes(100_000), properties=delay)).code == 0
+        group.leave_free(8 * MIB)
+        await group.run_retention(1)
+        for _ in range(100):
+            if (answer := await send_back(group.client, "g", failing, delay_ms=DAY)).code:
+                break
+        assert "disk" in answer.remark
+        clock, wall_ms = group.context.clock, group.context.clock.wall_ms
+        clock.wall_ms = lambda: wall_ms() + 2 * HOUR
+        try:
+            await until(lambda: group.bounds("history")[1] == 10, "all are delivered")
+        finally:
+            del clock.wall_ms
 
 
 async def is_stored(group, topic):

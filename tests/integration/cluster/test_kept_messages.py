@@ -8,7 +8,7 @@ from celery import Celery
 
 from broker.admin import deletion_guard
 from cli.main import run
-from dledger import Admin, LiteConsumer, Message, Producer, SimpleConsumer
+from dledger import Admin, ConsumeFrom, LiteConsumer, Message, Producer, SimpleConsumer
 from dledger.codes import TASK_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import StoreError
@@ -323,3 +323,47 @@ def test_a_group_that_leaves_a_deleted_topic_does_not_return_with_it(scene, way)
         scene.admin.delete_group("gone", clean_offsets=False)
     scene.create("again")
     assert list(scene.admin.retention().waiting_for("again")["broker-a"]) == ["staying"]
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_lite_topic_does_not_expire_after_a_reset_to_its_messages(scene, is_kept):
+    parent = f"chats-{is_kept}"
+    options = ["--lite", "--lite-expiration", "30m", "--nameserver", scene.cluster.nameserver]
+    assert run(["topic", "create", parent, *options]) == 0
+    scene.admin.retention().set(parent, keep_until_consumed=is_kept)
+    scene.producer.send(Message(parent, b"hello").with_lite_topic("alice"))
+    assert scene.read_lite("replaying", parent, "alice") == [b"hello"]
+    scene.cluster.advance(minutes=1)
+    scene.admin.reset_offsets("replaying", parent, ConsumeFrom.EARLIEST)
+    for _ in range(2):
+        scene.cluster.advance(hours=1)
+    assert scene.read_lite("replaying", parent, "alice") == [b"hello"]
+
+
+def test_a_clone_omits_the_topics_from_which_its_source_was_released(scene):
+    for topic in ("former", "present"):
+        scene.create(topic)
+        scene.fill(topic)
+        scene.consume_all("original", topic)
+    scene.admin.retention().release("former", "original")
+    scene.admin.clone_offsets("original", "copy")
+    waiting_for = scene.admin.retention().waiting_for
+    assert "copy" in waiting_for("present")["broker-a"]
+    assert "copy" not in waiting_for("former")["broker-a"]
+
+
+def test_a_broker_group_that_is_too_old_to_keep_topics_holds_only_kept_ones(scene, monkeypatch):
+    others = sys.modules[f"{server_loader.__name__}.broker.other_groups"]
+
+    async def too_old(*_arguments, **_more):
+        raise others.OlderVersionError("an older version (test)")
+
+    async def held(broker):
+        peers = broker._services.peer_groups
+        peers._kept, peers._absent = None, {}  # as after a start
+        return (await peers.ask()).unknown
+
+    scene.create("held", keep_until_consumed=True)
+    scene.cluster.create_topic("unmarked", queue_count=1, groups=["broker-a"])
+    monkeypatch.setattr(others.OtherGroups, "call", too_old)
+    assert {"held", "unmarked"} & scene.on_loop("broker-a", held) == {"held"}

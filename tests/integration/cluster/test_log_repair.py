@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
+from broker.replicated.commands import encode_trim_log
 from broker.replicated.feature_levels import Level
 from dledger import Admin, LiteConsumer, Message, Producer, PullConsumer, SimpleConsumer
 from dledger.errors import CorruptRecordError, DLedgerError
@@ -20,6 +22,7 @@ from tests.support.waiting import wait_until
 
 # The cluster runs its own copies of the server's modules.
 raft_setup = import_module(f"{server_loader.__name__}.broker.cluster.raft_setup")
+queue_trimmer = import_module(f"{server_loader.__name__}.broker.disk.queue_trimmer")
 segment_deleter = import_module(f"{server_loader.__name__}.broker.disk.segment_deleter")
 exchange, repairer, scrubber, startup = (
     import_module(f"{server_loader.__name__}.broker.repair.{name}")
@@ -60,10 +63,10 @@ class Group:
         overwrite(path, start + byte, bytes([path.read_bytes()[start + byte] ^ 1]))
         return path
 
-    def pull_all(self) -> list[bytes]:
+    def pull_all(self, offset: int = 0) -> list[bytes]:
         with PullConsumer("g", nameserver=self.cluster.nameserver) as consumer:
             [queue] = consumer.queues("t")
-            consumer.seek(queue, 0)
+            consumer.seek(queue, offset)
             found: list[bytes] = []
             while batch := consumer.pull(queue, timeout_s=0):
                 found += [message.body for message in batch]
@@ -320,6 +323,63 @@ def test_a_start_deletes_damage_that_the_peers_have_deleted(
     group.cluster.kill_leader()
     with Producer("p", nameserver=group.cluster.nameserver) as producer:
         producer.send(Message("t", b"needs the victim's vote"))
+
+
+@pytest.mark.parametrize("fault", ["flipped bit", "lost file", "start", "start after a truncation"])
+def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setattr(startup, "GIVE_UP_AFTER_S", 0.1)
+    monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 0.1)
+    with LocalCluster(directory=tmp_path, settings={"store": {"tail_cache_bytes": 0}}) as cluster:
+        group, kept = Group(cluster, tmp_path), [b"kept %d" % number for number in range(5)]
+        victim, other = group.followers()
+        leader = cluster.leader()
+
+        async def roll(name: str) -> None:
+            cluster._host(name)._broker.log.roll()
+
+        async def release() -> None:
+            broker = cluster._host(leader)._broker
+            queue, end = (broker.store.topic("t").topic_id, 0), broker.log.oldest_segment().end
+            await queue_trimmer.trim_queues(broker._services.context, [(queue, len(BODIES))], "")
+            await broker.raft.submit(encode_trim_log(end))
+            await broker._retention.run_once()
+
+        # Only the victim has expired and retained messages in one segment.
+        for name in (other, leader):
+            cluster._host(name)._loop.run(roll(name))
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for body in kept:
+                producer.send(Message("t", body))
+        cluster._host(leader)._loop.run(release())
+        wait_until(lambda: cluster.advance(seconds=1) or not group.find(other, 3))
+        wait_until(lambda: cluster.advance(seconds=1) or not group.find(leader, 3))
+        path, _ = group.find(victim, 3)
+        if fault in ("lost file", "start after a truncation"):
+            cluster._host(victim)._loop.run(roll(victim))
+            with Producer("p", nameserver=cluster.nameserver) as producer:
+                producer.send(Message("t", b"last"))
+            kept.append(b"last")
+            wait_until(Path(f"{path}.index").exists)
+        if fault.startswith("start"):
+            cluster.stop(victim)
+        if fault == "lost file":
+            path.unlink()
+        elif fault == "start after a truncation":
+            os.truncate(path, 10_000)
+        else:
+            group.flip(victim, 3)
+        if fault.startswith("start"):
+            cluster.restart(victim)
+        wait_until(lambda: cluster._host(victim)._broker.log.offset_min > 0 and not path.exists())
+        wait_until(lambda: not group.info(victim, "logDamagedRecords"))
+        cluster.restart(victim)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.transfer_leader("broker-a", victim)
+        cluster.wait_until_serving()
+        assert (cluster.leader(), group.pull_all(len(BODIES))) == (victim, kept)
+        assert group.is_running()
 
 
 def test_a_damaged_committed_entry_is_not_given_up_while_its_other_holder_is_down(

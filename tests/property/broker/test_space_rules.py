@@ -112,8 +112,9 @@ def test_space_is_freed_before_new_data_is_refused_and_that_before_copies(free, 
     reserves = Reserves(unit_bytes=16 * MIB, move_bytes=move * MIB, owed_bytes=owed * MIB)
     space = view([report(each) for each in free], reserves=reserves)
     limits = space.limits()
-    assert limits.new_data.offset + owed * MIB < limits.copies.offset
-    assert limits.copies.offset + move * MIB <= limits.log.offset
+    assert limits.new_data.offset < limits.copies.offset
+    assert limits.copies.offset + owed * MIB <= limits.owed_copies.offset
+    assert limits.owed_copies.offset + move * MIB <= limits.log.offset
     if limits.new_data.offset <= space.own.offset_end:
         assert space.bytes_short() or space.successors()
 

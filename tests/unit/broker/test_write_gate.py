@@ -47,9 +47,11 @@ def test_the_gate_names_the_reason_for_rejecting_a_write():
 @pytest.mark.parametrize(
     ("end", "is_log_full", "accepted"),
     [
-        (99, False, ["new data", "copy", "ack"]),
-        (100, False, ["copy", "ack"]),
-        (191, False, ["ack"]),
+        (40, False, ["optional", "new data", "copy", "owed copy", "ack"]),
+        (99, False, ["new data", "copy", "owed copy", "ack"]),
+        (100, False, ["copy", "owed copy", "ack"]),
+        (191, False, ["owed copy", "ack"]),
+        (241, False, ["ack"]),
         (299, True, ["ack"]),
         (300, True, []),
     ],
@@ -58,10 +60,12 @@ def test_a_filling_disk_refuses_new_data_first_and_acks_last(end, is_log_full, a
     raft = Leadership()
     raft.full_replicas = ["a-1"] if is_log_full else []
     gate = WriteGate(raft, disk_free_min_bytes=1, pending_bytes_max=1, log_end=lambda: end)
-    gate.limits = Limits(Limit(100), Limit(200), Limit(300 + LAST_BYTES))
+    gate.limits = Limits(*map(Limit, (50, 100, 200, 250, 300 + LAST_BYTES)))
     checks = {
         "new data": gate.check_new_data,
+        "optional": lambda: gate.check_optional("work", 10),
         "copy": lambda: gate.check_messages(10),
+        "owed copy": lambda: gate.check_messages(10, is_owed=True),
         "ack": gate.check,
     }
     for kind, check in checks.items():

@@ -135,13 +135,13 @@ def test_a_power_cut_at_any_point_leaves_no_gap(seed: int) -> None:
     log.close()
 
 
-def test_segments_reappear_after_a_crash_before_their_removal() -> None:
+def test_the_next_open_deletes_detached_segments_after_a_crash() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     segments = log.segments()
     assert log.detach_old_segments(segments[3].base, log.last_index) is not None
     log = opened(fs.process_death())
-    assert log.first_index == 1
+    assert log.first_index == segments[3].first_index
     check(log)
     log.close()
 
