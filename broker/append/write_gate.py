@@ -39,7 +39,7 @@ class WriteGate:
         is_disk_short: Whether messages that cannot be deleted early take so much of the disk that
             no more are accepted. Set by retention.
         held_topics: The topics that count as such messages until another broker group responds.
-        half_bytes: An upper bound of the size of the open transactions' messages.
+        owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class WriteGate:
         self.measure: Callable[[], None] = lambda: None
         self.is_disk_short = False
         self.held_topics: Collection[str] = ()
-        self.half_bytes = 0
+        self.owed_half_bytes = 0
 
     @property
     def is_disk_full(self) -> bool:

@@ -39,7 +39,8 @@ def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
     snapshots.keep_only(lambda info: info.applied_index < low)
     if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
         raise OutOfReachError(
-            "the backup does not go back to the requested time; take backups more often"
+            "the backup does not go back to the requested time: it has no snapshot from before "
+            "the last message up to that time; take backups more often"
         )
     if low > log.last_index:
         return False

@@ -68,7 +68,7 @@ class DiskBudget:
                 else:
                     self._reports.clear()
                     self._absent_since.clear()
-                    self._movable_bytes = context.gate.half_bytes = 0
+                    self._movable_bytes = context.gate.owed_half_bytes = 0
 
     async def poll_peers(self) -> None:
         """Fetch the measurements of the connected voters."""
@@ -140,7 +140,7 @@ class DiskBudget:
         gate = self._context.gate
         self._movable_bytes = UNLIMITED if has_policies else kept_bytes
         share_bytes = max(0, KEPT_SHARE_MAX * self.measure().usable_bytes())
-        is_short = kept_bytes + gate.half_bytes > share_bytes
+        is_short = kept_bytes + gate.owed_half_bytes > share_bytes
         if is_short and not gate.is_disk_short:
             logger.warning(
                 "unconsumed messages fill the disk; delayed messages, transactions and sends to "
@@ -230,6 +230,5 @@ class DiskBudget:
             retention_free_bytes=context.config.store.retention_free_bytes,
             snapshot_bytes=store.snapshot_bytes(),
             move_bytes=move_bytes,
-            # A half message is copied at its commit, and before that if its segment is deleted.
-            owed_bytes=delayed_bytes + 2 * context.gate.half_bytes,
+            owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
         )

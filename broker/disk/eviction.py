@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 
 # Dead bytes are reclaimed instead of messages if that moves at most this much per byte freed.
 AMPLIFICATION: Final = 4
-# No plan moves more than this per byte freed, not even to reach the oldest messages.
+# No plan moves more than this per byte that it frees or that a later plan may delete, not even to
+# reach the oldest messages. Once moved, messages are no longer in the way of those later plans.
 AMPLIFICATION_MAX: Final = 64
 NOTHING: Final = -1  # a cutoff below every age
 
@@ -57,16 +58,18 @@ def plan_eviction(usage: Usage, needed_bytes: int, room_bytes: int, *, may_delet
         may_delete: Whether messages may be deleted, or only dead bytes.
     """
     live, reach = list(usage.live), 0
-    best = _best_prefix(usage.sizes, live, NOTHING, reach, needed_bytes, room_bytes)
+    later_bytes = sum(sum(each.values()) for each in usage.deletable.values())
+    best = _best_prefix(usage.sizes, live, reach, needed_bytes, room_bytes, later_bytes)
     for age in sorted(usage.deletable) if may_delete else ():
         if best.freed_bytes >= needed_bytes:
             break
         for number, size_bytes in usage.deletable[age].items():
             live[number] -= size_bytes
+            later_bytes -= size_bytes
             reach = max(reach, number + 1)
-        plan = _best_prefix(usage.sizes, live, age, reach, needed_bytes, room_bytes)
+        plan = _best_prefix(usage.sizes, live, reach, needed_bytes, room_bytes, later_bytes)
         if plan.freed_bytes > best.freed_bytes:
-            best = plan
+            best = plan._replace(cutoff=age)
     return best
 
 
@@ -85,10 +88,10 @@ def movable_count(sizes: Sequence[int], live: Sequence[int], room_bytes: int) ->
 def _best_prefix(
     sizes: Sequence[int],
     live: Sequence[int],
-    cutoff: int,
     reach: int,
     needed_bytes: int,
     room_bytes: int,
+    later_bytes: int,
 ) -> Plan:
     """Return the shortest worthwhile prefix that frees enough, or else the one that frees most.
 
@@ -101,10 +104,10 @@ def _best_prefix(
     for count in range(reach, movable_count(sizes, live, room_bytes) + 1):
         if (
             freed[count] > best.freed_bytes
-            and moved[count] <= AMPLIFICATION_MAX * freed[count]
+            and moved[count] <= AMPLIFICATION_MAX * (freed[count] + later_bytes)
             and moved[count] - moved[reach] <= AMPLIFICATION * (freed[count] - freed[reach])
         ):
-            best = Plan(cutoff, count, moved[count], freed[count])
+            best = Plan(NOTHING, count, moved[count], freed[count])
             if best.freed_bytes >= needed_bytes:
                 break
     return best

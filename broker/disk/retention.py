@@ -42,7 +42,7 @@ from broker.replicated.group_clock import complete_by
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.transactions.half_message_preservation import (
-    open_half_bytes,
+    owed_half_bytes,
     preservable_end,
     preserve_half_messages,
 )
@@ -169,16 +169,19 @@ class Retention:
         unconsumed = await self._unconsumed(policies)
         context.gate.held_topics = frozenset(self._held_topics())
         kept_bytes = await self._kept_bytes(unconsumed | self._held_queues())
-        context.gate.half_bytes = await open_half_bytes(context)
+        context.gate.owed_half_bytes = await owed_half_bytes(context)
         self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
         try:
-            await self._expire(policies, unconsumed)
+            await self._expire(policies, unconsumed, kept_bytes)
         except DiskFullError as error:
             context.tasks.health.record_failure(TASK, error)  # shrinking may make room
         await self._shrink(kept_bytes)
 
     async def _expire(
-        self, policies: Mapping[int, RetentionPolicy], unconsumed: Mapping[Queue, int]
+        self,
+        policies: Mapping[int, RetentionPolicy],
+        unconsumed: Mapping[Queue, int],
+        kept_bytes: int,
     ) -> None:
         """Delete the messages that are older than their retention."""
         context, store = self._context, self._stores.store
@@ -186,7 +189,7 @@ class Retention:
         old = await self._age_boundary(self._ages.dated(), retentions[0])
         # A shorter retention than the cluster's frees space anywhere in the log.
         is_shorter = min(retentions) < retentions[0]
-        target = max(old, await preservable_end(context)) if is_shorter else old
+        target = max(old, await preservable_end(context, kept_bytes)) if is_shorter else old
         ends = self._releasable_ends(target)
         old = min(old, max(ends, default=0))
         now_ms = context.group_clock.now_ms()
@@ -250,10 +253,11 @@ class Retention:
         needed_bytes, reason = self._excess(kept_bytes)
         if needed_bytes <= 0:
             return True
-        is_short = self._budget.measure().bytes_short() > 0
-        target = await preservable_end(context) if is_short else log.offset_end
+        target = await preservable_end(context, kept_bytes)
         ends = [end for end in self._releasable_ends(target) if end > store.retained_offset]
         if not ends:
+            if reason == _DISK and target < log.offset_end:
+                raise _held_by_transactions(target)
             return True
         eviction = await self._reclaimer.plan(
             ends,
@@ -435,7 +439,11 @@ class Retention:
                 level, "old segments can be deleted: before_offset=%d reason=%s", end, reason
             )
         if pinned is not None:
-            raise DiskFullError(
-                f"the log is kept from offset {pinned} on until a transaction ends, because its "
-                "half message cannot be copied"
-            )
+            raise _held_by_transactions(pinned)
+
+
+def _held_by_transactions(physical_offset: int) -> DiskFullError:
+    return DiskFullError(
+        f"the log is kept from offset {physical_offset} on until a transaction ends, because its "
+        "half message cannot be copied"
+    )

@@ -30,7 +30,7 @@ from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
 from broker.task_health import FATAL_ERRORS
-from broker.topics.consumption import awaited_groups, has_group_table
+from broker.topics.consumption import awaited_groups, has_group_table, waits_for
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 
@@ -51,8 +51,11 @@ class _Pass:
         self._expiration_ms = expiration_ms(topic.attributes)
         _, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
         self.is_kept = policy_of(topic).keep_until_consumed
-        awaited = awaited_groups(context, topic.name)
-        self.groups = {name: row for name, row in self.table.groups().items() if name in awaited}
+        self.groups = {
+            name: row
+            for name, row in self.table.groups().items()
+            if waits_for(context.store, topic.name, name)
+        }
         self._name = topic.name
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)

@@ -143,13 +143,15 @@ class Exchange:
         )
 
 
-def write_entries(files: RawRecords, entries: Sequence[LogEntry], peer_id: str) -> int:
-    """Write the entries that fit the segment of the first one, and return their end offset.
+def write_entries(
+    files: RawRecords, entries: Sequence[LogEntry], limit: int | None, peer_id: str
+) -> int:
+    """Write the entries up to `limit`, the end of the first one's segment. Return their end offset.
 
     Durability: synced on return.
     """
     first = identify(entries[0].record)
-    limit, data = files.next_base(first.offset), bytearray(entries[0].record)
+    data = bytearray(entries[0].record)
     for entry in entries[1:]:
         if limit is None or first.offset + len(data) < limit:
             data += entry.record

@@ -181,7 +181,8 @@ class Repairer:
             if base < damage.offset:
                 self._report_more(pending, base)
         with log.repairing():
-            end = write_entries(files, entries, peer_id)
+            # The files cannot tell where the segment ends, because the next one may be lost too.
+            end = write_entries(files, entries, log.segment_end(damage.offset), peer_id)
         self._counters.log_repairs += 1
         if end < log.offset_end and files.record_at(end) is None:  # the damage goes on
             self._report_more(pending, end)

@@ -184,7 +184,7 @@ class _ClosedLog:
             files.remove_segments_after(damage.offset)
             entries = decision
         files.cover(damage.offset)
-        end = write_entries(files, entries, peer_id)
+        end = write_entries(files, entries, files.next_base(damage.offset), peer_id)
         limit = self._synced_offset if damage.after is None else damage.after.offset
         self._damage = Damage(end, files.intact_before(end), damage.after) if end < limit else None
         return True

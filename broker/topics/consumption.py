@@ -59,17 +59,13 @@ def waits_for(store: StateStore, topic: str, group: str) -> bool:
 def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
     """Return the groups of one topic, without the implicit one of a retry or dead-letter topic.
 
-    Cost: a scan of the online groups, and without the table also of all consumer offsets.
+    Cost: a scan of the online groups, and without the table also a seek for each group.
     """
     store = context.store
     groups = set(context.clients.groups_of_topic(topic, sharing_only=True))
     if has_group_table(store):
         return groups.union(topic_groups.groups_of(store.rows, topic))
-    return groups.union(
-        group
-        for group in filter(store.group, store.groups_with_offsets())
-        if any(name == topic for name, _ in store.consumer_offsets(group))
-    )
+    return groups.union(store.groups_in(topic))
 
 
 class Consumption:

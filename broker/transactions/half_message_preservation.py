@@ -2,8 +2,9 @@
 
 The messages are copied into the replicated state, where a later commit or rollback finds them.
 Blocking retention instead would let one dead producer fill the disks of all replicas. A message
-that cannot be copied does keep its segment. Before they are old, only a few are copied to free
-space, because a copy in the state and its snapshots takes several times the space that it frees.
+that cannot be copied does keep its segment. A copy in the state and its snapshots takes several
+times the size of its message. So before they are old, messages are copied only if they are few, or
+if that frees more than it takes.
 """
 
 from __future__ import annotations
@@ -24,22 +25,40 @@ from dledger.errors import DiskFullError, OffsetOutOfRangeError
 
 _SCAN_BATCH_SIZE = 200
 _COMMAND_BYTES = 1 << 20
-_COPY_AMPLIFICATION = 4  # the log, the state, its snapshot, and the reserve for the next snapshot
+COPY_AMPLIFICATION = 4  # the log, the state, its snapshot, and the reserve for the next snapshot
 
 
-async def open_half_bytes(context: BrokerContext) -> int:
-    """Return the size of the open transactions' half messages."""
-    return sum([half.size_bytes async for half in _open_halves(context)])
+async def owed_half_bytes(context: BrokerContext) -> int:
+    """Return the space that the open transactions may still need, for copies and commits."""
+    retained = context.store.retained_offset
+    return sum(
+        [
+            half.size_bytes * (1 if half.physical_offset < retained else COPY_AMPLIFICATION)
+            async for half in _open_halves(context)
+        ]
+    )
 
 
-async def preservable_end(context: BrokerContext) -> int:
-    """Return the physical offset before which the half messages are few enough to copy early."""
-    allowed_bytes = context.config.store.disk_free_min_bytes // _COPY_AMPLIFICATION
+async def preservable_end(context: BrokerContext, kept_bytes: int) -> int:
+    """Return the last physical offset before which it pays to copy the half messages early.
+
+    Args:
+        context: The leader.
+        kept_bytes: The size of the messages that would be moved instead of freed.
+    """
+    start = end = max(context.store.retained_offset, context.log.offset_min)
+    cost_bytes = total_bytes = 0  # of the copies before an offset: the new ones, and all
+
+    def pays(offset: int) -> bool:
+        is_small = total_bytes <= context.config.store.disk_free_min_bytes
+        return is_small or cost_bytes <= max(0, offset - start - kept_bytes)
+
     async for half in _open_halves(context):
-        allowed_bytes -= half.size_bytes
-        if allowed_bytes < 0 and half.physical_offset >= context.store.retained_offset:
-            return half.physical_offset
-    return context.log.offset_end
+        if half.physical_offset >= start:
+            end = half.physical_offset if pays(half.physical_offset) else end
+            cost_bytes += COPY_AMPLIFICATION * half.size_bytes
+        total_bytes += COPY_AMPLIFICATION * half.size_bytes
+    return context.log.offset_end if pays(context.log.offset_end) else end
 
 
 async def _open_halves(context: BrokerContext) -> AsyncIterator[HalfRow]:

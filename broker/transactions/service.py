@@ -27,6 +27,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
+from broker.transactions.half_message_preservation import COPY_AMPLIFICATION
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -179,7 +180,7 @@ class TransactionService:
         message = self._encoder.hidden(encoder.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
         attached = transaction_table.attached_open(group, immunity_ms)
-        self._context.gate.half_bytes += encoder.size_bytes
+        self._context.gate.owed_half_bytes += COPY_AMPLIFICATION * encoder.size_bytes
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
             def appended(first: int, offsets: list[int], failure: DLedgerError | None) -> None:

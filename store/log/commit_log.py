@@ -976,6 +976,10 @@ class CommitLog:
         """Return the last index of the segment that contains the entry `index`."""
         return self._reader.segment_of_index(index).last_index
 
+    def segment_end(self, physical_offset: int) -> int:
+        """Return the end of the segment that contains an offset."""
+        return self._reader.segment_at(physical_offset).end
+
     def raw_records(self) -> RawRecords:
         """Return access to the segment files that exist now. Write only within `repairing`."""
         self._health.check()

@@ -359,6 +359,20 @@ class StateStore:
             offsets[topic, queue_id] = int(keys.CONSUMER_OFFSET.unpack(value)[0])
         return offsets
 
+    def groups_in(self, topic: str) -> list[str]:
+        """Return the existing consumer groups that have offsets in a topic. Cost: a seek each."""
+        if (config := self._tables.topics.get(topic)) is None:
+            return []
+        topic_id = keys.TOPIC_ID.pack(config.topic_id)
+        with self._environment.read() as transaction:
+            cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
+            return [
+                group
+                for group in self._tables.groups
+                if cursor.set_range(prefix := keys.group_prefix(group.encode()) + topic_id)
+                and cursor.key().startswith(prefix)
+            ]
+
     def groups_with_offsets(self) -> list[str]:
         """Return the names of all consumer groups with stored offsets, in key order."""
         with self._environment.read() as transaction:

@@ -21,7 +21,7 @@ from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
 from tests.integration.broker.test_delays import PARKING, send_back
 from tests.integration.broker.test_transactions import end, half, messages
-from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader
+from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -117,6 +117,8 @@ def running(tmp_path, monkeypatch):
         async with broker_group(tmp_path, count, store=store, timing=timing, **more) as brokers:
             group = Group(brokers, level)
             monkeypatch.setattr(OsFileSystem, "free_bytes", lambda _, path: group.free_bytes(path))
+            if preferred := more.get("preferred_leader"):
+                await until(lambda: brokers[preferred].raft.is_serving, "leadership has settled")
             await group.connect()
             for name, attributes in TOPICS.items():
                 topic = TopicConfig(name=name, attributes=attributes)
@@ -132,8 +134,6 @@ def running(tmp_path, monkeypatch):
 async def test_a_short_leader_hands_over_for_good_and_nothing_is_deleted(running):
     preferred, timing = "broker-a-0", {"preferred_leader_stable_s": 0.05}
     async with running(3, preferred_leader=preferred, timing=timing) as group:
-        await make_leader(group.brokers, preferred)
-        await group.connect()
         await group.send("history", 30)
         group.leave_free(WANTED - MIB, preferred)
         await group.leader._retention.run_once()
@@ -358,6 +358,30 @@ async def test_a_short_disk_does_not_copy_many_open_transactions_into_the_state(
         assert group.leader.store.queue_bounds(group.leader.store.topic("t").topic_id, 1) == (0, 60)
 
 
+async def test_the_size_limit_does_not_copy_many_open_transactions_into_the_state(running):
+    async with running() as group:
+        await group.client.create_topic("t", queues=2)
+        for _ in range(60):
+            await half(group.client, os.urandom(BODY))
+        state_bytes = group.leader.store.snapshot_bytes()
+        group.limit_log(2 * SEGMENT)
+        await group.run_retention()
+        assert group.leader.store.snapshot_bytes() - state_bytes < 30 * BODY
+
+
+async def test_open_transactions_do_not_keep_a_much_larger_expired_log(running):
+    async with running() as group:
+        await group.client.create_topic("t", queues=2)
+        transactions = [await half(group.client, os.urandom(BODY)) for _ in range(20)]
+        await group.send("ticks", 100)
+        await group.skip(2 * HOUR)
+        await group.run_retention()
+        assert group.leader.log.offset_min > 100 * BODY
+        for transaction in transactions:
+            assert (await end(group.client, transaction, 8)).code == 0
+        assert group.leader.store.queue_bounds(group.leader.store.topic("t").topic_id, 1) == (0, 20)
+
+
 async def test_consumed_messages_that_wait_for_another_broker_group_count_as_kept(
     running, monkeypatch
 ):
@@ -391,12 +415,14 @@ async def test_delayed_messages_of_an_older_release_cause_no_early_deletion(runn
         await group.run_retention()
         others = replace(group.reserves(), snapshot_bytes=0, owed_bytes=0).wanted
         group.leave_free(others + store.snapshot_bytes() + 30 * BODY)
-        await group.leader.raft.submit(encode_raise_level(NEWEST))
-        await until(lambda: upkeep.MIGRATION_TASK in health.failing(), "the migration waits")
-        assert "more bytes of free space" in health.failing()[upkeep.MIGRATION_TASK]
         await group.run_retention()
-        assert (group.lost("clicks"), store.timers.inline_count()) == ([0], 100)
-        assert store.retained_offset == 0
+        assert (group.lost("clicks"), store.retained_offset) == ([0], 0)
+        # A snapshot in the making would count as free space, which this volume does not charge.
+        async with group.leader._services.stores.copying:
+            await group.leader.raft.submit(encode_raise_level(NEWEST))
+            await until(lambda: upkeep.MIGRATION_TASK in health.failing(), "the migration waits")
+            assert "more bytes of free space" in health.failing()[upkeep.MIGRATION_TASK]
+            assert store.timers.inline_count() == 100
         group.volumes.clear()
         await until(lambda: not store.timers.inline_count(), "there is room for the migration")
 

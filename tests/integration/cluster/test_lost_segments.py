@@ -125,6 +125,25 @@ def test_a_read_fetches_a_segment_that_is_lost_while_running(group: Group, loss:
     assert group.is_running()
 
 
+def test_adjacent_lost_segments_are_fetched_within_their_bounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 0.1)
+    with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:
+        group = Group(cluster, tmp_path)
+        victim = group.followers()[0]
+        lost = {path: path.read_bytes() for path in segments(group, victim)[1:3]}
+
+        async def lose() -> None:
+            for path in lost:
+                path.unlink()
+
+        cluster._host(victim)._loop.run(lose())
+        wait_until(lambda: all(path.exists() and path.read_bytes() == lost[path] for path in lost))
+        cluster.restart(victim)
+        assert group.is_running()
+
+
 def test_the_scrub_fetches_a_lost_segment_and_stops_without_the_active_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

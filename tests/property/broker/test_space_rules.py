@@ -47,8 +47,17 @@ def test_a_plan_can_be_carried_out_and_deletes_nothing_in_vain(usage, needed, ro
         free += SEGMENT - moved
     assert plan.freed_bytes == free - room
     assert plan.moved_bytes == sum(live[: plan.segment_count])
-    assert plan.moved_bytes <= AMPLIFICATION_MAX * plan.freed_bytes
+    later = sum(sum(each.values()) for age, each in usage.deletable.items() if age > plan.cutoff)
+    assert plan.moved_bytes <= AMPLIFICATION_MAX * (plan.freed_bytes + later)
     assert room or not plan.moved_bytes
+
+
+def test_a_long_kept_backlog_does_not_enlarge_a_deletion_behind_it():
+    kept, count = 1000, 20
+    deletable = {age: {kept + age: SEGMENT} for age in range(count)}
+    usage = Usage([SEGMENT] * (kept + count), [SEGMENT] * (kept + count), deletable)
+    plan = plan_eviction(usage, 1, SEGMENT, may_delete=True)
+    assert (plan.cutoff, plan.freed_bytes) == (0, SEGMENT)
 
 
 @given(usages(), st.integers(1, 600))
