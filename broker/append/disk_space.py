@@ -66,7 +66,7 @@ class Reserves:
     Attributes:
         unit_bytes, retention_free_bytes: `store.disk_free_min_bytes`, and the setting of that name.
         snapshot_bytes: For the snapshot that precedes the deletion of segments.
-        move_bytes: For moving the messages that must stay out of one segment.
+        move_bytes: For moving the messages that must stay out of the oldest segments.
         owed_bytes: For the copies that pending delayed messages and open transactions will need.
     """
 

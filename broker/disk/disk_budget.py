@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, GroupSpace, Reserves
+from broker.append.write_gate import LAST_BYTES
 from broker.context import BrokerContext
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError
@@ -25,6 +26,7 @@ KEPT_SHARE_MAX: Final = 2 / 3
 TRANSFER_TIMEOUT_S: Final = 1.0
 ROOM_TIMEOUT_S: Final = 3.0  # followers look for segments to delete every second
 _ROOM_POLL_S: Final = 0.1
+_UNUSABLE_BYTES: Final = 2 * LAST_BYTES  # for moves: the end of the log, and a segment's margin
 _DELIVERY_OVERHEAD_BYTES: Final = 128  # the index records of a delivered message
 
 
@@ -68,7 +70,6 @@ class DiskBudget:
                 else:
                     self._reports.clear()
                     self._absent_since.clear()
-                    self._movable_bytes = context.gate.owed_half_bytes = 0
 
     async def poll_peers(self) -> None:
         """Fetch the measurements of the connected voters."""
@@ -130,15 +131,18 @@ class DiskBudget:
         return self._free_bytes() < self._reserves().wanted
 
     def reserve_for(self, kept_bytes: int, *, has_policies: bool) -> None:
-        """Update the reserves and the write gate.
+        """Update the reserves. Followers do too, so that a new leader's sends leave them free.
 
         Args:
             kept_bytes: The size of the messages that cannot be deleted early.
             has_policies: Whether a topic has its own retention policy. Messages then do not expire
                 in the order of the log, so a whole segment may have to be moved.
         """
-        gate = self._context.gate
         self._movable_bytes = UNLIMITED if has_policies else kept_bytes
+
+    def limit_kept(self, kept_bytes: int) -> None:
+        """Refuse further messages that cannot be deleted early, if these have their share."""
+        gate = self._context.gate
         share_bytes = max(0, KEPT_SHARE_MAX * self.measure().usable_bytes())
         is_short = kept_bytes + gate.owed_half_bytes > share_bytes
         if is_short and not gate.is_disk_short:
@@ -219,9 +223,11 @@ class DiskBudget:
     def _reserves(self) -> Reserves:
         context, store = self._context, self._stores.store
         sizes = (segment.end - segment.base for segment in self._stores.log.segments())
-        move_bytes = min(self._movable_bytes, max(sizes, default=0))
+        # A follower's segments end elsewhere, so it may keep one that the leader has emptied.
+        segment_count = 2 if len(context.raft.configuration.voters) > 1 else 1
+        move_bytes = min(self._movable_bytes, segment_count * max(sizes, default=0))
         if move_bytes:
-            move_bytes += context.gate.acknowledgement_bytes
+            move_bytes += context.gate.acknowledgement_bytes + _UNUSABLE_BYTES
         # An inline timer owes nothing more: its delivery frees its share of the snapshot reserve.
         delayed_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
         delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()

@@ -141,6 +141,8 @@ class Retention:
                     self._checked = context.raft.term, self._stores.log.offset_end
                     await confirm_log_start(context, self._stores.log, self._budget)
                     await self._expire_and_shrink()
+                else:
+                    await self._reserve(await self._kept_bytes({}), self._policies())
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
@@ -169,13 +171,17 @@ class Retention:
         unconsumed = await self._unconsumed(policies)
         context.gate.held_topics = frozenset(self._held_topics())
         kept_bytes = await self._kept_bytes(unconsumed | self._held_queues())
-        context.gate.owed_half_bytes = await owed_half_bytes(context)
-        self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
+        await self._reserve(kept_bytes, policies)
+        self._budget.limit_kept(kept_bytes)
         try:
             await self._expire(policies, unconsumed, kept_bytes)
         except DiskFullError as error:
             context.tasks.health.record_failure(TASK, error)  # shrinking may make room
         await self._shrink(kept_bytes)
+
+    async def _reserve(self, kept_bytes: int, policies: Mapping[int, RetentionPolicy]) -> None:
+        self._context.gate.owed_half_bytes = await owed_half_bytes(self._context)
+        self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
 
     async def _expire(
         self,

@@ -152,9 +152,11 @@ async def test_a_short_follower_counts_only_after_the_third_replica_has_stayed_a
         await group.send("history", 60)
         short, away = group.followers()
         await group.brokers.pop(away).crash()
-        group.leave_free(WANTED - KIB, short)
+        await group.leader._retention.run_once()
+        wanted = group.reserves().wanted
+        group.leave_free(wanted - KIB, short)
         gate = group.brokers[short]._services.context.gate
-        await until(lambda: gate.report.free_bytes < WANTED)
+        await until(lambda: gate.report.free_bytes < wanted)
         await group.leader._retention._retention._budget.poll_peers()
         await group.leader._retention.run_once()
         assert group.lost("history") == [0]
@@ -257,6 +259,43 @@ async def test_a_filling_disk_reclaims_dead_bytes_behind_full_segments_of_live_m
         assert group.lost("history") == [0]
 
 
+async def test_short_disks_pass_a_kept_backlog_although_their_segments_end_apart(running):
+    store = {
+        "segment_bytes": 2 * MIB,
+        "disk_free_min_bytes": 256 * KIB,
+        "retention_free_bytes": MIB,
+    }
+    async with running(3, store=store) as group:
+        await group.commit("jobs", 0)
+        await group.client.send("jobs", bytes(200_000))
+        for name in group.followers():
+            log = group.brokers[name].log
+            await until(lambda log=log: log.offset_end > 200_000)
+            log.roll()
+        group.leave_free(20 * MIB)
+        for _ in range(70):
+            assert (await group.client.send("jobs", bytes(100_000))).code == 0
+        await group.run_retention(1)
+
+        async def send_or_make_room():
+            return await is_stored(group, "clicks", 100_000) or await group.run_retention(1)
+
+        for _ in range(150):
+            await until(send_or_make_room, "a send is accepted")
+        assert group.lost("jobs") == [0] and group.leader.log.offset_min > 7_000_000
+
+
+async def test_a_new_leader_has_its_reserves_before_its_first_pass(running):
+    async with running(3) as group:
+        await group.send("jobs", 20)
+        await group.run_retention(2)
+        follower = group.brokers[group.followers()[0]]
+        budget = follower._retention._retention._budget
+        await until(lambda: follower.store.topic("jobs") and len(follower.log.segments()) > 1)
+        await follower._retention.run_once()
+        assert budget.measure().reserves.move_bytes > SEGMENT
+
+
 @pytest.mark.parametrize("small", ["all", "followers"])
 async def test_consumers_drain_a_volume_that_delayed_jobs_have_filled(running, small):
     async with running(3, store={"segment_bytes": 512 * KIB}) as group:
@@ -300,8 +339,8 @@ async def test_retries_leave_room_for_the_delivery_of_delayed_messages(running):
             del clock.wall_ms
 
 
-async def is_stored(group, topic):
-    return (await group.client.send(topic, bytes(BODY))).code == 0
+async def is_stored(group, topic, size_bytes=BODY):
+    return (await group.client.send(topic, bytes(size_bytes))).code == 0
 
 
 async def test_a_disk_that_another_program_has_filled_takes_what_frees_space(running):
@@ -355,7 +394,8 @@ async def test_a_short_disk_does_not_copy_many_open_transactions_into_the_state(
         assert group.lost("clicks") == [0]
         for transaction in transactions:
             assert (await end(group.client, transaction, 8)).code == 0
-        assert group.leader.store.queue_bounds(group.leader.store.topic("t").topic_id, 1) == (0, 60)
+        # The disk is still short, so retention may delete the oldest committed messages.
+        assert group.leader.store.queue_bounds(group.leader.store.topic("t").topic_id, 1)[1] == 60
 
 
 async def test_the_size_limit_does_not_copy_many_open_transactions_into_the_state(running):
