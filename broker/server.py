@@ -623,6 +623,7 @@ class Broker:
             services.pulls.queues_reset(effects.resets)
         if effects.topics or effects.groups:
             services.deletions.changed(effects.topics, effects.groups)
+            services.subscribers.groups_changed(effects.groups)
         if effects.topics:
             services.registrar.topics_changed(effects.topics)
             services.pulls.topics_changed()

@@ -118,6 +118,7 @@ class Services:
     catalog: Catalog
     live: LiveSettings
     topics: TopicChanges
+    subscribers: Subscribers
     peer_groups: PeerGroups
     commits: OffsetCommits
     encoder: MessageEncoder
@@ -378,6 +379,7 @@ def make_services(
         catalog=catalog,
         live=live,
         topics=topics,
+        subscribers=subscribers,
         peer_groups=peer_groups,
         commits=commits,
         encoder=encoder,

@@ -378,10 +378,12 @@ def _publish(target: Path, manifest: Manifest) -> None:
 
 
 def _continues(target: Path, log: _LogCopy, previous: Manifest) -> bool:
-    """Return whether the new log contains the newest segment of the previous backup."""
+    """Return whether the new log fits the previous backup's segments, and contains the newest."""
     name = max(previous.segments, default=None)
     if name is None or name not in log.segments or not (target / "log" / name).exists():
         return False
+    if (first := min(log.segments)) > min(previous.segments) and first not in previous.segments:
+        return False  # after a repair, the log begins inside one of them
     staged = target / STAGING / "log" / name
     if not staged.exists():
         return True  # unchanged

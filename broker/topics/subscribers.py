@@ -47,20 +47,26 @@ class Subscribers:
         self._context = context
         self._catalog = catalog
         self._client = client
-        # Each with whether its group existed. Not empty while the reporting task runs.
+        # False if the group has been deleted since. Not empty while the reporting task runs.
         self._pending: dict[Pair, bool] = {}
 
     def subscribed(self, group: str, topics: Iterable[str]) -> None:
         """Record in the background that a group, which does not broadcast, subscribes to topics."""
-        store = self._context.store
-        if system_topics.is_system_group(group) or store.level < Level.FIFTH_RELEASE:
+        if system_topics.is_system_group(group):
             return
         was_idle = not self._pending
         for topic in topics:
             if len(self._pending) < PENDING_MAX and self._is_new(topic, group):
-                self._pending[topic, group] = store.group(group) is not None
+                self._pending[topic, group] = True
         if was_idle and self._pending:
             self._context.tasks.spawn(self._report_pending(), TASK)
+
+    def groups_changed(self, groups: Iterable[str]) -> None:
+        """Withdraw the unreported subscriptions of those groups that were deleted."""
+        deleted = {group for group in groups if self._context.store.group(group) is None}
+        for pair in self._pending if deleted else ():
+            if pair[1] in deleted:
+                self._pending[pair] = False
 
     @handles(Code.ADD_TOPIC_GROUPS, at=HandledBy.LEADER, requires=[SERVERS])
     async def add(self, connection: Connection, command: Command) -> None:
@@ -78,17 +84,13 @@ class Subscribers:
             if has_group_table(context.store):
                 with context.tasks.health.attempt(TASK):
                     report = self._record if context.raft.is_serving else self._tell_leader
-                    await report([pair for pair in pairs if not self._was_deleted(pair)])
+                    await report([pair for pair in pairs if self._pending[pair]])
                     is_reported = True
             if is_reported:
                 for pair in pairs:
                     del self._pending[pair]
             else:
                 await asyncio.sleep(RETRY_S)
-
-    def _was_deleted(self, pair: Pair) -> bool:
-        """Return whether the group of a pending subscription has been deleted since."""
-        return self._pending[pair] and self._context.store.group(pair[1]) is None
 
     async def _tell_leader(self, pairs: list[Pair]) -> None:
         raft = self._context.raft

@@ -1,5 +1,6 @@
 """A restore to a point in time has every message that was kept then, or is refused."""
 
+import asyncio
 import shutil
 
 import msgspec
@@ -10,6 +11,7 @@ from broker.backup.manifest import read_manifest, write_manifest
 from broker.backup.point_in_time import OutOfReachError
 from broker.replicated.commands import encode_delete_topic
 from dledger.codes import ResponseCode
+from store.log.raw_records import identify
 from tests.integration.broker.test_backup import back_up, restored_group
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies, running, stored
 from tests.support.waiting import until
@@ -135,3 +137,22 @@ async def test_a_time_after_an_archived_generation_is_refused(tmp_path):
     assert len(generations(backup)) == 2
     with pytest.raises(OutOfReachError, match="more often"):
         await restored_group(tmp_path / "new", backup, 1, until_ms=until_ms).__aenter__()
+
+
+async def test_a_log_that_begins_inside_a_held_segment_starts_a_new_generation(tmp_path):
+    backup = tmp_path / "backup"
+    async with running(tmp_path / "old") as group:
+        await group.leader.raft.submit(encode_delete_topic("busy"))  # so that nothing is moved
+        await group.send("work", 3)
+        await snapshot_and_back_up(group, backup)
+        until_ms = await moment(group)
+        await group.skip(1)  # which ends the segment
+        before = await snapshot_and_back_up(group, backup)
+        log = group.leader.log
+        first = identify(log.read_entries(log.first_index + 1, 1, 1)[0].record)
+        (await log.detach_head(first, asyncio.to_thread)).run()
+        after = await back_up(group.leader, group.client, backup)
+        assert after.first_index > before.first_index and len(generations(backup)) == 2
+    async with restored_group(tmp_path / "new", backup, count=1, until_ms=until_ms) as (found, _):
+        [restored] = found.values()
+        assert bodies(restored, "work") == group.sent["work"]
