@@ -66,7 +66,7 @@ _EVENTS = {
     "repairs of the message index at startup": "index file removed, it is rebuilt",
     "repairs of snapshots": "removed a damaged snapshot",
     "repairs of the state": "broker state discarded",
-    "repairs of vote or members": "check this disk: file=",
+    "repairs of small files": "check this disk: file=",
 }
 
 

@@ -96,6 +96,7 @@ class StateRepair:
         # On the event loop, because a commit between the read and the check would look like damage.
         while page := self._stores.store.verify(page, STEP_BYTES):
             yield
+        self._stores.store.repair_mark()
 
     async def scrub_snapshot(self) -> AsyncIterator[None]:
         """Verify the snapshot, yielding after each step, and take a new one if it is lost."""

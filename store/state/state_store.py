@@ -64,6 +64,8 @@ from store.state.write_batch import DATABASE_NAMES, WriteBatch
 
 _logger = logging.getLogger(__name__)
 
+logger = logging.getLogger(__name__)
+
 MARK_FILE: Final = "state.mark"
 INDEX_DIRECTORY: Final = "index"
 MAP_BYTES: Final = 1 << 30
@@ -242,6 +244,20 @@ class StateStore:
             self.index.roll(self.index.last_index + 1)
             with suppress(StoreError):
                 self.index.seal()
+
+    def repair_mark(self) -> None:
+        """Rewrite a damaged mark, which would make the next start discard an intact state.
+
+        A missing mark stays missing: see `distrust`.
+
+        Raises:
+            StoreError: The disk failed or is full.
+        """
+        path = self._path / MARK_FILE
+        with store_errors(self._path):
+            if path.exists() and read_mark(path) is None:
+                write_mark(path, CleanMark(self._cache_id, clean=False, has_checksums=True))
+                logger.warning("rewrote a damaged file; check this disk: file=%s", path)
 
     def distrust(self) -> None:
         """Force the next start to rebuild the state. Call after a disk failure.

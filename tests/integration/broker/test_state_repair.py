@@ -11,6 +11,7 @@ from broker.disk.maintenance_thread import InlineMaintenance
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.replicated.feature_levels import Level
 from store.state.page_checksums import DamagedPageError
+from store.state.state_store import MARK_FILE
 from tests.integration.broker.test_disks import config, serving, until
 from tests.unit.store.test_page_checksums import flip_at
 
@@ -46,3 +47,21 @@ async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeyp
     assert broker.failure is None
     await client.close()
     await broker.stop()
+
+
+async def test_the_scrub_rewrites_a_damaged_mark_but_not_a_removed_one(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(state_repair, "PAUSE_MIN_S", 0.05)
+    broker, client = await serving(config(tmp_path))
+    await client.close()
+    try:
+        path = broker.config.data_directory / "state" / MARK_FILE
+        intact = path.read_bytes()
+        path.write_bytes(bytes([intact[0] ^ 1]) + intact[1:])
+        await until(lambda: path.read_bytes() == intact, "the mark is rewritten")
+        broker.store.distrust()
+        broker.store.repair_mark()
+        assert not path.exists()
+    finally:
+        await broker.stop()
