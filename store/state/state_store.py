@@ -64,8 +64,6 @@ from store.state.write_batch import DATABASE_NAMES, WriteBatch
 
 _logger = logging.getLogger(__name__)
 
-logger = logging.getLogger(__name__)
-
 MARK_FILE: Final = "state.mark"
 INDEX_DIRECTORY: Final = "index"
 MAP_BYTES: Final = 1 << 30
@@ -257,7 +255,7 @@ class StateStore:
         with store_errors(self._path):
             if path.exists() and read_mark(path) is None:
                 write_mark(path, CleanMark(self._cache_id, clean=False, has_checksums=True))
-                logger.warning("rewrote a damaged file; check this disk: file=%s", path)
+                _logger.warning("rewrote a damaged file; check this disk: file=%s", path)
 
     def distrust(self) -> None:
         """Force the next start to rebuild the state. Call after a disk failure.
