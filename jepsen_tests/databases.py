@@ -6,6 +6,7 @@ Commits are written but not synced: they survive `kill`, though not a crash of t
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -78,7 +79,7 @@ class DatabaseServer(ABC):
         self._process = self._spawn(self._serve_command())
         engine = sa.create_engine(self.url, poolclass=sa.NullPool)
         deadline = time.monotonic() + _DEADLINE_S
-        while not _accepts(engine):
+        while not (_listens(self._socket) and _accepts(engine)):
             if self._process.poll() is not None or time.monotonic() > deadline:
                 raise self._failure("did not start")
             time.sleep(_POLL_S)
@@ -90,6 +91,10 @@ class DatabaseServer(ABC):
     def kill(self) -> None:
         """End the server at once, so that the next start runs crash recovery."""
         self._end(self._kill_signal)
+
+    @property
+    @abstractmethod
+    def _socket(self) -> str: ...
 
     @abstractmethod
     def _initialize_command(self) -> list[str]: ...
@@ -138,6 +143,10 @@ class Postgres(DatabaseServer):
         """The settings for psycopg."""
         engine = "django.db.backends.postgresql"
         return {"ENGINE": engine, "NAME": "postgres", "USER": "postgres", "HOST": self.directory}
+
+    @property
+    def _socket(self) -> str:
+        return f"{self.directory}/.s.PGSQL.5432"
 
     def _initialize_command(self) -> list[str]:
         options = ["--no-sync", "-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C"]
@@ -197,6 +206,12 @@ class MariaDB(DatabaseServer):
 
 
 SERVERS: dict[str, type[DatabaseServer]] = {Postgres.name: Postgres, MariaDB.name: MariaDB}
+
+
+def _listens(path: str) -> bool:
+    """Probe without the driver, since PyMySQL leaves its socket open if it cannot connect."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(path) == 0
 
 
 def _accepts(engine: sa.Engine) -> bool:

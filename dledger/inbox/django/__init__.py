@@ -1,0 +1,93 @@
+"""The inbox for Django. Add `"dledger.inbox.django"` to `INSTALLED_APPS`, and migrate.
+
+    with inbox.atomic(message, scope="ledger") as is_new:
+        if is_new:
+            Posting.objects.create(...)
+
+`manage.py dledger_clean_inbox` deletes old rows.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from django.db import connections, transaction
+
+from dledger.inbox.identity import row_id
+from dledger.inbox.table import (
+    CLEAN_UP_ROWS,
+    TABLE_NAME,
+    age_s,
+    is_new,
+    no_transaction_error,
+    now_sql,
+)
+from dledger.message import ReceivedMessage
+
+__all__ = ["atomic", "clean_up"]
+
+# The ORM cannot tell whether an insert that ignores conflicts has added its row.
+_INSERT = "INSERT INTO {table} (id, recorded_at_s) VALUES (%s, {now}) {if_known}"
+_IF_KNOWN = "ON CONFLICT (id) DO NOTHING"
+_IF_KNOWN_MYSQL = "ON DUPLICATE KEY UPDATE recorded_at_s = recorded_at_s + 1"
+_OLDEST = "SELECT id FROM {table} WHERE recorded_at_s < %s ORDER BY recorded_at_s LIMIT %s"
+# `+ 0` keeps InnoDB off the index of ages, where it would wait for open transactions.
+_DELETE = "DELETE FROM {table} WHERE id = %s AND recorded_at_s + 0 < %s"
+
+
+@contextmanager
+def atomic(
+    message: ReceivedMessage, *, scope: str, key: str | None = None, using: str = "default"
+) -> Iterator[bool]:
+    """Open a `transaction.atomic` block, record a message in it, and yield whether it is new.
+
+    If an open transaction has recorded a copy, this waits for that transaction to end. The block
+    is rolled back, with the record, if it raises or if it calls `message.nack()`.
+
+    Args:
+        message: The received message.
+        scope: The name of the consumer group or the handler. Each scope sees a message once.
+        key: Identifies the message within its topic, instead of its unique key and content.
+        using: The database that the handler changes.
+
+    Raises:
+        InvalidParameterError: An argument is invalid, or the database has no transactions.
+        django.db.Error: An error of the database, such as a deadlock. Let it fail the handler, so
+            that the message is delivered again.
+    """
+    identity, connection = row_id(message, scope, key), connections[using]
+    if_known = _IF_KNOWN_MYSQL if connection.vendor == "mysql" else _IF_KNOWN
+    insert = _INSERT.format(table=TABLE_NAME, now=now_sql(connection.vendor), if_known=if_known)
+    if not connection.features.supports_transactions:
+        raise no_transaction_error("use the storage engine InnoDB")
+    with transaction.atomic(using):
+        with connection.cursor() as cursor:
+            cursor.execute(insert, [identity])
+            affected_rows = cursor.rowcount
+        yield is_new(affected_rows)
+        if message.rejection is not None:
+            transaction.set_rollback(True, using)
+
+
+def clean_up(*, older_than: datetime.timedelta, using: str = "default") -> int:
+    """Delete old rows in short transactions, and return their number.
+
+    A message that is delivered again after its row was deleted counts as new.
+
+    Raises:
+        InvalidParameterError: `older_than` is not a timedelta of at least a second.
+    """
+    age, connection, count = age_s(older_than), connections[using], 0
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT {now_sql(connection.vendor)}")
+        before_s = cursor.fetchone()[0] - age
+        while True:
+            cursor.execute(_OLDEST.format(table=TABLE_NAME), [before_s, CLEAN_UP_ROWS])
+            rows = [(identity, before_s) for (identity,) in cursor.fetchall()]
+            if not rows:
+                return count
+            with transaction.atomic(using):
+                cursor.executemany(_DELETE.format(table=TABLE_NAME), rows)
+            count += len(rows)

@@ -1,0 +1,80 @@
+"""The identity of a message in an inbox. No I/O.
+
+Offsets and timestamps change when a message is retried, replayed or sent again, while its unique
+key stays. The unique key alone is not enough, because RocketMQ's 4.x clients keep it when an
+application changes a message object and sends it again, or forwards a received one. The identity
+therefore also covers the topic and the content.
+
+Inbox tables store these digests. A change to them makes every recorded message count as new.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+from typing import Final
+
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.errors import InvalidParameterError
+from dledger.message import Property, ReceivedMessage, inflate
+
+ID_LENGTH: Final = 32
+# Instrumentation rewrites these each time that it sees a message being sent.
+_TRACE_PROPERTIES: Final = frozenset({"traceparent", "tracestate", "baggage"})
+
+
+def row_id(message: ReceivedMessage, scope: str, key: str | None) -> str:
+    """Return the id that all copies of a message share within a scope.
+
+    It is lowercase hexadecimal, so no collation can make two ids equal.
+
+    Raises:
+        InvalidParameterError: An argument is invalid, or nothing identifies the message.
+    """
+    if not isinstance(message, ReceivedMessage):
+        raise InvalidParameterError(
+            f"cannot record a {type(message).__name__}: pass one ReceivedMessage"
+        )
+    if not (isinstance(scope, str) and scope):
+        raise InvalidParameterError(
+            f"invalid scope {scope!r:.40}: pass the name of the consumer group or the handler"
+        )
+    if key is None:
+        return _digest(scope, _original_topic(message), "message", *_content(message))
+    if not (isinstance(key, str) and key):
+        raise InvalidParameterError(f"invalid key {key!r:.40}: pass a string that is not empty")
+    return _digest(scope, _original_topic(message), "key", key)
+
+
+def _original_topic(message: ReceivedMessage) -> str:
+    if message.topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+        return message.properties.get(Property.RETRY_TOPIC, message.topic)
+    return message.topic
+
+
+def _content(message: ReceivedMessage) -> list[str | bytes]:
+    if not message.unique_key:
+        raise InvalidParameterError(
+            f"the message from topic {message.topic} has no unique key: pass a key of your own"
+        )
+    message = copy.copy(message)
+    inflate(message)  # an administrator reads dead letters as they are stored
+    own = sorted(message.user_properties.items())
+    return [
+        message.unique_key,
+        message.lite_topic,
+        message.tags,
+        " ".join(message.keys),
+        str(message.flag),
+        message.body,
+        *(text for pair in own if pair[0] not in _TRACE_PROPERTIES for text in pair),
+    ]
+
+
+def _digest(*parts: str | bytes) -> str:
+    digest = hashlib.blake2b(digest_size=ID_LENGTH // 2)
+    for part in parts:
+        data = part.encode(errors="surrogatepass") if isinstance(part, str) else part
+        digest.update(len(data).to_bytes(8, "big"))
+        digest.update(data)
+    return digest.hexdigest()

@@ -1,0 +1,211 @@
+"""The inbox for SQLAlchemy 2.
+
+inbox = Inbox(Base.metadata)
+
+with Session.begin() as session:
+    if inbox.record(session, message, scope="ledger"):
+        session.add(Posting(...))
+"""
+
+from __future__ import annotations
+
+import datetime
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.orm import Session, scoped_session
+
+from dledger.errors import InvalidParameterError
+from dledger.inbox.identity import ID_LENGTH, row_id
+from dledger.inbox.table import (
+    CLEAN_UP_ROWS,
+    TABLE_NAME,
+    age_s,
+    is_new,
+    no_transaction_error,
+    now_sql,
+)
+from dledger.message import ReceivedMessage
+
+if TYPE_CHECKING:  # these need greenlet
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+
+
+class Inbox:
+    """An inbox table in PostgreSQL, MariaDB, MySQL or SQLite.
+
+    Attributes:
+        table: The table. `metadata.create_all` and Alembic create it like the application's own.
+    """
+
+    def __init__(self, metadata: sa.MetaData, name: str = TABLE_NAME) -> None:
+        """Define the table `name` in `metadata`."""
+        self.table = sa.Table(
+            name,
+            metadata,
+            sa.Column("id", sa.String(ID_LENGTH), primary_key=True),
+            sa.Column("recorded_at_s", sa.BigInteger, nullable=False, index=True),
+            mysql_engine="InnoDB",  # the server's default engine may lack transactions
+            mariadb_engine="InnoDB",
+        )
+        self._guards: WeakKeyDictionary[sa.Connection, _CommitGuard] = WeakKeyDictionary()
+
+    def record(
+        self,
+        transaction: sa.Connection | Session | scoped_session[Any],
+        message: ReceivedMessage,
+        *,
+        scope: str,
+        key: str | None = None,
+    ) -> bool:
+        """Record a message in the handler's transaction, and return whether it is new.
+
+        Call it before the handler's other statements. If an open transaction has recorded a copy,
+        the call waits for that transaction to end. A duplicate leaves the transaction usable.
+
+        Roll the record back if you `nack` the message. Otherwise the commit raises
+        `InvalidParameterError` and rolls back everything, since the retry would be skipped.
+
+        Args:
+            transaction: The connection or session that makes the handler's changes.
+            message: The received message.
+            scope: The name of the consumer group or the handler. Each scope sees a message once.
+            key: Identifies the message within its topic, instead of its unique key and content.
+
+        Raises:
+            InvalidParameterError: An argument is invalid, or the connection is in autocommit mode.
+            sqlalchemy.exc.DBAPIError: An error of the database, such as a deadlock. Roll back, and
+                let the message be delivered again.
+        """
+        identity = row_id(message, scope, key)
+        connection = self._connection(transaction)
+        insert = self._insert(connection.dialect.name, identity)
+        if not connection.in_transaction():
+            connection.begin()  # as the insert would; a listener may turn autocommit off then
+        if _commits_each_statement(connection):
+            raise no_transaction_error("use a connection that is not in autocommit mode")
+        if not is_new(
+            connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
+        ):
+            return False
+        if connection not in self._guards:
+            self._guards[connection] = _CommitGuard(self.table, connection)
+        self._guards[connection].recorded[identity] = message
+        return True
+
+    async def record_async(
+        self,
+        transaction: AsyncConnection | AsyncSession,
+        message: ReceivedMessage,
+        *,
+        scope: str,
+        key: str | None = None,
+    ) -> bool:
+        """Do the same as `record`, with SQLAlchemy's asyncio classes."""
+        if not hasattr(transaction, "run_sync"):
+            raise InvalidParameterError(
+                f"cannot record a message with a {type(transaction).__name__}: pass the handler's "
+                "AsyncConnection or AsyncSession, or use record"
+            )
+        return await transaction.run_sync(self.record, message, scope=scope, key=key)
+
+    def clean_up(self, engine: sa.Engine, *, older_than: datetime.timedelta) -> int:
+        """Delete old rows in short transactions, and return their number.
+
+        A message that is delivered again after its row was deleted counts as new.
+
+        Raises:
+            InvalidParameterError: `older_than` is not a timedelta of at least a second.
+        """
+        with engine.connect() as connection:
+            return self._clean_up(connection, older_than)
+
+    async def clean_up_async(self, engine: AsyncEngine, *, older_than: datetime.timedelta) -> int:
+        """Do the same as `clean_up`, with an `AsyncEngine`."""
+        async with engine.connect() as connection:
+            return await connection.run_sync(self._clean_up, older_than)
+
+    def _connection(self, transaction: object) -> sa.Connection:
+        if isinstance(transaction, sa.Connection):
+            return transaction
+        if isinstance(transaction, Session | scoped_session):
+            return transaction.connection(bind_arguments={"clause": self.table.insert()})
+        raise InvalidParameterError(
+            f"cannot record a message with a {type(transaction).__name__}: pass the handler's "
+            "Connection or Session, or use record_async"
+        )
+
+    def _insert(self, dialect: str, identity: str) -> sa.Insert:
+        table = self.table
+        row = {"id": identity, "recorded_at_s": sa.literal_column(now_sql(dialect))}
+        if dialect == "postgresql":
+            return postgresql.insert(table).values(row).on_conflict_do_nothing(None, [table.c.id])
+        if dialect == "sqlite":
+            return sqlite.insert(table).values(row).on_conflict_do_nothing([table.c.id])
+        insert = mysql.insert(table).values(row)
+        return insert.on_duplicate_key_update(recorded_at_s=table.c.recorded_at_s + 1)
+
+    def _clean_up(self, connection: sa.Connection, older_than: datetime.timedelta) -> int:
+        table, age = self.table, age_s(older_than)
+        now = sa.literal_column(now_sql(connection.dialect.name), sa.BigInteger)
+        before_s, at_s = (
+            connection.execute(sa.select(now)).scalar_one() - age,
+            table.c.recorded_at_s,
+        )
+        oldest = sa.select(table.c.id).where(at_s < before_s).order_by(at_s)
+        # `+ 0` keeps InnoDB off the index of ages, where it would wait for open transactions.
+        delete = table.delete().where(table.c.id == sa.bindparam("old"), at_s + 0 < before_s)
+        count = 0
+        while ids := connection.scalars(oldest.limit(CLEAN_UP_ROWS)).all():
+            connection.execute(delete, [{"old": each} for each in ids])
+            connection.commit()
+            count += len(ids)
+        return count
+
+
+class _CommitGuard:
+    """A listener that keeps a connection from committing the record of a rejected message.
+
+    Attributes:
+        recorded: The messages that the current transaction has recorded, by row id.
+    """
+
+    def __init__(self, table: sa.Table, connection: sa.Connection) -> None:
+        self._table = table
+        self.recorded: dict[str, ReceivedMessage] = {}
+        for name in ("commit", "prepare_twophase", "commit_twophase"):
+            sa.event.listen(connection, name, self._check)
+        for name in ("rollback", "rollback_twophase"):
+            sa.event.listen(connection, name, self._forget)
+
+    def _forget(self, *_: object) -> None:
+        self.recorded = {}
+
+    def _check(self, connection: sa.Connection, *_: object) -> None:
+        recorded, self.recorded = self.recorded, {}
+        for identity, message in recorded.items():
+            if message.rejection is not None and self._has_row(connection, identity):
+                connection.connection.rollback()  # SQLAlchemy takes a failed commit for one
+                raise InvalidParameterError(
+                    f"cannot commit the inbox record of message {message.message_id} after nack(), "
+                    "because its retry would be skipped: roll back the transaction or a savepoint"
+                )
+
+    def _has_row(self, connection: sa.Connection, identity: str) -> bool:
+        """Return False if a savepoint has undone the record."""
+        row = self._table.select().where(self._table.c.id == identity)
+        return connection.execute(row).first() is not None
+
+
+def _commits_each_statement(connection: sa.Connection) -> bool:
+    """Ask the driver, since autocommit can be turned on without SQLAlchemy's knowledge."""
+    driver: Any = connection.connection.driver_connection
+    if connection.dialect.name == "sqlite":
+        is_on = driver.isolation_level is None or getattr(driver, "autocommit", None) is True
+        return is_on and not driver.in_transaction
+    if hasattr(driver, "get_autocommit"):  # most drivers for MySQL
+        return bool(driver.get_autocommit())
+    adapted: Any = connection.connection.dbapi_connection
+    return bool(adapted.autocommit)

@@ -1,0 +1,72 @@
+"""Checks of the inbox for Django, whose settings last for a process. Takes a database as JSON."""
+
+import json
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import django
+import pymysql
+import pytest
+from django.conf import settings
+from django.core.management import CommandError, call_command
+from django.db import connections, transaction
+from django.db.models import F
+
+from dledger import ReceivedMessage
+from dledger.inbox import django as inbox
+
+pymysql.install_as_MySQLdb()
+settings.configure(
+    DATABASES={
+        "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+        "bank": json.loads(sys.argv[1]),
+    },
+    INSTALLED_APPS=["dledger.inbox.django"],
+)
+django.setup()
+call_command("makemigrations", check=True, dry_run=True, verbosity=0)
+call_command("migrate", database="bank", verbosity=0)
+rows = django.apps.apps.get_model("dledger_inbox", "InboxRecord").objects.using("bank")
+
+
+def deliver(number, then=lambda message: None, **options):
+    message = ReceivedMessage(topic="deposits", body=b"", properties={"UNIQ_KEY": str(number)})
+    with inbox.atomic(message, scope="bank", using="bank", **options) as is_new:
+        then(message)
+    return is_new
+
+
+def deliver_in_thread(number):
+    try:
+        return deliver(number)
+    finally:
+        connections.close_all()
+
+
+# A failure or a rejection removes the record.
+with pytest.raises(ZeroDivisionError):
+    deliver(1, lambda message: 1 / 0)
+assert deliver(1, ReceivedMessage.nack)
+assert [deliver(1), deliver(1)] == [True, False]
+
+# In a batch, neither a duplicate nor a rejection affects the other messages.
+with transaction.atomic("bank"):
+    found = [deliver(2), deliver(1), deliver(3, ReceivedMessage.nack), deliver(4)]
+assert found == [True, False, True, True]
+assert [deliver(2), deliver(3), deliver(4)] == [False, True, False]
+
+assert [deliver(1, key="a"), deliver(1, key="A"), deliver(2, key="a")] == [True, True, False]
+
+with ThreadPoolExecutor(4) as pool:
+    assert sum(pool.map(deliver_in_thread, [10 + n // 4 for n in range(40)])) == 10
+
+with transaction.atomic("bank"):
+    for number in range(100, 700):
+        deliver(number)
+rows.update(recorded_at_s=F("recorded_at_s") - 2 * 86_400)
+deliver(5)
+rows.update(recorded_at_s=F("recorded_at_s") - 29 * 86_400)
+with pytest.raises(CommandError, match="--days 0 is invalid"):
+    call_command("dledger_clean_inbox", "--days=0")
+call_command("dledger_clean_inbox", "--days=30", "--database=bank")
+assert [deliver(5), deliver(1)] == [False, True]
