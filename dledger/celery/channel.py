@@ -14,7 +14,6 @@ from uuid import uuid4
 
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
-from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from dledger.celery import worker
 from dledger.celery.bindings import ExchangeBindings
@@ -22,9 +21,9 @@ from dledger.celery.cluster_client import CLOSE_S
 from dledger.celery.delayed_tasks import revoke
 from dledger.celery.payload import REVOKED_HEADER, is_task, to_message
 from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
-from dledger.celery.routing import Binding, Destination
+from dledger.celery.routing import Destination
+from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
-from dledger.client.workqueue.client import PRIORITY_MAX
 from dledger.client.workqueue.leases import Disposition, Lease
 from dledger.errors import ClientClosedError, DLedgerError
 
@@ -100,19 +99,16 @@ class QoS(virtual.QoS):
     restore_at_shutdown = False
 
 
-class Channel(virtual.Channel):
+class Channel(RoutingChannel):
     """A kombu channel to a dledger cluster."""
 
     QoS = QoS
     connection: Transport
-    supports_fanout = True
     do_restore = False
-    body_encoding = None  # bodies are sent as raw bytes
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
-        super().__init__(connection, **kwargs)
+        super().__init__(connection, connection.names, **kwargs)
         self.cluster_client = connection.cluster_client
-        self._names = connection.names
         self._unacked: OrderedDict[str, Lease | PutBack] = OrderedDict()
         self._requests: dict[str, Any] = {}  # Celery's records of unacknowledged tasks, by tag
         self._queues: dict[str, SharedQueue] = {}
@@ -126,10 +122,6 @@ class Channel(virtual.Channel):
     def _allowed(self) -> int | None:
         estimate: int | None = self.qos.can_consume_max_estimate()
         return estimate
-
-    def _next_delivery_tag(self) -> str:
-        """Return an empty tag: the receiving channel assigns its own."""
-        return ""
 
     # --- publishing -----------------------------------------------------------------------------
 
@@ -147,14 +139,6 @@ class Channel(virtual.Channel):
         """If a message is a Celery revoke command, cancel the delayed tasks that it names."""
         if exchange.endswith(".pidbox") and self.typeof(exchange).type == "fanout":
             revoke(self.cluster_client, self._names, message)
-
-    def route(
-        self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
-    ) -> Destination:
-        """Add kombu's `delivery_info` to a message and return the topic and tag to send it to."""
-        self._inplace_augment_message(message, exchange, routing_key)
-        kind = self.typeof(exchange).type if exchange else "direct"
-        return self._names.sent_to(exchange, kind, routing_key or "")
 
     def sending(
         self, payload: dict[str, Any], destination: Destination
@@ -202,11 +186,6 @@ class Channel(virtual.Channel):
 
     # --- queues ---------------------------------------------------------------------------------
 
-    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
-        """Return the queue arguments under their RabbitMQ names."""
-        prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **options)
-        return prepared
-
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
         """Create a queue or, with `passive`, count the messages and consumers of an existing one.
 
@@ -225,10 +204,9 @@ class Channel(virtual.Channel):
             return
         name = self._names.queue(queue)
         arguments = kwargs.get("arguments") or {}
-        priority_max = min(int(arguments.get("x-max-priority") or 0), PRIORITY_MAX)
         limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
         with self.cluster_client.failing_fast(name):
-            self.cluster_client.run(self._declare(name, priority_max, limit))
+            self.cluster_client.run(self._declare(name, priority_max_of(arguments), limit))
         if limit:
             self._prefetch.reads_ahead &= limit > REQUEUES_MAX + 1
 
@@ -324,10 +302,6 @@ class Channel(virtual.Channel):
                 if rule.exchange == exchange:
                     self.queue_unbind(queue, exchange, rule.routing_key)
         self.state.exchanges.pop(exchange, None)
-
-    def _binding(self, queue: str, exchange: str | None, routing_key: str) -> Binding | None:
-        exchange = exchange or "amq.direct"
-        return self._names.bound(queue, exchange, self.typeof(exchange).type, routing_key or "")
 
     def _exchange(self, queue: str, topic: str) -> ExchangeBindings:
         return ExchangeBindings(self.cluster_client.queues, self._names.queue(queue), topic)

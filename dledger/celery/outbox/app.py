@@ -1,0 +1,162 @@
+"""The Celery application that writes the tasks of a transaction to the outbox.
+
+Every task leaves through `Celery.send_task`, including those of chains, groups and chords, which
+do not all pass on a `producer` option. The producer is therefore replaced there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from celery import Celery
+
+from dledger.celery.options import read_options
+from dledger.celery.outbox.declarations import Declarations
+from dledger.celery.outbox.rendering import render
+from dledger.celery.routing import Names
+from dledger.errors import InvalidParameterError
+from dledger.message import Message
+
+
+class Writer(Protocol):
+    """A function that adds a message to the outbox, in the application's transaction."""
+
+    def __call__(self, message: Message, *, deliver_at: float | None) -> None:
+        """Add the message."""
+
+
+@dataclass
+class _Block:
+    """A `with` block that chooses the writer, or `None` to send at once."""
+
+    writer: Writer | None
+    has_ended: bool = False
+
+
+class BaseOutboxCelery(Celery):
+    """The part of `OutboxCelery` that does not depend on the database library."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._block: ContextVar[_Block | None] = ContextVar("dledger_outbox", default=None)
+        self._declarations = Declarations(self.connection_for_write)
+
+    def without_outbox(self) -> AbstractContextManager[None]:
+        """Return a block in which tasks are sent at once, even inside a transaction."""
+        return self._writing_with(None)
+
+    def send_task(
+        self,
+        name: str,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        countdown: float | None = None,
+        eta: object = None,
+        task_id: str | None = None,
+        producer: Any = None,
+        connection: Any = None,
+        *others: Any,
+        **options: Any,
+    ) -> Any:
+        """Send a task as Celery does, or write it to the outbox if it belongs to a transaction.
+
+        Raises:
+            InvalidParameterError: The task is for another broker, or its transaction is unclear.
+        """
+        task = (name, args, kwargs, countdown, eta, task_id)
+        writer = None if self._is_continuation(name, args, task_id, options) else self._writer()
+        if writer is None:
+            return super().send_task(*task, producer, connection, *others, **options)
+        with self.producer_or_acquire(producer or options.get("publisher")) as direct:
+            names = self._names_on(connection or direct.connection)
+            producer = _OutboxProducer(direct, names, self._declarations, writer)
+            return super().send_task(*task, producer, None, *others, **options)
+
+    def _default_writer(self) -> Writer | None:
+        """Return the writer that applies outside all blocks."""
+        return None
+
+    @contextmanager
+    def _writing_with(self, writer: Writer | None) -> Iterator[None]:
+        block = _Block(writer)
+        token = self._block.set(block)
+        try:
+            yield
+        finally:
+            block.has_ended = True
+            self._block.reset(token)
+
+    def _writer(self) -> Writer | None:
+        block = self._block.get()
+        if block is None:
+            return self._default_writer()
+        if block.has_ended and block.writer is not None:  # an asyncio task has inherited it
+            raise InvalidParameterError(
+                "cannot send a task from a context whose outbox block has ended: open a new block, "
+                "or use app.without_outbox()"
+            )
+        return block.writer
+
+    def _is_continuation(
+        self, name: str, args: Sequence[Any] | None, task_id: str | None, options: Mapping[str, Any]
+    ) -> bool:
+        """Return whether the running task is retrying or replacing itself.
+
+        Both end with an exception, which would roll back the row while the worker acknowledges.
+        """
+        running = self.current_worker_task
+        if running is None:
+            return False
+        if name == "celery.chord_unlock" and args:
+            options = args[1]["options"]  # of the chord's body
+        nesting = running.request.get("replaced_task_nesting") or 0
+        is_replacement = (options.get("replaced_task_nesting") or 0) > nesting
+        return is_replacement or (task_id is not None and task_id == running.request.id)
+
+    def _names_on(self, connection: Any) -> Names:
+        """Return the application's topic names, after checking that the relay can serve it."""
+        if connection.transport.driver_type != "dledger":
+            raise InvalidParameterError(
+                f"the outbox cannot send tasks to {connection.as_uri()}: use a dledger:// broker "
+                "URL, or app.without_outbox()"
+            )
+        if _place(connection) != _place(self.producer_pool.connections.connection):
+            raise InvalidParameterError(
+                f"the outbox sends tasks only to the application's broker, not to "
+                f"{connection.as_uri()}: omit connection and producer, or use app.without_outbox()"
+            )
+        prefix = read_options(connection.transport_options).queue_name_prefix
+        return Names(connection.virtual_host or "", prefix)
+
+
+class _OutboxProducer:
+    """The part of `kombu.Producer` that Celery uses to send a task and its `task-sent` event."""
+
+    def __init__(
+        self, direct: Any, names: Names, declarations: Declarations, writer: Writer
+    ) -> None:
+        self.connection = direct.connection
+        self._direct = direct
+        self._names = names
+        self._declarations = declarations
+        self._writer = writer
+
+    @property
+    def channel(self) -> Any:
+        """A connected channel, on which the backend `rpc://` declares its queue for replies."""
+        return self._direct.channel
+
+    def publish(self, body: object, **options: Any) -> None:
+        publication = render(self._names, body, options)
+        self._declarations.ensure(publication, options.get("declare") or ())
+        self._writer(publication.message, deliver_at=publication.deliver_at)
+
+
+def _place(connection: Any) -> tuple[object, ...]:
+    servers = sorted(connection.alt) or (connection.hostname, connection.port)
+    prefix = read_options(connection.transport_options).queue_name_prefix
+    return servers, connection.virtual_host, prefix

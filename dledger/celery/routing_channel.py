@@ -1,0 +1,49 @@
+"""The part of a kombu channel that the transport and the outbox share. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+
+from dledger.celery.routing import Binding, Destination, Names
+from dledger.client.workqueue.client import PRIORITY_MAX
+
+
+class RoutingChannel(virtual.Channel):
+    """A channel that completes kombu's messages and maps them, and bindings, to topics."""
+
+    supports_fanout = True
+    body_encoding = None  # bodies are sent as raw bytes
+
+    def __init__(self, connection: virtual.Transport, names: Names, **kwargs: Any) -> None:
+        super().__init__(connection, **kwargs)
+        self._names = names
+
+    def route(
+        self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
+    ) -> Destination:
+        """Add kombu's `delivery_info` to a message and return the topic and tag to send it to."""
+        self._inplace_augment_message(message, exchange, routing_key)
+        kind = self.typeof(exchange).type if exchange else "direct"
+        return self._names.sent_to(exchange, kind, routing_key or "")
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
+        """Return the queue arguments under their RabbitMQ names."""
+        prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **options)
+        return prepared
+
+    def _binding(self, queue: str, exchange: str | None, routing_key: str) -> Binding | None:
+        exchange = exchange or "amq.direct"
+        return self._names.bound(queue, exchange, self.typeof(exchange).type, routing_key or "")
+
+    def _next_delivery_tag(self) -> str:
+        """Return an empty tag: the receiving channel assigns its own."""
+        return ""
+
+
+def priority_max_of(arguments: Mapping[str, Any]) -> int:
+    """Return the highest priority of a queue with these arguments, or 0 if it has none."""
+    return min(int(arguments.get("x-max-priority") or 0), PRIORITY_MAX)

@@ -1,0 +1,71 @@
+"""Checks of Celery tasks through Django's outbox. Takes a nameserver, and a database as JSON."""
+
+import json
+import sys
+
+import django
+import pytest
+from celery import shared_task
+from celery.contrib.testing.worker import start_worker
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+
+from dledger.celery.outbox.django import OutboxCelery
+from dledger.errors import InvalidParameterError
+
+nameserver = sys.argv[1]
+settings.configure(
+    DATABASES={
+        "default": json.loads(sys.argv[2]),
+        "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+    },
+    INSTALLED_APPS=["dledger.outbox.django"],
+    CELERY_BROKER_URL=f"dledger://{nameserver}/django",
+    CELERY_RESULT_BACKEND="cache+memory://",
+)
+app = OutboxCelery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+django.setup()
+for database in settings.DATABASES:
+    call_command("migrate", database=database, verbosity=0)
+rows = django.apps.apps.get_model("dledger_outbox", "OutboxMessage").objects
+ran = []
+
+
+@shared_task(bind=True)
+def note(self, text):
+    with transaction.atomic():
+        if text == "retried" and not self.request.retries:
+            raise self.retry(countdown=0)
+    ran.append(text)
+
+
+def wait(*results):
+    for result in results:
+        result.get(timeout=60, interval=0.05)
+
+
+with pytest.raises(ZeroDivisionError), transaction.atomic():
+    note.delay("rolled back")
+    raise ZeroDivisionError
+with transaction.atomic():
+    held = [note.delay("committed"), note.delay("retried")]
+    with transaction.atomic():
+        note.delay("savepoint")
+        transaction.set_rollback(True)
+with transaction.atomic("other"):
+    with pytest.raises(InvalidParameterError, match="not of the default one"):
+        note.delay("unclear")
+    with app.outbox("other"):
+        held.append(note.delay("other"))
+direct = note.delay("direct")
+assert (rows.count(), rows.using("other").count()) == (2, 1)
+
+with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=60):
+    wait(direct)
+    assert ran == ["direct"]
+    for database in settings.DATABASES:
+        call_command("dledger_relay", once=True, nameserver=nameserver, database=database)
+    wait(*held)
+assert sorted(ran) == ["committed", "direct", "other", "retried"]

@@ -1,0 +1,336 @@
+"""Tests of Celery tasks that go through the outbox."""
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import json
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import kombu.pools
+import pytest
+import sqlalchemy as sa
+from celery import chain, chord, group, signals
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import EncodeError, OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from dledger import Admin
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.celery.outbox.sqlalchemy import OutboxCelery
+from dledger.errors import InvalidParameterError, MessageRejectedError
+from dledger.outbox import Relay
+from dledger.outbox.sqlalchemy import Outbox
+from dledger.testing import LocalCluster
+from tests.support.celery_workers import start_worker
+from tests.support.databases import database_server
+from tests.support.ports import free_port
+from tests.support.stored import messages_in
+from tests.support.waiting import wait_until
+
+NUMBERS = itertools.count()
+ROUTED = Queue("mail", Exchange("jobs", "topic"), "mail.#")
+LATER = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1) as cluster:
+        yield cluster
+        kombu.pools.reset()
+        CLUSTER_CLIENTS.close()
+
+
+class Shop:
+    """An application in a namespace of its own, with an outbox and some tasks."""
+
+    def __init__(self, cluster, folder, nameserver=None, **settings):
+        self.cluster, self.name = cluster, f"shop{next(NUMBERS)}"
+        self.path = folder / self.name
+        self.engine = sa.create_engine(f"sqlite:///{self.path}", poolclass=sa.NullPool)
+        self.outbox = Outbox(metadata := sa.MetaData())
+        metadata.create_all(self.engine)
+        url = f"dledger://{nameserver or cluster.nameserver}/{self.name}"
+        self.app = app = OutboxCelery("shop", broker=url, set_as_current=False)
+        app.conf.update(result_chord_retry_interval=0.1, **settings)
+        self.ran = []
+
+        @app.task(name="add", shared=False)
+        def add(*numbers):
+            self.ran.append(numbers)
+            return sum(numbers)
+
+        @app.task(name="total", shared=False)
+        def total(numbers):
+            return sum(numbers)
+
+        self.add, self.total = add, total
+
+    @contextlib.contextmanager
+    def transaction(self):
+        with (
+            Session(self.engine) as session,
+            session.begin(),
+            self.app.outbox(self.outbox, session),
+        ):
+            yield session
+
+    def relay(self):
+        with Relay(self.outbox.store(self.engine), nameserver=self.cluster.nameserver) as relay:
+            return sum(iter(relay.run_once, 0))
+
+    def stored(self):
+        """Return the topics of the namespace, each with its settings and its messages."""
+        with Admin(nameserver=self.cluster.nameserver) as admin:
+            return {
+                topic.partition("|")[2]: (
+                    [
+                        (c.write_queue_count, c.attributes.get("message.type"))
+                        for c in admin.topic(topic).values()
+                    ],
+                    messages_in(self.cluster, topic),
+                )
+                for topic in admin.topics()
+                if topic.startswith(f"{self.name}|")
+            }
+
+    def count(self):
+        return sum(len(messages) for _, messages in self.stored().values())
+
+
+@pytest.fixture
+def make_shop(cluster, tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def make(**settings):
+            shop = Shop(cluster, tmp_path, **settings)
+            stack.callback(shop.app.close)
+            return shop
+
+        yield make
+
+
+def comparable(shop):
+    def fields(message):
+        properties = {**message.properties, "UNIQ_KEY": message.unique_key == "id-1"}
+        for name in ("REAL_TOPIC", "REAL_QID"):  # of a delayed task: its namespace, and any queue
+            properties.pop(name, None)
+        priority_queue = "_SYS_MSG_PRIORITY_" in properties and message.queue_id
+        return message.body, properties, priority_queue
+
+    found = shop.stored().items()
+    return {topic: (config, [fields(m) for m in messages]) for topic, (config, messages) in found}
+
+
+@pytest.mark.parametrize(
+    ("settings", "options"),
+    [
+        ({}, {"headers": {"tenant": "é"}, "expires": 3600.0, "time_limit": 5}),
+        ({"task_routes": {"add": {"queue": "mail.out"}}}, {"serializer": "pickle"}),
+        ({"broker_transport_options": {"queue_name_prefix": "eu-"}}, {"compression": "zlib"}),
+        ({"task_queue_max_priority": 9}, {"priority": 7}),
+        ({"task_queue_max_priority": 9}, {}),
+        ({"task_queues": [ROUTED]}, {"queue": "mail", "routing_key": "mail.eu"}),
+        ({"task_queues": [Broadcast("all")]}, {"queue": "all"}),
+        ({"task_protocol": 1}, {}),
+        ({}, {"eta": LATER}),
+    ],
+)
+def test_the_cluster_gets_what_the_transport_would_have_sent(
+    cluster, make_shop, monkeypatch, settings, options
+):
+    now = datetime.now(UTC)
+    direct, relayed = make_shop(**settings), make_shop(**settings)
+    for shop in (direct, relayed):
+        monkeypatch.setattr(shop.app, "now", lambda: now)
+    options = {"task_id": "id-1", "reply_to": "me", **options}
+    direct.add.apply_async((1, 2), **options)
+    with relayed.transaction():
+        relayed.add.apply_async((1, 2), **options)
+    assert relayed.count() == 0
+    assert relayed.relay() == 1
+    if "eta" in options:
+        assert relayed.count() == 0
+        cluster.advance(hours=2)
+    copies = 2 if ROUTED in settings.get("task_queues", ()) else 1
+    wait_until(lambda: (direct.count(), relayed.count()) == (copies, copies))
+    assert comparable(relayed) == comparable(direct)
+
+
+def test_a_task_runs_if_and_only_if_its_transaction_commits(make_shop):
+    shop = make_shop(result_backend="rpc://")
+    with pytest.raises(ZeroDivisionError), shop.transaction():
+        shop.add.delay(1, 1)
+        raise ZeroDivisionError
+    with shop.transaction() as session:
+        result = shop.add.delay(2, 3)
+        with session.begin_nested() as savepoint:
+            shop.add.delay(4, 4)
+            savepoint.rollback()
+    assert shop.relay() == 1
+    with start_worker(shop.app):
+        assert result.get(timeout=60) == 5
+    assert shop.ran == [(2, 3)]
+
+
+def test_no_part_of_a_canvas_bypasses_the_outbox(make_shop):
+    shop = make_shop(result_backend="cache+memory://")
+    add, total = shop.add, shop.total
+
+    def send():
+        return [
+            chain(add.s(1), add.s(2), add.s(3)).delay(),
+            group(add.s(1), add.s(2) | add.s(3)).delay(),
+            chord([add.s(1), add.s(2)], total.s()).delay(),
+            chord([], total.s()).delay(),
+            (group(add.s(4), add.s(5)) | total.s() | add.s(1)).delay(),
+            shop.app.send_task("add", (7,)),
+        ]
+
+    with shop.transaction() as session:
+        send()
+        session.rollback()
+    assert (shop.relay(), shop.count()) == (0, 0)
+    with shop.transaction():
+        results = send()
+    assert shop.relay() == 9
+    with start_worker(shop.app):
+        assert [each.get(timeout=60, interval=0.05) for each in results] == [6, [1, 5], 3, 0, 10, 7]
+
+
+@pytest.mark.parametrize("how", ["retry", "task", "chain", "group"])
+def test_a_retry_or_a_replacement_survives_the_rollback_that_it_causes(make_shop, tmp_path, how):
+    shop = make_shop(result_backend=f"db+sqlite:///{tmp_path}/results")  # chords poll there
+    add = shop.add
+    others = {"task": add.s(3), "chain": add.s(1) | add.s(2), "group": group(add.s(3))}
+
+    @shop.app.task(bind=True, name="fickle", shared=False)
+    def fickle(self):
+        if self.request.retries:
+            return 3
+        with shop.transaction():
+            add.delay(99)
+            raise self.retry(countdown=0) if how == "retry" else self.replace(others[how])
+
+    with start_worker(shop.app):
+        assert fickle.delay().get(timeout=60, interval=0.05) == ([3] if how == "group" else 3)
+    assert shop.relay() == 0
+    assert (99,) not in shop.ran
+
+
+def test_signals_fire_and_the_event_waits_for_the_commit(make_shop):
+    shop, seen = make_shop(task_send_sent_event=True), []
+
+    def before(headers, **_):
+        headers["stamp"] = "by a signal"
+
+    def after(headers, **_):
+        seen.append(headers["id"])
+
+    with contextlib.ExitStack() as stack, shop.transaction():
+        for signal, receiver in (
+            (signals.before_task_publish, before),
+            (signals.after_task_publish, after),
+        ):
+            signal.connect(receiver)
+            stack.callback(signal.disconnect, receiver)
+        result = shop.add.delay(1)
+    assert (seen, shop.count(), shop.relay()) == ([result.id], 0, 2)
+    stored = shop.stored()
+    assert b"by a signal" in stored["celery"][1][0].body
+    [(queue_count, _)], [event] = stored["celeryev%exchange"]
+    assert (queue_count, event.tags) == (1, "task%2Esent")
+
+
+def test_a_commit_needs_no_broker_unless_a_binding_is_undeclared(make_shop, caplog):
+    queues = [Queue("celery", Exchange("celery"), "celery"), ROUTED]
+    down = f"127.0.0.1:{free_port()}"
+    shop = make_shop(nameserver=down, task_queues=queues, broker_connection_timeout=0.5)
+    with shop.transaction():
+        shop.add.delay(1)
+        shop.add.apply_async((2,), countdown=0.01)
+        with pytest.raises(OperationalError, match="cannot bind"):
+            shop.add.apply_async((3,), queue="mail", routing_key="mail.eu")
+    assert caplog.text.count("cannot declare a queue") == 1
+    assert shop.relay() == 2
+    wait_until(lambda: shop.count() == 2)
+    assert all("DL_TASK" in message.properties for message in shop.stored()["celery"][1])
+
+
+def test_tasks_that_are_committed_during_an_outage_run_after_it(cluster, make_shop):
+    shop = make_shop(task_queues=[ROUTED], task_default_queue="mail")
+    with shop.transaction():
+        shop.add.apply_async((1,), routing_key="mail.eu")
+    cluster.kill_leader()
+    try:
+        with shop.transaction():
+            shop.add.apply_async((2,), routing_key="mail.us")
+    finally:
+        cluster.restart()
+        cluster.wait_until_serving()
+    assert shop.relay() == 2
+    with start_worker(shop.app):
+        wait_until(lambda: sorted(shop.ran) == [(1,), (2,)])
+
+
+def test_what_the_relay_could_not_send_is_refused_at_the_call(make_shop):
+    shop, other = make_shop(), make_shop()
+    with shop.transaction(), other.app.connection_for_write() as connection:
+        with pytest.raises(InvalidParameterError, match="only to the application's broker"):
+            shop.add.apply_async(connection=connection)
+        with pytest.raises(InvalidParameterError, match="only to the application's broker"):
+            shop.add.apply_async(producer=kombu.Producer(connection))
+        with pytest.raises(InvalidParameterError, match="use a dledger:// broker URL"):
+            shop.add.apply_async(connection=kombu.Connection("memory://"))
+        with pytest.raises(EncodeError):
+            shop.add.delay(object())
+        with pytest.raises(OperationalError) as too_large:
+            shop.add.delay("x" * (5 << 20))
+        assert isinstance(too_large.value.__cause__, MessageRejectedError)
+        inherited = contextvars.copy_context()
+    with pytest.raises(InvalidParameterError, match="block has ended"):
+        inherited.run(shop.add.delay)
+    assert (shop.relay(), shop.count()) == (0, 0)
+
+
+def test_tasks_outside_the_outbox_are_not_held(make_shop):
+    shop, eager = make_shop(), make_shop(task_always_eager=True)
+    with shop.transaction(), shop.app.without_outbox():
+        shop.add.delay(1)
+    shop.add.delay(2)
+    with eager.transaction():
+        assert eager.add.delay(1, 2).result == 3
+    assert (shop.count(), shop.relay(), eager.relay()) == (2, 0, 0)
+
+
+def test_asyncio(make_shop):
+    shop = make_shop()
+
+    async def main():
+        engine = create_async_engine(f"sqlite+aiosqlite:///{shop.path}", poolclass=sa.NullPool)
+        async with AsyncSession(engine) as session:
+            with pytest.raises(InvalidParameterError, match="use apply_in_outbox"):
+                shop.app.outbox(shop.outbox, session)
+            await shop.app.apply_in_outbox(shop.outbox, session, shop.add.s(1))
+            await session.rollback()
+            tasks = group(shop.add.s(2), shop.add.s(3))
+            await shop.app.apply_in_outbox(shop.outbox, session, tasks, queue="mail")
+            await session.commit()
+
+    shop.app.conf.result_backend = "cache+memory://"
+    asyncio.run(main())
+    assert (shop.count(), shop.relay()) == (0, 2)
+    assert len(shop.stored()["mail"][1]) == 2
+
+
+def test_django(cluster):
+    program = Path(__file__).with_name("django_outbox_program.py")
+    with database_server("postgresql") as server:
+        command = [sys.executable, program, cluster.nameserver, json.dumps(server.django_settings)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stderr
