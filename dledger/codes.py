@@ -167,6 +167,8 @@ class RequestCode(IntEnum):
     REMOVE_DEDUP_PEER = 30_170
     COPY_DEDUP_IDS = 30_171
     IMPORT_DEDUP_IDS = 30_172
+    ACK_AND_FORWARD = 30_180
+    FORWARD_OUTPUTS = 30_181
 
 
 class ResponseCode(IntEnum):

@@ -11,6 +11,7 @@ from broker.access.permissions import GET, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.migration.metadata import consumers_by_topic
+from broker.replicated import pending_outputs
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
 from broker.system_topics import group_of_retry_topic, is_system_topic
 from dledger.codes import REPLAY_GROUP
@@ -68,7 +69,8 @@ class RemainingMessagesProcessor:
             transactions=len(transactions_before(store.rows, _ALL, limit=TRANSACTIONS_COUNTED_MAX)),
             unconsumed=[Unconsumed(*key, count) for key, count in (+unconsumed).most_common()],
             unread=dict(+unread),
-            is_writing=context.appender.statistics().pending_bytes > 0,
+            is_writing=context.appender.statistics().pending_bytes > 0
+            or any(pending_outputs.lanes(store.rows)),
         )
         connection.reply(command, body=encode_body(body))
 

@@ -47,11 +47,16 @@ class MessageReader:
 
     def store_timestamp(self, topic_id: int, queue_id: int, queue_offset: int) -> int | None:
         """Return a message's store time, or None if the offset is outside the queue."""
+        stored = self.stored(topic_id, queue_id, queue_offset)
+        return None if stored is None else stored_store_timestamp(stored)
+
+    def stored(self, topic_id: int, queue_id: int, queue_offset: int) -> memoryview | None:
+        """Return a stored message, or None if the offset is outside the queue."""
         offset_min, offset_max = self._store.queue_bounds(topic_id, queue_id)
         if not offset_min <= queue_offset < offset_max:
             return None
         unit = self._store.read_units(topic_id, queue_id, queue_offset, 1)[0]
-        return stored_store_timestamp(self._log.read(unit.physical_offset, unit.size_bytes))
+        return self._log.read(unit.physical_offset, unit.size_bytes)
 
     def search_by_time(
         self, topic: TopicConfig, queue_id: int, timestamp_ms: int, *, upper: bool

@@ -20,6 +20,8 @@ topics of more than 127 bytes, because several clients always read one byte. Hos
 from __future__ import annotations
 
 import datetime
+import enum
+import math
 import struct
 from collections.abc import Iterator, Sequence
 
@@ -77,6 +79,18 @@ _NOT_FORWARDED = RESERVED_PROPERTIES | {
     "DL_RETRY_REASON",
 }
 
+SHARD_KEY_LENGTH_MAX = 255
+DELAY_PROPERTIES = frozenset(
+    {
+        Property.DELAY,
+        Property.TIMER_DELAY_SECONDS,
+        Property.TIMER_DELAY_MS,
+        Property.TIMER_DELIVER_MS,
+    }
+)
+_DELAY_END_S = 2**40
+_PRIORITY_END = 2**31
+
 _Buffer = bytes | bytearray | memoryview
 
 
@@ -111,8 +125,7 @@ class Message(msgspec.Struct):
         seconds = ttl.total_seconds() if isinstance(ttl, datetime.timedelta) else ttl
         if not 0 < seconds < 2**31:
             raise InvalidParameterError(f"a time to live of {seconds} s is out of range")
-        properties = {**self.properties, TTL_PROPERTY: str(max(1, round(seconds * 1000)))}
-        return msgspec.structs.replace(self, properties=properties)
+        return self._with(TTL_PROPERTY, str(max(1, round(seconds * 1000))))
 
     def with_lite_topic(self, name: str) -> Message:
         """Return a copy that goes to a lite topic. `topic` must be its parent.
@@ -120,8 +133,7 @@ class Message(msgspec.Struct):
         Raises:
             InvalidParameterError: The name is not 1 to 64 ASCII letters, digits, `-` or `_`.
         """
-        properties = {**self.properties, Property.LITE_TOPIC: check_lite_name(name)}
-        return msgspec.structs.replace(self, properties=properties)
+        return self._with(Property.LITE_TOPIC, check_lite_name(name))
 
     def with_dedup_id(self, dedup_id: str) -> Message:
         """Return a copy with a deduplication id, as for a batch. See `AsyncProducer.send`.
@@ -129,8 +141,73 @@ class Message(msgspec.Struct):
         Raises:
             MessageRejectedError: The id is not a string of 1 to 256 printable characters.
         """
-        properties = {**self.properties, DEDUP_ID_PROPERTY: check_dedup_id(dedup_id)}
-        return msgspec.structs.replace(self, properties=properties)
+        return self._with(DEDUP_ID_PROPERTY, check_dedup_id(dedup_id))
+
+    def with_shard_key(self, shard_key: str) -> Message:
+        """Return a copy with its own shard key, as for one of several outputs of `ack_and_send`.
+
+        Raises:
+            InvalidParameterError: The key is not 1 to 255 printable characters, or the message has
+                a priority.
+        """
+        is_text = isinstance(shard_key, str) and shard_key.isprintable()
+        if not is_text or not 0 < len(shard_key) <= SHARD_KEY_LENGTH_MAX:
+            raise InvalidParameterError(
+                f"shard key {shard_key!r:.80} is invalid: pass 1 to {SHARD_KEY_LENGTH_MAX} "
+                "printable characters"
+            )
+        if Property.PRIORITY in self.properties:
+            raise InvalidParameterError("give a priority or a shard key, not both")
+        return self._with(Property.SHARDING_KEY, shard_key)
+
+    def with_priority(self, priority: int) -> Message:
+        """Return a copy with its own priority, as for one of several outputs of `ack_and_send`.
+
+        Raises:
+            InvalidParameterError: The priority is not an integer of at least 0, or the message has
+                a shard key.
+        """
+        if type(priority) is not int or not 0 <= priority < _PRIORITY_END:
+            raise InvalidParameterError(
+                f"a priority must be an integer of at least 0, not {priority!r}"
+            )
+        if Property.SHARDING_KEY in self.properties:
+            raise InvalidParameterError("give a priority or a shard key, not both")
+        return self._with(Property.PRIORITY, str(priority))
+
+    def with_delay(self, delay: float | datetime.timedelta) -> Message:
+        """Return a copy that is delivered `delay` seconds after the broker has stored it.
+
+        Raises:
+            InvalidParameterError: The delay is negative or too large.
+            MessageRejectedError: The message already has a delay.
+        """
+        if not DELAY_PROPERTIES.isdisjoint(self.properties):
+            raise MessageRejectedError("the message already has a delay property: give only one")
+        seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
+        if not 0 <= seconds < _DELAY_END_S:
+            raise InvalidParameterError(f"a delay of {seconds} s is out of range")
+        # Round up, so that the message is never delivered early.
+        return self._with(Property.TIMER_DELAY_MS, str(math.ceil(round(seconds * 1000, 3))))
+
+    def _with(self, name: str, value: str) -> Message:
+        return msgspec.structs.replace(self, properties={**self.properties, name: value})
+
+
+class OutputPhase(enum.Enum):
+    """How far `ack_and_send` has got with a received message."""
+
+    INTERRUPTED = "interrupted"  # not started, cancelled, or failed for a passing reason
+    REJECTED = "rejected"  # failed, and would fail again with the same outputs
+    RUNNING = "running"
+    DONE = "done"
+
+
+class OutputState(msgspec.Struct, frozen=True):
+    """The latest call of `ack_and_send` for a received message, with its outputs once done."""
+
+    phase: OutputPhase
+    outputs: tuple[Message, ...] = ()
 
 
 class Rejection(msgspec.Struct, frozen=True, kw_only=True):
@@ -165,6 +242,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         body_crc: The checksum of the stored body.
         broker_name: The broker group that stores the message.
         rejection: The instructions given to `nack`, or None if it was not called.
+        output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
     """
 
     topic: str
@@ -185,6 +263,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     body_crc: int = 0
     broker_name: str = ""
     rejection: Rejection | None = None
+    output_state: OutputState | None = None
 
     def nack(
         self,

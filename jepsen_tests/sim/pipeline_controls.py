@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from broker.dedup.admission import Admission
-from dledger.client.consumer import push_consumer
+from dledger.client.consumer import pulled_inputs
 from dledger.message import ReceivedMessage
 from dledger.outbox.rows import Row
 from jepsen_tests.planted_faults.pipelines import decode_without_id
@@ -34,7 +34,7 @@ PIPELINE_FAULTS: dict[str, Regression] = {
     ),
     "input-id-changes": Regression(
         text="ack-and-send does not recognize an input that is pulled again",
-        patches=patched((push_consumer, "input_id", _id_of_delivery)),
+        patches=patched((pulled_inputs, "input_id", _id_of_delivery)),
         aim=_PIPELINE,
     ),
     "relay-without-ids": Regression(

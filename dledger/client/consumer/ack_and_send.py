@@ -1,9 +1,11 @@
 """The client side of ack-and-send, shared by push and simple consumers.
 
-Every output gets a deduplication id that is derived from the input, unless it has its own. Outputs
-for the input's broker group go with the acknowledgement, in one request. Outputs for other broker
-groups are sent first: if the consumer dies in between, the input is redelivered, and the ids make
-the repeated outputs duplicates.
+The input's broker group receives all outputs in one request, and forwards those for other broker
+groups; see `broker.ack_and_send`. Every output gets a deduplication id that is derived from the
+input, unless it has its own.
+
+A received message records the state of its call. From the call until its success, nothing else can
+acknowledge the message.
 """
 
 from __future__ import annotations
@@ -12,9 +14,10 @@ import asyncio
 import datetime
 import functools
 import hashlib
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -27,13 +30,29 @@ from dledger.client.producer.encoding import MessageEncoder, delayed, prioritize
 from dledger.client.producer.placement import placement, stored_shard_key
 from dledger.client.producer.sender import BatchSender, result_of, unsupported_ids_error
 from dledger.client.results import SendResult
+from dledger.client.retry import Step, classify_error
 from dledger.clock import Clock
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError
+from dledger.errors import (
+    BrokerResponseError,
+    DLedgerError,
+    InvalidParameterError,
+    LocalProtocolError,
+    MessageRejectedError,
+    QueueLostError,
+)
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
+from dledger.message.records import OutputPhase, OutputState
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
 from dledger.remoting.bodies.migration import decode_body, encode_body
+
+logger = logging.getLogger(__name__)
+
+UNSENT_REASON: Final = "its ack_and_send did not succeed"
+_INTERRUPTED: Final = OutputState(OutputPhase.INTERRUPTED)
+_REJECTED: Final = OutputState(OutputPhase.REJECTED)
+_RUNNING: Final = OutputState(OutputPhase.RUNNING)
 
 Outputs = Message | Sequence[Message]
 Delay = float | datetime.timedelta | None
@@ -67,20 +86,109 @@ def input_id(message: ReceivedMessage) -> str:
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 
 
-def with_options(
-    outputs: Outputs, shard_key: str | None, delay: Delay, priority: int | None
-) -> list[Message]:
-    """Return the outputs as a list, with the delay and priority of the call.
+def awaits_outputs(message: ReceivedMessage) -> bool:
+    """Return whether `ack_and_send` was called for a message and has not succeeded."""
+    state = message.output_state
+    return state is not None and state.phase is not OutputPhase.DONE
 
-    Raises:
-        InvalidParameterError, MessageRejectedError: An argument is invalid.
+
+def is_sending(message: ReceivedMessage) -> bool:
+    """Return whether `ack_and_send` is running for a message."""
+    return message.output_state == _RUNNING
+
+
+class Call:
+    """One call of `ack_and_send`. Creating it keeps the message from being acknowledged.
+
+    That happens in the caller's thread, because a coroutine may be cancelled before it starts.
     """
-    messages = [outputs] if isinstance(outputs, Message) else list(outputs)
-    if len(messages) > OUTPUTS_MAX:
-        raise InvalidParameterError(
-            f"{len(messages)} outputs are too many: one input may have {OUTPUTS_MAX}"
+
+    def __init__(
+        self,
+        message: ReceivedMessage,
+        outputs: Outputs,
+        shard_key: str | None,
+        delay: Delay,
+        priority: int | None,
+    ) -> None:
+        if message.output_state is None:
+            message.output_state = _INTERRUPTED
+        self.message = message
+        self.shard_key = shard_key
+        self._outputs = outputs
+        self._delay = delay
+        self._priority = priority
+
+    async def run(
+        self, send: Callable[[list[Message]], Awaitable[list[SendResult]]]
+    ) -> list[SendResult]:
+        """Pass the outputs to `send`, and record its outcome in the message.
+
+        Raises:
+            LocalProtocolError: Another call for this delivery is running, or has stored others.
+            InvalidParameterError, MessageRejectedError: An argument is invalid.
+        """
+        message, before = self.message, self.message.output_state
+        if before == _RUNNING:
+            raise _second_call_error(message, "is still running")
+        if before is not None and before.phase is OutputPhase.DONE:
+            messages = self._messages()
+            if self._snapshot(messages) != before.outputs:
+                raise _second_call_error(message, "has stored other outputs")
+            return await send(messages)
+        message.output_state, outcome = _RUNNING, _INTERRUPTED
+        try:
+            messages = self._messages()
+            done = OutputState(OutputPhase.DONE, self._snapshot(messages))
+            results = await send(messages)
+            outcome = done
+        except Exception as error:
+            outcome = _INTERRUPTED if _is_passing(error) else _REJECTED
+            raise
+        finally:
+            message.output_state = outcome
+        return results
+
+    def _messages(self) -> list[Message]:
+        """Return the outputs as a list, with the delay and priority of the call."""
+        outputs = self._outputs
+        messages = [outputs] if isinstance(outputs, Message) else list(outputs)
+        if len(messages) > OUTPUTS_MAX:
+            raise InvalidParameterError(
+                f"{len(messages)} outputs are too many: one input may have {OUTPUTS_MAX}"
+            )
+        return [
+            prioritized(delayed(each, self._delay, None), self._priority, self.shard_key)
+            for each in messages
+        ]
+
+    def _snapshot(self, messages: list[Message]) -> tuple[Message, ...]:
+        """Return copies that show what was sent, whatever the application changes afterwards."""
+        key = {} if self.shard_key is None else {Property.SHARDING_KEY: self.shard_key}
+        return tuple(
+            msgspec.structs.replace(each, properties={**each.properties, **key})
+            for each in messages
         )
-    return [prioritized(delayed(each, delay, None), priority, shard_key) for each in messages]
+
+
+def _second_call_error(message: ReceivedMessage, state: str) -> LocalProtocolError:
+    return LocalProtocolError(
+        f"an earlier ack_and_send for message {message.message_id} {state}, and an input has only "
+        "one set of outputs: pass them all in one call, each with its own with_shard_key(), "
+        "with_delay() or with_priority()"
+    )
+
+
+def _is_passing(error: Exception) -> bool:
+    """Return whether the same call can be expected to succeed later."""
+    if not isinstance(error, DLedgerError):
+        return False
+    is_busy = classify_error(error).step in (Step.WAIT, Step.FIND_LEADER)
+    return is_busy or not error.definite or isinstance(error, QueueLostError)
+
+
+class _UnsupportedError(MessageRejectedError):
+    """A broker group does not know a request."""
 
 
 class OutputSender:
@@ -104,6 +212,7 @@ class OutputSender:
         self._hooks = SendHookRunner((), group)
         self._ignored = IgnoredOptions(group)
         self._turn = 0
+        self._has_warned = False
 
     async def send(
         self,
@@ -137,26 +246,48 @@ class OutputSender:
         acknowledge: Callable[[], Awaitable[None]],
     ) -> list[SendResult]:
         outputs = await self._place(source, messages, shard_key)
-        here = source.queue.broker_name
-        local = [each for each in outputs if each.queue.broker_name == here]
-        remote = [each for each in outputs if each.queue.broker_name != here]
-        is_acknowledged = False
         try:
-            if remote or not local:
-                await self._request(source, [])  # a consumer that lost the input must not publish
-                await self._send_remote(remote)
-            if local:
-                response = await self._request(source, local)
-                is_acknowledged = response.is_acknowledged
-                for (queue, item), stored in zip(local, response.outputs, strict=True):
-                    item.future.set_result(stored and result_of(queue.topic, stored, item))
-            if not is_acknowledged:
-                await acknowledge()
+            try:
+                is_acknowledged = await self._request(source, outputs)
+            except _UnsupportedError as error:
+                is_acknowledged = await self._send_in_parts(source, outputs, error)
         except DLedgerError as error:
-            if any(item.future.done() and not item.future.exception() for _, item in remote):
+            if any(item.future.done() and not item.future.exception() for _, item in outputs):
                 error.definite = False  # type: ignore[misc]
             raise
-        return [result for _, item in outputs if (result := item.future.result()) is not None]
+        results = [result for _, item in outputs if (result := item.future.result()) is not None]
+        if not is_acknowledged:
+            try:
+                await acknowledge()
+            except DLedgerError as error:
+                error.definite = error.definite and not results  # type: ignore[misc]
+                raise
+        return results
+
+    async def _send_in_parts(
+        self, source: Input, outputs: list[_Placed], refusal: _UnsupportedError
+    ) -> bool:
+        """Send the outputs for other broker groups first, since the brokers cannot forward them.
+
+        If the consumer dies in between, the input is redelivered, and the ids make the repeated
+        outputs duplicates. Returns as `_request` does.
+        """
+        here = source.queue.broker_name
+        local = [each for each in outputs if each.queue.broker_name == here]
+        if len(local) == len(outputs):
+            raise refusal
+        await self._request(source, [], is_complete=False)  # a former owner must not publish
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "until all broker groups are upgraded, a redelivered input must produce the same "
+                "outputs for other broker groups: group=%s",
+                self._group,
+            )
+        for queue, item in outputs:  # one after another, which keeps their order
+            if queue.broker_name != here:
+                await self._send_directly(queue, item)
+        return bool(local) and await self._request(source, local)
 
     async def _place(
         self, source: Input, messages: Sequence[Message], shard_key: str | None
@@ -197,19 +328,26 @@ class OutputSender:
         chooser.use(route)
         return chooser.choose(priority, shard_key)
 
-    async def _send_remote(self, outputs: list[_Placed]) -> None:
-        """Send outputs one after another, which keeps their order."""
-        for queue, item in outputs:
-            item.pinned = True
-            item.deadline = asyncio.get_running_loop().time() + self._config.send_timeout_s
-            while not item.future.done():  # `deliver` returns early if the queue no longer exists
-                await self._sender.deliver(queue, [item], may_leave=False)
-            item.future.result()
+    async def _send_directly(self, queue: MessageQueue, item: Pending) -> None:
+        item.pinned = True
+        item.deadline = asyncio.get_running_loop().time() + self._config.send_timeout_s
+        while not item.future.done():  # `deliver` returns early if the queue no longer exists
+            await self._sender.deliver(queue, [item], may_leave=False)
+        item.future.result()
 
-    async def _request(self, source: Input, outputs: list[_Placed]) -> AckAndSendResult:
+    async def _request(
+        self, source: Input, outputs: list[_Placed], *, is_complete: bool = True
+    ) -> bool:
+        """Send outputs to the input's broker group, and give each its result.
+
+        Returns:
+            Whether the request has acknowledged the input.
+        """
+        name = source.queue.broker_name
         request = msgspec.structs.replace(
             source.request,
             born_timestamp_ms=self._session.wall_ms(),
+            is_complete=is_complete,
             outputs=[
                 Output(
                     queue.topic,
@@ -219,19 +357,19 @@ class OutputSender:
                     item.sys_flag,
                     item.properties.decode(),
                     item.body,
+                    "" if queue.broker_name == name else queue.broker_name,
                 )
                 for queue, item in outputs
             ],
         )
-        name, header = source.queue.broker_name, {"consumerGroup": self._group}
-        header["topic"] = source.queue.topic
+        is_local = not any(output.broker_name for output in request.outputs)
+        code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
+        header = {"consumerGroup": self._group, "topic": source.queue.topic}
         try:
-            response = await self._session.call_leader(
-                name, RequestCode.ACK_AND_SEND, header, encode_body(request)
-            )
+            response = await self._session.call_leader(name, code, header, encode_body(request))
         except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise unsupported_ids_error(name) from error
+                raise _UnsupportedError(str(unsupported_ids_error(name))) from error
             if error.code == ResponseCode.NO_MESSAGE:
                 lost = source.lost(str(error))
                 lost.definite = error.definite  # type: ignore[misc]
@@ -239,4 +377,7 @@ class OutputSender:
             for queue, _ in outputs:  # the topic may have shrunk or moved
                 self._session.refresh_soon(queue.topic)
             raise
-        return decode_body(response.body, AckAndSendResult)
+        result = decode_body(response.body, AckAndSendResult)
+        for (queue, item), stored in zip(outputs, result.outputs, strict=True):
+            item.future.set_result(stored and result_of(queue.topic, stored, item))
+        return result.is_acknowledged

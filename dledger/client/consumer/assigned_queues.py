@@ -110,6 +110,8 @@ class AssignedQueues:
             is_idle: Whether all handlers have returned. If so, queues with an unacknowledged
                 message are unlocked too.
         """
+        for window in self.windows.values():
+            window.released = True
         try:
             await self.commit(timeout_s=_CLOSE_COMMIT_S)
         except DLedgerError as error:
@@ -172,36 +174,51 @@ class AssignedQueues:
                 )
                 window.committed_offset = offset
 
-    def window_of(self, message: ReceivedMessage) -> ProcessQueue | None:
-        """Return the `ProcessQueue` of a delivered message, or None if its queue is lost."""
+    def source_of(self, message: ReceivedMessage) -> tuple[MessageQueue, ProcessQueue | None]:
+        """Return the queue of a delivered message, and its window unless the queue is lost."""
         self._deliveries.apply_finished()
         topics = [message.topic]
-        if message.properties.get(Property.RETRY_TOPIC) == message.topic:
+        if self._retry_topic and message.properties.get(Property.RETRY_TOPIC) == message.topic:
             topics.insert(0, self._retry_topic)
         queues = [MessageQueue(topic, message.broker_name, message.queue_id) for topic in topics]
         windows = [self.windows[queue] for queue in queues if queue in self.windows]
         unfinished = (window for window in windows if window.is_unfinished(message))
-        return next(unfinished, self.windows.get(queues[0]))
+        window = next(unfinished, self.windows.get(queues[0]))
+        if window is None:
+            return queues[0], None
+        return window.queue, window if self.owns(window) else None
+
+    def owns(self, window: ProcessQueue) -> bool:
+        """Return whether a window's queue is still assigned and, if necessary, locked."""
+        return not window.dropped and (self._locks is None or self._locks.is_held(window.queue))
+
+    def owner_name(self, queue: MessageQueue) -> str:
+        """Return the name under which the broker knows this consumer as a queue's owner."""
+        return self._session.client_id if self._locks is None else self._locks.owner(queue)
 
     @asynccontextmanager
     async def acknowledging(
-        self, window: ProcessQueue, message: ReceivedMessage
+        self, window: ProcessQueue | None, message: ReceivedMessage
     ) -> AsyncIterator[int]:
         """Finish a message if the block succeeds.
 
         Yields:
-            The offset that the block may commit, or 0 if earlier messages are unfinished.
+            The offset that the block may commit, or 0 if earlier messages are unfinished or the
+            queue is lost.
         """
+        if window is None:
+            yield 0
+            return
         offset = message.queue_offset
         is_first = window.commit_offset == offset and window.is_unfinished(message)
         async with self._commit_lock(window) if is_first else nullcontext():
-            yield window.commit_offset_after(offset) if is_first else 0
+            yield window.commit_offset_after(offset) if is_first and not window.moved else 0
             if window.is_unfinished(message):
                 window.finish(offset)
 
-    async def commit_at(self, window: ProcessQueue, offset: int) -> None:
+    async def commit_at(self, window: ProcessQueue | None, offset: int) -> None:
         """Commit the offset that `acknowledging` has yielded, unless it is 0."""
-        if offset and not window.moved:
+        if offset and window is not None and not window.moved:
             await self.offsets.commit(self._group, window.queue, offset, only=ONLY_HIGHER)
 
     def _known_commit(self, window: ProcessQueue) -> int | None:
@@ -244,7 +261,12 @@ class AssignedQueues:
         if not windows:
             return
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._wait_unacked(windows)
+        try:
+            await self._wait_unacked(windows)
+        finally:
+            for window in windows:
+                window.released = True
+        self._deliveries.apply_finished()
         await asyncio.gather(*(start_task(self._commit_last(window)) for window in windows))
         await self.offsets.flush()
         await self._unlock(window.queue for window in windows)
@@ -285,7 +307,6 @@ class AssignedQueues:
                 )
                 break
             await asyncio.sleep(_UNACKED_POLL_S)
-        self._deliveries.apply_finished()
 
     async def _unlock(
         self, queues: Iterable[MessageQueue], *, include_unacked: bool = False
@@ -473,7 +494,7 @@ class AssignedQueues:
             window.next_offset,
             offset,
         )
-        window.dropped = True
+        window.dropped = window.released = True
         try:
             async with self._commit_lock(window):
                 window.moved = True
@@ -499,7 +520,7 @@ class AssignedQueues:
 
     def forget(self, window: ProcessQueue) -> None:
         """Discard the state of an assigned queue, so that the next rebalance assigns it again."""
-        window.dropped = True
+        window.dropped = window.released = True
         if self._ordered_buffer is not None:
             self._ordered_buffer.forget(window)
         if self.windows.get(window.queue) is window:

@@ -13,7 +13,7 @@ in doubt   an iterator that ended for   `commit()`
            an unknown reason
 =========  ===========================  ====================================================
 
-Any other message is redelivered.
+Any other message is redelivered, and so is one whose `ack_and_send` has not succeeded.
 """
 
 from __future__ import annotations
@@ -94,10 +94,12 @@ class Unacked:
         while self._in_doubt:
             self._deliveries.abandon(self._in_doubt.pop(0))
 
-    def on_commit(self) -> None:
-        """Acknowledge all messages of this thread or task, which has called `commit`."""
-        for delivery in self._take_all():
+    def on_commit(self) -> bool:
+        """Acknowledge all messages of this thread or task; return whether all of that counts."""
+        deliveries = self._take_all()
+        for delivery in deliveries:
             self._deliveries.finish(delivery)
+        return all(map(self._deliveries.counts, deliveries))
 
     def on_consumer_exit(self) -> None:
         """Acknowledge the messages left by `poll` or `break`, on a normal exit from `with`."""
@@ -181,10 +183,10 @@ class TaskAcks:
                 return delivery
         return None
 
-    def on_commit(self) -> None:
-        """Acknowledge all messages of the running task."""
-        self._existing().on_commit()
-        self._shared.on_next_request()
+    def on_commit(self) -> bool:
+        """Acknowledge all messages of the running task; return whether all of that counts."""
+        own, shared = self._existing().on_commit(), self._shared.on_commit()
+        return own and shared
 
     def on_consumer_exit(self) -> None:
         """Acknowledge the messages left by `poll` or `break` when a task exits `async with`."""

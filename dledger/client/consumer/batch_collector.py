@@ -174,10 +174,11 @@ class OrderedBatchCollector:
         """Do nothing: this collector never holds messages back to fill a batch."""
 
     def finish(self, batch: Batch) -> None:
-        """Acknowledge the messages before the first whose `nack` was called; requeue the rest."""
+        """Acknowledge the messages before the first that has failed; requeue the rest."""
         deliveries = batch.deliveries
         for number, delivery in enumerate(deliveries, 1):
-            if delivery.message.rejection is not None or number == len(deliveries):
+            has_failed = delivery.message.rejection is not None or delivery.awaits_outputs
+            if has_failed or number == len(deliveries):
                 self._deliveries.requeue_following(deliveries[number:])
                 self._deliveries.finish(delivery)
                 return

@@ -2,7 +2,7 @@
 
 Each delivery has exactly one outcome: the message is processed (`finish`), processing fails
 (`fail`), or its owner goes away (`requeue`). Only `finish` lets the group's offset advance past the
-message.
+message, and not even that if the message's `ack_and_send` was called and has not succeeded.
 
 Methods are thread-safe unless they say otherwise: ready and finished deliveries are kept in two
 deques, whose single operations are atomic.
@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from dledger.client.consumer.ack_and_send import UNSENT_REASON, awaits_outputs
 from dledger.client.consumer.admin_handlers import OutcomeCallback
 from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.ordering import OrderedBuffer
@@ -27,6 +28,7 @@ from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
+from dledger.message.records import OutputPhase
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +62,11 @@ class Delivery:
         """Whether an operator has skipped the message, so that it must not be delivered again."""
         return self.message.queue_offset < self.window.skipped_end
 
+    @property
+    def awaits_outputs(self) -> bool:
+        """Whether `ack_and_send` is unfinished or has failed, for the message or a copy of it."""
+        return awaits_outputs(self.message) or self.message.queue_offset in self.window.unsent
+
     def unpack(self) -> None:
         """Decompress the body, keeping the stored form for a redelivery."""
         self.keep_body()
@@ -84,6 +91,9 @@ class Delivery:
         if self.packed is not None:
             body, sys_flag = self.packed
             message = msgspec.structs.replace(message, body=body, sys_flag=sys_flag)
+        if message.output_state is not None or self.awaits_outputs:
+            self.window.unsent.discard(message.queue_offset)
+            message = msgspec.structs.replace(message, output_state=None)
         return Delivery(self.window, message, self.ended)
 
 
@@ -320,11 +330,33 @@ class DeliveryQueue:
         if rejection is not None:
             self._call_soon(self._reject, delivery, rejection)
             return
+        has_call = delivery.message.output_state is not None or delivery.window.unsent
+        if has_call and delivery.awaits_outputs:
+            self._call_soon(self._retry_unsent, delivery)
+            return
         self._trace_outcome(delivery, success=True)
         if delivery.ended is not None:
             self._call_soon(delivery.ended, None)
         else:
             self._settle(delivery)
+
+    def counts(self, delivery: Delivery) -> bool:
+        """Return whether the `finish` that was just called will advance the group's offset.
+
+        A queue is released before its finished messages are collected for the last commit, so the
+        answer is never wrongly `True`.
+        """
+        window, buffer = delivery.window, self._ordered_buffer
+        if delivery.ended is not None:
+            return True
+        is_lost = window.released or (buffer is not None and not buffer.is_held(window.queue))
+        return not (is_lost or delivery.awaits_outputs)
+
+    def outputs_stored(self, message: ReceivedMessage) -> None:
+        """Record that `ack_and_send` has acknowledged a message. Call on the event loop."""
+
+    def outputs_failed(self, message: ReceivedMessage) -> None:
+        """Record that a message's `ack_and_send` has failed. Call on the event loop."""
 
     def finish_before(self, delivery: Delivery, following: Delivery) -> None:
         """Acknowledge a message of an ordered batch without releasing its queue.
@@ -405,6 +437,23 @@ class DeliveryQueue:
             delivery.is_open = False
             self._call_soon(self._schedule_retry, delivery, cause)
 
+    def _retry_unsent(self, delivery: Delivery) -> None:
+        """Redeliver a message whose `ack_and_send` did not succeed.
+
+        A passing obstacle, such as a full topic, is no fault of the message. The message then stays
+        in this consumer and never becomes a dead letter.
+        """
+        state = delivery.message.output_state
+        if delivery.ended is None and delivery.window.has_finished(delivery.message.queue_offset):
+            self._trace_outcome(delivery, success=True)
+            self._settle(delivery)  # the call has succeeded meanwhile
+        elif delivery.ended is not None or (state and state.phase is OutputPhase.REJECTED):
+            self._schedule_retry(delivery, UNSENT_REASON)
+        else:
+            self._trace_outcome(delivery, success=False)
+            self.last_error = UNSENT_REASON
+            self._offer_later(delivery, Rejection(reason=UNSENT_REASON))
+
     def _schedule_retry(self, delivery: Delivery, cause: str) -> None:
         rejection = delivery.message.rejection
         reason = Rejection(reason=cause)
@@ -450,13 +499,22 @@ class DeliveryQueue:
             loop, message = asyncio.get_running_loop(), delivery.message
             failure = LocalFailure(message.reconsume_times, rejection.reason, loop.time() + delay_s)
             delivery.window.failed(message.queue_offset, failure)
-            self._timers = {timer for timer in self._timers if timer.when() > loop.time()}
-            self._timers.add(loop.call_later(delay_s, self._offer_again, delivery.again()))
+            self._call_later(delay_s, self._offer_again, delivery.again())
 
     def _offer_again(self, delivery: Delivery) -> None:
-        if not delivery.is_skipped:
+        if delivery.is_skipped:
+            return
+        if delivery.message.queue_offset in delivery.window.unfinished:
             self._ready.append(delivery)
             self._something_ready.set()
+        else:
+            self._settle(delivery)  # `ack_and_send` has acknowledged it meanwhile
+
+    def _call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> None:
+        """Schedule a callback that `close` cancels. Call on the event loop."""
+        loop = asyncio.get_running_loop()
+        self._timers = {timer for timer in self._timers if timer.when() > loop.time()}
+        self._timers.add(loop.call_later(delay_s, callback, *args))
 
     def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback on the event loop."""

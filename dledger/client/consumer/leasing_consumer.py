@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
+from typing import Any
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SimpleConsumerConfig, nameserver_addresses
 from dledger.client.consumer.ack_and_send import (
+    UNSENT_REASON,
+    Call,
     Delay,
     Input,
     Outputs,
     OutputSender,
+    awaits_outputs,
     input_id,
-    with_options,
 )
 from dledger.client.consumer.pop_requests import (
     Popper,
@@ -31,7 +34,7 @@ from dledger.errors import (
     InvalidParameterError,
     ReceiptHandleError,
 )
-from dledger.message import Property, ReceivedMessage, Rejection, validate_group
+from dledger.message import Message, Property, ReceivedMessage, Rejection, validate_group
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
@@ -44,6 +47,13 @@ def lease_ms(seconds: float) -> int:
     if not 0 <= seconds <= INVISIBLE_MAX_S:
         raise InvalidParameterError(f"invalid seconds {seconds}: expected 0 to {INVISIBLE_MAX_S}")
     return round(seconds * 1000)
+
+
+def _unsent_error(message: ReceivedMessage) -> ReceiptHandleError:
+    return ReceiptHandleError(
+        f"message {message.message_id} cannot be acknowledged, because {UNSENT_REASON}: repeat "
+        "that call, reject the message, or let it be redelivered"
+    )
 
 
 class LeasingConsumer(AsyncLifetime):
@@ -85,8 +95,9 @@ class LeasingConsumer(AsyncLifetime):
 
         Raises:
             ReceiptHandleError: The receipt handle is stale: the message has been redelivered, or
-                its lease was changed through another copy of the message. Nothing took effect if
-                the error is `definite`.
+                its lease was changed through another copy of the message. Also raised if the
+                message's `ack_and_send` has not succeeded. Nothing took effect if the error is
+                `definite`.
             InvalidParameterError: The message was not received by a simple consumer. Nothing took
                 effect.
             BrokerResponseError: The broker rejected the request.
@@ -96,6 +107,8 @@ class LeasingConsumer(AsyncLifetime):
         Durability:
             On return, a majority of replicas has the acknowledgement.
         """
+        if awaits_outputs(message):
+            raise _unsent_error(message)
         await self._popper.ack(message)
 
     async def ack_all(
@@ -116,9 +129,12 @@ class LeasingConsumer(AsyncLifetime):
             InvalidParameterError: A message was not received by a simple consumer. Nothing is
                 acknowledged.
         """
-        return await self._popper.ack_all(messages, patience_s)
+        refusals = [_unsent_error(each) if awaits_outputs(each) else None for each in messages]
+        allowed = [each for each, refusal in zip(messages, refusals, strict=True) if not refusal]
+        outcomes = iter(await self._popper.ack_all(allowed, patience_s))
+        return [refusal or next(outcomes) for refusal in refusals]
 
-    async def ack_and_send(
+    def ack_and_send(
         self,
         message: ReceivedMessage,
         outputs: Outputs,
@@ -126,16 +142,23 @@ class LeasingConsumer(AsyncLifetime):
         shard_key: str | None = None,
         delay: Delay = None,
         priority: int | None = None,
-    ) -> list[SendResult]:
+    ) -> Coroutine[Any, Any, list[SendResult]]:
         """Acknowledge a message and send its outputs, so that both take effect or neither does.
 
         See `AsyncPushConsumer.ack_and_send` for the arguments, the result and the other errors.
+        After an error, `ack` refuses the message, which is redelivered when its lease ends. Until
+        then you can repeat the call, shorten the lease, or `reject` the message.
 
         Raises:
             ReceiptHandleError: The message's lease has ended. Nothing took effect if the error is
                 `definite`.
         """
+        call = Call(message, outputs, shard_key, delay, priority)
+        return call.run(functools.partial(self._send, call))
+
+    async def _send(self, call: Call, outputs: list[Message]) -> list[SendResult]:
         self._session.check_open()
+        message = call.message
         queue = self._popper.source_of(message)
         request = AckAndSend(
             queue_id=queue.queue_id,
@@ -143,12 +166,9 @@ class LeasingConsumer(AsyncLifetime):
             input_id=input_id(message),
             receipt=message.properties[Property.POP_CHECKPOINT],
         )
-        return await self._outputs.send(
-            Input(queue, request, ReceiptHandleError),
-            with_options(outputs, shard_key, delay, priority),
-            shard_key,
-            functools.partial(self._popper.ack, message),
-        )
+        source = Input(queue, request, ReceiptHandleError)
+        acknowledge = functools.partial(self._popper.ack, message)
+        return await self._outputs.send(source, outputs, call.shard_key, acknowledge)
 
     @functools.cached_property
     def _outputs(self) -> OutputSender:

@@ -6,6 +6,7 @@ import asyncio
 import datetime
 from typing import Any
 
+from dledger.client.consumer.ack_and_send import awaits_outputs, is_sending
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.message import ReceivedMessage
 
@@ -16,7 +17,8 @@ class ManualAckQueue(DeliveryQueue):
     """A delivery queue in which only an explicit `ack` acknowledges a message.
 
     When a handler returns or the next message is requested, the delivery stays open until `ack` or
-    `nack`. Failures and exiting threads cause a redelivery as usual.
+    `nack`. Failures and exiting threads cause a redelivery as usual. So does a failed
+    `ack_and_send`, unless the application soon repeats it or calls `nack`.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -57,12 +59,27 @@ class ManualAckQueue(DeliveryQueue):
         return delivery
 
     def acknowledge(self, message: ReceivedMessage) -> bool:
-        """Acknowledge each unacknowledged delivery of a message; return whether there was any."""
-        found = [self._forget(_key(message, is_direct)) for is_direct in (False, True)]
-        for delivery in found:
-            if delivery is not None:
-                super().finish(delivery)
-        return any(found)
+        """Acknowledge the unacknowledged deliveries of a message; return whether that counts."""
+        if awaits_outputs(message):
+            return False
+        is_acknowledged = False
+        for delivery in self._forget_all(message):
+            super().finish(delivery)
+            is_acknowledged |= self.counts(delivery)
+        return is_acknowledged
+
+    def outputs_stored(self, message: ReceivedMessage) -> None:
+        """Acknowledge the unacknowledged deliveries of a message."""
+        for delivery in self._forget_all(message):
+            delivery.message.output_state = message.output_state
+            super().finish(delivery)
+
+    def outputs_failed(self, message: ReceivedMessage) -> None:
+        """Redeliver a message soon, if it has left its handler or loop."""
+        for is_direct in (False, True):
+            if (delivery := self._open.get(_key(message, is_direct))) is not None:
+                delivery.message.output_state = message.output_state
+                self._expire_soon(delivery)
 
     def reject(
         self,
@@ -72,11 +89,14 @@ class ManualAckQueue(DeliveryQueue):
         reason: str,
         dead_letter: bool,
     ) -> bool:
-        """Reject an unacknowledged delivery of a message; return whether there was one."""
+        """Reject an unacknowledged delivery of a message; return whether that counts."""
         scratch = ReceivedMessage(message.topic, b"")
         scratch.nack(delay, reason=reason, dead_letter=dead_letter)  # validates the delay
         delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
         if delivery is None:
+            return False
+        if delivery.window.released and delivery.ended is None:
+            super().requeue(delivery)  # the new owner has it, so a retry would be a second copy
             return False
         delivery.message.rejection = scratch.rejection
         super().finish(delivery)
@@ -94,6 +114,8 @@ class ManualAckQueue(DeliveryQueue):
             self._awaiting_ack[key] = None
             if key not in self._open:  # another thread has just acknowledged it
                 self._forget(key)
+            elif delivery.awaits_outputs:
+                self._call_soon(self._expire_soon, delivery)
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
         """Fail a delivery, so that the message is redelivered later."""
@@ -115,6 +137,21 @@ class ManualAckQueue(DeliveryQueue):
         super().requeue(delivery)
 
     # --- internals ----------------------------------------------------------------------------
+
+    def _expire_soon(self, delivery: Delivery) -> None:
+        self._call_later(self._local.first_s, self._expire, delivery)
+
+    def _expire(self, delivery: Delivery) -> None:
+        """Redeliver a message whose `ack_and_send` has failed, since `ack` would not end it."""
+        key = _key(delivery.message, delivery.ended is not None)
+        is_waiting = key in self._awaiting_ack and self._open.get(key) is delivery
+        has_failed = delivery.awaits_outputs and not is_sending(delivery.message)
+        if is_waiting and has_failed and self._forget(key) is not None:
+            super().finish(delivery)
+
+    def _forget_all(self, message: ReceivedMessage) -> list[Delivery]:
+        found = (self._forget(_key(message, is_direct)) for is_direct in (False, True))
+        return [delivery for delivery in found if delivery is not None]
 
     def _forget(self, key: _Key) -> Delivery | None:
         delivery = self._open.pop(key, None)

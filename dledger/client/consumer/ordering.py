@@ -99,11 +99,11 @@ class QueueLocks:
         async with self._request_locks[name]:
             doubted = self._in_doubt.intersection(wanted)
             try:
-                for owner, queues in _grouped(doubted, self._owner).items():
+                for owner, queues in _grouped(doubted, self.owner).items():
                     await self._send_unlock(name, owner, queues)  # the old name would block the new
                     self._in_doubt.difference_update(queues)
                     self._renamed.update(queues)
-                for owner, queues in _grouped(wanted, self._owner).items():
+                for owner, queues in _grouped(wanted, self.owner).items():
                     held |= await self._take(name, owner, queues)
             except DLedgerError as error:
                 logger.info(
@@ -139,7 +139,7 @@ class QueueLocks:
             for queue in given_up:
                 self._until.pop(queue, None)
             try:
-                for owner, queues in _grouped(given_up, self._owner).items():
+                for owner, queues in _grouped(given_up, self.owner).items():
                     await self._send_unlock(name, owner, queues)
             except DLedgerError as error:
                 logger.info(
@@ -158,7 +158,7 @@ class QueueLocks:
             on_unknown_outcome=lambda: self._in_doubt.update(queues),
         )
 
-    def _owner(self, queue: MessageQueue) -> str:
+    def owner(self, queue: MessageQueue) -> str:
         """Return the owner name under which `queue` is locked."""
         client_id, number = self._session.client_id, self._renamed[queue]
         return f"{client_id}#{number}" if number else client_id
@@ -248,6 +248,10 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
         """Return the buffered deliveries of all queues."""
         with self._lock:
             return [delivery for deliveries in self.values() for delivery in deliveries]
+
+    def is_held(self, queue: MessageQueue) -> bool:
+        """Return whether the lock on `queue` is still valid."""
+        return self._is_held(queue)
 
     def has_unacked(self, queue: MessageQueue) -> bool:
         """Return whether a message of `queue` is being processed, even after a rebalance."""

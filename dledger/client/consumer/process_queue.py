@@ -44,11 +44,14 @@ class ProcessQueue:
         self, queue: MessageQueue, start: int, *, messages_max: int, bytes_max: int
     ) -> None:
         self.queue = queue
+        self._start = start
         self.next_offset = start  # where the next pull starts
         self.committed_offset = UNKNOWN  # the offset that the broker is known to have
         self.finished_ms = 0  # wall time at which a message last finished
         self.dropped = False  # revoked: no message may be delivered
         self.moved = False  # the offset was reset: nothing may be committed either
+        self.released = False  # revoked, and what finishes from now on is not committed
+        self.unsent: set[int] = set()  # offsets of deliveries whose `ack_and_send` failed
         self.singles_end = 0  # messages below this offset are no longer batched
         self.skipped_end = 0  # messages below this offset were skipped by an operator
         self.failures: dict[int, LocalFailure] = {}  # by offset; may include finished messages
@@ -94,6 +97,11 @@ class ProcessQueue:
     def is_unfinished(self, message: Stored) -> bool:
         """Return whether a message was pulled from this queue and is not finished."""
         return self._sizes.get(message.queue_offset) == message.size_bytes
+
+    def has_finished(self, queue_offset: int) -> bool:
+        """Return whether a message was pulled into this window and has been processed."""
+        is_pulled = max(self._start, self.skipped_end) <= queue_offset < self.next_offset
+        return is_pulled and queue_offset not in self._sizes
 
     def commit_offset_after(self, queue_offset: int) -> int:
         """Return the value that `commit_offset` would have if a message were finished."""
@@ -146,6 +154,8 @@ class ProcessQueue:
         if size is None:
             return False
         self._bytes -= size
+        if self.unsent:
+            self.unsent.discard(queue_offset)
         order, sizes = self._order, self._sizes
         while order and order[0] not in sizes:
             order.popleft()

@@ -13,14 +13,7 @@ from typing import Any
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses, one_of
-from dledger.client.consumer.ack_and_send import (
-    Delay,
-    Input,
-    Outputs,
-    OutputSender,
-    input_id,
-    with_options,
-)
+from dledger.client.consumer.ack_and_send import Call, Delay, Outputs, OutputSender
 from dledger.client.consumer.auto_ack import AsyncMessageIterator, TaskAcks
 from dledger.client.consumer.batch_collector import BatchCollector, OrderedBatchCollector
 from dledger.client.consumer.coordinator import ConsumerCoordinator
@@ -28,16 +21,16 @@ from dledger.client.consumer.filters import Sql, subscribe_all
 from dledger.client.consumer.handler_runner import HandlerRunner, HookRunner
 from dledger.client.consumer.loop_exit import loop_site
 from dledger.client.consumer.manual_ack import ManualAckQueue
+from dledger.client.consumer.pulled_inputs import PulledInputs
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog, check_handler
 from dledger.client.hooks import HandleHook
 from dledger.client.results import SendResult
 from dledger.client.tasks import finish_closing
 from dledger.clock import Clock, SystemClock
-from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError, QueueLostError
+from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError
 from dledger.message import ReceivedMessage, validate_group
 from dledger.model import ConsumeFrom, MessageModel, MessageQueue
-from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
 from dledger.tls.config import TlsConfig, client_tls
@@ -145,8 +138,8 @@ class AsyncPushConsumer(AsyncLifetime):
         )
         self._ordered = ordered
         self._clock = clock
-        self._is_broadcasting = message_model is MessageModel.BROADCASTING
         self._deliveries = self._reader.deliveries
+        self._inputs = PulledInputs(self._session, self._reader, ordered=ordered)
         self.failures = FailureLog(group)
         self.hooked = HookRunner(hooks, self._deliveries, self.failures, self._session, group)
         self._acks = TaskAcks(self._deliveries, self.hooked)
@@ -312,8 +305,8 @@ class AsyncPushConsumer(AsyncLifetime):
 
         Returns:
             `True` if this call acknowledged the message. `False` if it was already acknowledged or
-            rejected, or if the consumer has lost the queue or is closed. In the last two cases the
-            message is redelivered.
+            rejected, if its `ack_and_send` has not succeeded, or if the consumer has lost the queue
+            or is closed. In the last three cases the message is redelivered.
 
         Raises:
             LocalProtocolError: The consumer was created without `manual_ack`. Nothing took effect.
@@ -348,7 +341,7 @@ class AsyncPushConsumer(AsyncLifetime):
         deliveries = self._acknowledged()
         return deliveries.reject(message, delay, reason=reason, dead_letter=dead_letter)
 
-    async def ack_and_send(
+    def ack_and_send(
         self,
         message: ReceivedMessage,
         outputs: Outputs,
@@ -356,59 +349,40 @@ class AsyncPushConsumer(AsyncLifetime):
         shard_key: str | None = None,
         delay: Delay = None,
         priority: int | None = None,
-    ) -> list[SendResult]:
+    ) -> Coroutine[Any, Any, list[SendResult]]:
         """Acknowledge a message and send its outputs, so that both take effect or neither does.
 
-        An input has outputs only once per consumer group, within the deduplication window of its
-        topic. If it is delivered again, a second call stores nothing. Outputs for a topic or shard
-        key in another broker group are sent just before the acknowledgement, with deduplication ids
-        derived from the input. They are stored once if the handler repeats them in the same order.
+        An input has only one set of outputs per consumer group, within the deduplication window of
+        its topic. If it is delivered again, a call for that delivery stores nothing. Outputs for
+        other broker groups are recorded with the acknowledgement, and the broker forwards them.
+
+        Unless the call succeeds, nothing else acknowledges the message, even if you catch the
+        error. It is redelivered, or you can repeat the call.
 
         Args:
             message: A message that this consumer delivered.
-            outputs: A message, or up to 256, for any topics.
+            outputs: A message, or up to 256, for any topics. Each can have its own options; see
+                `Message.with_shard_key`, `with_delay` and `with_priority`.
             shard_key, delay, priority: As for `AsyncProducer.send`, for all outputs.
 
         Returns:
-            The results of the outputs, in order. After an earlier call for the same input, these
-            are its results, with `deduplicated` set; an output that it lacked is left out.
+            The results of the outputs, in order. If the input already has outputs, these are their
+            results, with `deduplicated` set; an output that it lacks is left out. The list is
+            empty if a rebalance has left the input to another member.
 
         Raises:
-            QueueLostError: The message's queue now belongs to another member, which gets the
-                message. Nothing took effect if the error is `definite`.
-            LocalProtocolError: The consumer is broadcasting. Nothing took effect.
-            DLedgerError: As for `AsyncProducer.send`. The call may be repeated.
+            QueueLostError: The broker does not know this consumer as the owner of the message's
+                queue. After a rebalance, only a consumer with `manual_ack` gets this error. Nothing
+                took effect if the error is `definite`.
+            LocalProtocolError: The consumer is broadcasting, or another call for this delivery is
+                running or has stored other outputs. Nothing took effect.
+            DLedgerError: As for `AsyncProducer.send`.
 
         Durability:
             On return, a majority of replicas has the outputs and knows that the input is done.
         """
-        self._session.check_open()
-        if self._is_broadcasting:
-            raise LocalProtocolError(
-                "a broadcasting consumer has no acknowledgement in the broker: send with dedup_id"
-            )
-        messages = with_options(outputs, shard_key, delay, priority)
-        window = self._reader.queues.window_of(message)
-        if window is None or window.dropped:
-            raise QueueLostError(
-                f"queue {message.queue_id} of {message.topic} in {message.broker_name} is no "
-                "longer assigned to this consumer"
-            )
-        async with self._reader.queues.acknowledging(window, message) as commit_offset:
-            request = AckAndSend(
-                queue_id=message.queue_id,
-                queue_offset=message.queue_offset,
-                input_id=input_id(message),
-                client_id=self._session.client_id,
-                is_ordered=self._ordered,
-                commit_offset=commit_offset,
-            )
-            source = Input(window.queue, request, QueueLostError)
-            commit = functools.partial(self._reader.queues.commit_at, window, commit_offset)
-            results = await self._outputs.send(source, messages, shard_key, commit)
-        if isinstance(self._deliveries, ManualAckQueue):
-            self._deliveries.acknowledge(message)
-        return results
+        call = Call(message, outputs, shard_key, delay, priority)
+        return self._inputs.complete(call, self._outputs)
 
     @functools.cached_property
     def _outputs(self) -> OutputSender:
@@ -432,10 +406,14 @@ class AsyncPushConsumer(AsyncLifetime):
         """Whether delivery is paused."""
         return self._deliveries.is_paused
 
-    def commit(self) -> Coroutine[Any, Any, None]:
+    def commit(self) -> Coroutine[Any, Any, bool]:
         """Acknowledge the calling task's messages and commit the offsets now.
 
         Offsets are also committed every `config.commit_interval_s` and on `close`.
+
+        Returns:
+            `False` if one of these messages is redelivered nevertheless, because the consumer has
+            lost its queue or its `ack_and_send` has not succeeded.
 
         Raises:
             DLedgerError: The offset of a queue could not be committed. The next commit retries it.
@@ -444,8 +422,11 @@ class AsyncPushConsumer(AsyncLifetime):
             On return, a majority of replicas has the offsets.
         """
         self._check_started()
-        self._acks.on_commit()
-        return self._reader.commit()
+        return self._commit(is_complete=self._acks.on_commit())
+
+    async def _commit(self, *, is_complete: bool) -> bool:
+        await self._reader.commit()
+        return is_complete
 
     # --- handlers -----------------------------------------------------------------------------
 

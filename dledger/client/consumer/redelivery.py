@@ -42,7 +42,7 @@ class LocalRedelivery:
     """Exponential backoff for messages that are redelivered within the consumer."""
 
     def __init__(self, first_s: float, most_s: float) -> None:
-        self._first_s = first_s
+        self.first_s = first_s
         self._most_s = most_s
 
     def failed(self, message: ReceivedMessage, rejection: Rejection) -> float:
@@ -50,7 +50,7 @@ class LocalRedelivery:
         message.reconsume_times += 1
         if rejection.delay_ms is not None:
             return rejection.delay_ms / 1000
-        return backoff_s(message.reconsume_times, self._first_s, self._most_s)
+        return backoff_s(message.reconsume_times, self.first_s, self._most_s)
 
 
 class BrokerRedelivery:

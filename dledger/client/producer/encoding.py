@@ -31,6 +31,7 @@ from dledger.message import (
     encode_properties,
     message_properties,
 )
+from dledger.message.records import DELAY_PROPERTIES
 
 # Reserved properties that applications may set to request a behavior from the broker.
 _SETTABLE = frozenset(
@@ -56,14 +57,6 @@ _CACHED_TAG_BYTES_MAX = 1024  # leaves space for a shard key
 _FLAG_MAX = 2**31
 _SECONDS_MAX = 2**40
 _PRIORITY_END = 2**31
-_DELAYS = frozenset(
-    {
-        Property.DELAY,
-        Property.TIMER_DELAY_SECONDS,
-        Property.TIMER_DELAY_MS,
-        Property.TIMER_DELIVER_MS,
-    }
-)
 
 
 def delayed(
@@ -87,27 +80,23 @@ def delayed(
         return message
     if delay is not None and deliver_at is not None:
         raise InvalidParameterError("pass delay or deliver_at, not both")
-    if not _DELAYS.isdisjoint(message.properties):
+    if not DELAY_PROPERTIES.isdisjoint(message.properties):
         raise MessageRejectedError(
             "the message already has a delay property: omit delay and deliver_at"
         )
     if delay is not None:
-        seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
-        name = Property.TIMER_DELAY_MS
-        if not 0 <= seconds < _SECONDS_MAX:
-            raise InvalidParameterError(f"a delay of {seconds} s is out of range")
-    else:
-        name = Property.TIMER_DELIVER_MS
-        if isinstance(deliver_at, datetime.datetime):
-            if deliver_at.tzinfo is None:
-                raise InvalidParameterError("deliver_at is a naive datetime: it needs a time zone")
-            deliver_at = deliver_at.timestamp()
-        seconds = deliver_at or 0.0
-        if not 0 <= seconds < _SECONDS_MAX:
-            raise InvalidParameterError(f"{deliver_at} is not a valid delivery time")
+        return message.with_delay(delay)
+    if isinstance(deliver_at, datetime.datetime):
+        if deliver_at.tzinfo is None:
+            raise InvalidParameterError("deliver_at is a naive datetime: it needs a time zone")
+        deliver_at = deliver_at.timestamp()
+    seconds = deliver_at or 0.0
+    if not 0 <= seconds < _SECONDS_MAX:
+        raise InvalidParameterError(f"{deliver_at} is not a valid delivery time")
     # Round up, so that the message is never delivered early.
     value = str(math.ceil(round(seconds * 1000, 3)))
-    return msgspec.structs.replace(message, properties={**message.properties, name: value})
+    properties = {**message.properties, Property.TIMER_DELIVER_MS: value}
+    return msgspec.structs.replace(message, properties=properties)
 
 
 def prioritized(message: Message, priority: int | None, *targets: object) -> Message:
@@ -176,7 +165,7 @@ def reject_delay(message: Message) -> None:
     Raises:
         MessageRejectedError: The message has a delay property.
     """
-    if not _DELAYS.isdisjoint(message.properties):
+    if not DELAY_PROPERTIES.isdisjoint(message.properties):
         raise MessageRejectedError("a transactional message cannot be delayed")
 
 

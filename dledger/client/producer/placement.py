@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import Priority, Target
-from dledger.message import Message, Property
+from dledger.message import Message, Property, records
 
-SHARD_KEY_LENGTH_MAX = 255
+SHARD_KEY_LENGTH_MAX = records.SHARD_KEY_LENGTH_MAX
 _PRIORITY_DIGITS_MAX = 10
 
 

@@ -103,6 +103,7 @@ _AsyncBatchHandler = Callable[[list[ReceivedMessage]], Coroutine[Any, Any, objec
 _NeverRuns = Coroutine[Any, Any, Never]
 
 _D = TypeVar("_D", Delivery, Batch)
+_T = TypeVar("_T")
 
 
 class PushConsumer(BlockingClient[AsyncPushConsumer]):
@@ -342,14 +343,15 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
         """Whether delivery is paused."""
         return self._deliveries.is_paused
 
-    def commit(self) -> None:
+    def commit(self) -> bool:
         """Acknowledge this thread's messages and commit the offsets now.
 
-        See `AsyncPushConsumer.commit` for the errors and durability.
+        See `AsyncPushConsumer.commit` for the result, the errors and durability.
         """
         self._loop.check_running()
-        self._acknowledge(Unacked.on_commit)
+        is_complete = self._acknowledge(Unacked.on_commit)
         self._loop.run(self._inner.reader.commit())
+        return is_complete
 
     @property
     def assignment(self) -> list[MessageQueue]:
@@ -381,12 +383,12 @@ class PushConsumer(BlockingClient[AsyncPushConsumer]):
         if self._closes_later:
             self._close_now()
 
-    def _acknowledge(self, event: Callable[[Unacked], None]) -> None:
+    def _acknowledge(self, event: Callable[[Unacked], _T]) -> _T:
         """Call `event` on this thread's unacknowledged messages.
 
         This is a separate method so that `_is_interrupted` can find it on the stack.
         """
-        event(self._acks.unacked)
+        return event(self._acks.unacked)
 
     def _take(self, timeout_s: float | None) -> Delivery | None:
         """Take the next delivery in this thread, using the event loop only to wait."""

@@ -7,6 +7,7 @@ separated by 0x02, and then the body of that request. The other bodies are Messa
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import Enum
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -56,7 +57,12 @@ class StoredSend(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Output(Struct, frozen=True, array_like=True):
-    """A message that ACK_AND_SEND stores."""
+    """A message that ACK_AND_SEND stores.
+
+    Attributes:
+        broker_name: The broker group that stores it, unless that is the input's. Such outputs need
+            ACK_AND_FORWARD, because a broker that does not know this field would ignore it.
+    """
 
     topic: str
     queue_id: _QueueId
@@ -65,17 +71,22 @@ class Output(Struct, frozen=True, array_like=True):
     sys_flag: _Int32
     properties: str
     body: bytes
+    broker_name: Annotated[str, Meta(max_length=127, pattern=r"^[^\x00]*$")] = ""
 
 
 class AckAndSend(Struct, frozen=True, kw_only=True):
-    """Request of ACK_AND_SEND. The header names the consumer group and the input's topic.
+    """Request of ACK_AND_SEND and ACK_AND_FORWARD.
+
+    The header names the consumer group and the input's topic.
 
     Attributes:
         queue_id, queue_offset: The position of the input.
         input_id: Identifies the input within the consumer group, also in its retries.
-        outputs: The messages to store. Without any, the broker only checks the ownership.
+        outputs: The messages to store.
+        is_complete: Whether an empty `outputs` means that the input has none. Otherwise the broker
+            only checks the ownership.
         receipt: The receipt handle of a popped input; empty for a push consumer.
-        client_id: The push consumer.
+        client_id: The push consumer, or the name under which it has locked the queue.
         is_ordered: Whether the push consumer must hold the queue's lock.
         commit_offset: The offset that the push consumer commits with the outputs, or 0.
     """
@@ -85,6 +96,7 @@ class AckAndSend(Struct, frozen=True, kw_only=True):
     input_id: str
     born_timestamp_ms: _Offset = 0
     outputs: Annotated[list[Output], Meta(max_length=OUTPUTS_MAX)] = []
+    is_complete: bool = False
     receipt: str = ""
     client_id: str = ""
     is_ordered: bool = False
@@ -92,7 +104,7 @@ class AckAndSend(Struct, frozen=True, kw_only=True):
 
 
 class AckAndSendResult(Struct, frozen=True):
-    """Response of ACK_AND_SEND.
+    """Response of ACK_AND_SEND and ACK_AND_FORWARD.
 
     Attributes:
         outputs: The location of each output. None if an earlier request completed the input without
@@ -103,6 +115,47 @@ class AckAndSendResult(Struct, frozen=True):
 
     outputs: list[StoredSend | None]
     is_acknowledged: bool
+
+
+class OutputSet(Struct, frozen=True, array_like=True):
+    """Outputs of one input.
+
+    Attributes:
+        mark: The digest that marks the input as completed.
+    """
+
+    group: str
+    mark: bytes
+    born_timestamp_ms: _Offset
+    outputs: list[Output]
+
+
+class Action(Enum):
+    """What the receiver of FORWARD_OUTPUTS does with the outputs."""
+
+    CHECK = "check"  # report whether it would accept them
+    STORE = "store"
+    FIND = "find"  # report where they were stored earlier
+
+
+class ForwardOutputs(Struct, frozen=True):
+    """Request of FORWARD_OUTPUTS, from the broker group of the inputs to that of their outputs."""
+
+    action: Action
+    sets: list[OutputSet]
+
+
+class ForwardResult(Struct, frozen=True):
+    """Response of FORWARD_OUTPUTS.
+
+    Attributes:
+        outputs: The location of each output, or None if it is not stored.
+        code, reason: The response code and the text of a rejection, for the consumer.
+    """
+
+    outputs: list[StoredSend | None] = []
+    code: int = 0
+    reason: str = ""
 
 
 class JoinTopic(Struct, frozen=True):

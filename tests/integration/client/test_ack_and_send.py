@@ -83,9 +83,10 @@ def test_outputs_and_acknowledgement_share_a_log_entry(cluster, stage):
     outputs = [Message(stage.near, b"1"), Message(stage.second, b"2"), Message(stage.near, b"3")]
     with stage.simple() as consumer:
         [message] = consumer.receive()
+        copy = replace(message)
         results = consumer.ack_and_send(message, outputs)
         cluster.kill_leader()
-        again = consumer.ack_and_send(message, [*outputs, Message(stage.near, b"4")])
+        again = consumer.ack_and_send(copy, [*outputs, Message(stage.near, b"4")])
     assert again == [replace(result, deduplicated=True) for result in results]
     assert [result.queue_offset for result in results] == [0, 0, 1]
     stored = messages_in(cluster, stage.near) + messages_in(cluster, stage.second)
@@ -136,14 +137,13 @@ def test_outputs_in_another_broker_group_are_stored_once_after_a_failure(cluster
         with pytest.raises(DLedgerError, match="delay") as caught:  # the broker rejects the second
             late = replace(outputs[1], properties={"TIMER_DELAY_SEC": str(10**9)})
             consumer.ack_and_send(message, [outputs[0], late, outputs[2]])
-        assert (
-            not caught.value.definite
-            and admin.consumer_progress(stage.name, stage.name)[0].lag == 1
-        )
+        assert caught.value.definite and bodies_in(cluster, stage.far) == []
+        assert admin.consumer_progress(stage.name, stage.name)[0].lag == 1
         cluster.advance(seconds=61)
         [message] = consumer.receive()
         results = consumer.ack_and_send(message, outputs)
-    assert [result.deduplicated for result in results] == [True, False, True]
+    assert [result.deduplicated for result in results] == [False, False, False]
+    assert [result.queue.broker_name[-1] for result in results] == ["b", "a", "b"]
     assert bodies_in(cluster, stage.far) == [b"1", b"3"] and stage.committed() == 1
 
 
@@ -227,11 +227,10 @@ def test_the_broker_refuses_a_consumer_that_it_does_not_know_as_owner(stage, ord
     stage.put(b"in")
     with stage.push(ordered=ordered) as consumer:
         message = consumer.poll(30)
-        session = consumer._inner._session
-        own, session.client_id = session.client_id, "expired"
+        consumer._inner.reader.queues.owner_name = lambda queue: "expired"
         with pytest.raises(QueueLostError, match=reason):
             consumer.ack_and_send(message, Message(stage.near, b""))
-        session.client_id = own
+    assert stage.committed() == 0
 
 
 def test_outputs_need_the_permission_to_send():

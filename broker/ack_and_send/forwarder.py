@@ -1,0 +1,258 @@
+"""Forwarding of pending outputs to their broker groups. Runs on the serving leader only.
+
+Each lane has one request in flight, so its outputs keep their order, and a lane that fails does not
+hold up the others. Outputs leave a lane only after their broker group has confirmed them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from broker.ack_and_send.writer import Locations, OutputWriter
+from broker.context import BrokerContext
+from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
+from broker.replicated import pending_outputs
+from broker.replicated.commands import encode_entry
+from broker.replicated.pending_outputs import Lane, OutputsForwarded
+from broker.task_health import FATAL_ERRORS
+from broker.topics.remote_topics import topic_route
+from dledger.codes import Permission, RequestCode, ResponseCode
+from dledger.errors import DLedgerError, FlowControlError, RequestError
+from dledger.remoting.bodies.dedup import (
+    OUTPUTS_MAX,
+    Action,
+    ForwardOutputs,
+    ForwardResult,
+    OutputSet,
+)
+from dledger.remoting.bodies.migration import decode_body
+from dledger.remoting.client import RemotingClient
+
+TASK: Final = "output-forwarding"
+PENDING_BYTES_MAX: Final = 256 << 20
+BATCH_BYTES_MAX: Final = 1 << 20
+SCAN_S: Final = 1.0
+TIMEOUT_S: Final = 2.0  # below the time after which a consumer repeats its request
+_POLL_S: Final = 0.02
+_NO_HOST: Final = bytes(8)
+
+Sets = Mapping[Lane, OutputSet]
+
+
+class OutputRejectedError(RequestError):
+    """Another broker group rejected an output. The error has that group's response code."""
+
+    def __init__(self, broker_name: str, result: ForwardResult) -> None:
+        super().__init__(f"{broker_name} rejected an output: {result.reason}")
+        self.response_code = ResponseCode(result.code)  # type: ignore[misc]
+
+
+class OutputForwarder:
+    """Sender of the outputs for other broker groups. Implements `RaftListener`."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        writer: OutputWriter,
+        others: OtherGroups,
+        client: RemotingClient,
+    ) -> None:
+        self._context = context
+        self._writer = writer
+        self._others = others
+        self._client = client
+        self._scanning: asyncio.Task[None] | None = None
+        self._draining: dict[Lane, asyncio.Task[None]] = {}
+        self._failures: dict[Lane, DLedgerError] = {}
+        self._waiters: dict[tuple[Lane, bytes], asyncio.Future[Locations]] = {}  # by mark
+        context.raft.add_listener(self)
+
+    # --- leadership -------------------------------------------------------------------------
+
+    def on_serving(self, term: int) -> None:
+        """Start forwarding, including what earlier leaders have left."""
+        self.on_stopped_serving()
+        self._scanning = self._context.tasks.spawn(self._scan(), TASK)
+
+    def on_stopped_serving(self) -> None:
+        """Stop forwarding. The next leader continues."""
+        for task in filter(None, (self._scanning, *self._draining.values())):
+            task.cancel()
+        self._scanning = None
+        self._draining.clear()
+        self._failures.clear()
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Ignore this Raft event: which replica is the leader does not matter here."""
+
+    # --- requests of consumers --------------------------------------------------------------
+
+    async def check(self, sets: Sets) -> None:
+        """Raise a definite error unless the outputs' broker groups would accept them now.
+
+        Raises:
+            OlderVersionError: One of them cannot receive forwarded outputs.
+        """
+        for lane in sets:
+            if lane in self._failures:
+                raise FlowControlError(
+                    f"earlier outputs for topic {lane.topic} in {lane.broker_name} are not stored "
+                    f"yet: {self._failures[lane]}"
+                )
+        if pending_outputs.counts(self._context.store.rows)[1] >= PENDING_BYTES_MAX:
+            raise FlowControlError(
+                f"{PENDING_BYTES_MAX} bytes of outputs are waiting for other broker groups: see "
+                f"the background task {TASK} in `dledger doctor`"
+            )
+        try:
+            await asyncio.gather(
+                *(self._call(lane.broker_name, Action.CHECK, [sets[lane]]) for lane in sets)
+            )
+        except TargetUnavailableError as error:
+            raise FlowControlError(f"the outputs were not accepted: {error}") from error
+
+    async def forward(self, sets: Sets) -> dict[Lane, Locations]:
+        """Wait until sets that have just become pending are stored, and return their locations.
+
+        Raises:
+            TargetUnavailableError: They are still pending.
+        """
+        loop = asyncio.get_running_loop()
+        waiters = {(lane, each.mark): loop.create_future() for lane, each in sets.items()}
+        self._waiters.update(waiters)
+        try:
+            for lane in sets:
+                self._start(lane)
+            await asyncio.wait(waiters.values(), timeout=TIMEOUT_S)
+        finally:
+            for key in waiters:
+                self._waiters.pop(key, None)
+        for (lane, _), waiter in waiters.items():
+            if not waiter.done():
+                raise self._pending_error(lane)
+        return {lane: waiter.result() for (lane, _), waiter in waiters.items()}
+
+    async def find(self, sets: Sets) -> dict[Lane, Locations]:
+        """Return where the outputs of a completed input are, once none of them is pending.
+
+        Raises:
+            TargetUnavailableError: They may still be pending, or a broker group did not respond.
+        """
+        loop, rows = asyncio.get_running_loop(), self._context.store.rows
+        deadline, newest = loop.time() + TIMEOUT_S, pending_outputs.counts(rows)[0]
+        for lane in sets:
+            while (number := pending_outputs.oldest(rows, lane)) is not None and number <= newest:
+                if loop.time() >= deadline:
+                    raise self._pending_error(lane)
+                await asyncio.sleep(_POLL_S)
+        found = await asyncio.gather(*(self._find(lane, each) for lane, each in sets.items()))
+        return dict(zip(sets, found, strict=True))
+
+    async def _find(self, lane: Lane, outputs: OutputSet) -> Locations:
+        try:
+            return await self._call(lane.broker_name, Action.FIND, [outputs])
+        except (OlderVersionError, OutputRejectedError) as error:
+            if error.response_code == ResponseCode.SYSTEM_BUSY:
+                raise
+            return [None] * len(outputs.outputs)  # it cannot have stored these
+
+    def _pending_error(self, lane: Lane) -> TargetUnavailableError:
+        return TargetUnavailableError(
+            f"the input is completed, and its outputs for topic {lane.topic} will be stored as "
+            f"soon as {lane.broker_name} accepts them: {self._failures.get(lane, 'no response')}"
+        )
+
+    # --- lanes ------------------------------------------------------------------------------
+
+    async def _scan(self) -> None:
+        """Find the outputs for which no request waits, as after a proposal that timed out."""
+        while True:
+            with self._context.tasks.health.attempt(TASK):
+                for lane in pending_outputs.lanes(self._context.store.rows):
+                    self._start(lane)
+            await asyncio.sleep(SCAN_S)
+
+    def _start(self, lane: Lane) -> None:
+        if self._scanning is not None and lane not in self._draining:
+            self._draining[lane] = self._context.tasks.spawn(self._drain(lane), TASK)
+
+    async def _drain(self, lane: Lane) -> None:
+        """Forward a lane's outputs until it is empty."""
+        health, instance = self._context.tasks.health, f"{lane.topic} in {lane.broker_name}"
+        target, failures = lane.broker_name, 0
+        while True:
+            try:
+                # A topic that is too full for a batch may still take a single set.
+                if not await self._forward_some(lane, target, 1 if failures else OUTPUTS_MAX):
+                    break
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                failures += 1
+                self._failures[lane] = error
+                health.record_failure(TASK, error, instance)
+                await asyncio.sleep(min(failures * _POLL_S, SCAN_S))
+                target = await self._target(lane)
+            else:
+                failures = 0
+                self._failures.pop(lane, None)
+                health.record_success(TASK, instance)
+        self._failures.pop(lane, None)
+        health.record_success(TASK, instance)
+        del self._draining[lane]
+
+    async def _forward_some(self, lane: Lane, target: str, count_max: int) -> bool:
+        """Forward and delete a lane's oldest sets; return whether there were any."""
+        raft = self._context.raft
+        raft.apply_deferred()
+        batch = _first(pending_outputs.sets(self._context.store.rows, lane), count_max)
+        if not batch:
+            return False
+        stored = iter(await self._call(target, Action.STORE, [*batch.values()]))
+        for each in batch.values():
+            locations = [next(stored) for _ in each.outputs]
+            if waiter := self._waiters.pop((lane, each.mark), None):
+                waiter.set_result(locations)
+        await raft.submit(encode_entry(OutputsForwarded(lane, max(batch))))
+        return True
+
+    async def _target(self, lane: Lane) -> str:
+        """Return the lane's broker group, or another if only others still accept the topic.
+
+        That is safe even if the lane's broker group is merely down: it became a peer of the topic
+        when it was asked about the outputs, so no other stores their ids without its response.
+        """
+        route = await topic_route(self._client, self._context.config.nameservers, lane.topic)
+        names = [
+            queues.broker_name
+            for queues in ([] if route is None else route.queue_datas)
+            if queues.write_queue_count and queues.permission & Permission.WRITE
+        ]
+        return lane.broker_name if lane.broker_name in names or not names else min(names)
+
+    async def _call(self, name: str, action: Action, sets: list[OutputSet]) -> Locations:
+        request = ForwardOutputs(action, sets)
+        if name == self._context.config.broker_name:
+            return await self._writer.receive(request, _NO_HOST)
+        code = RequestCode.FORWARD_OUTPUTS
+        body = await self._others.call(name, code, request, timeout_s=TIMEOUT_S)
+        result = decode_body(body, ForwardResult)
+        if result.code:
+            raise OutputRejectedError(name, result)
+        return result.outputs
+
+
+def _first(sets: Iterable[tuple[int, bytes]], count_max: int) -> dict[int, OutputSet]:
+    """Return the sets for one request by number: at least one, if there is any."""
+    batch: dict[int, OutputSet] = {}
+    count = size_bytes = 0
+    for number, data in sets:
+        each = decode_body(data, OutputSet)
+        count += len(each.outputs)
+        size_bytes += len(data)
+        if batch and (count > count_max or size_bytes > BATCH_BYTES_MAX):
+            break
+        batch[number] = each
+    return batch

@@ -1,0 +1,92 @@
+"""The check that a consumer still owns an input, and the commands that acknowledge it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from broker.context import BrokerContext
+from broker.pop.acks import StaleHandleError
+from broker.replicated import pop_table, queue_locks
+from broker.replicated.attached_commands import AttachedCommand
+from broker.replicated.attached_offsets import attached_offset
+from broker.replicated.pop_commands import Ack, attached_ack
+from broker.replicated.pop_table import RunKey
+from broker.runtime.consumer_activity import GroupQueue
+from dledger.errors import InvalidParameterError
+from dledger.message import decode_receipt
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.dedup import AckAndSend
+from store.state.write_batch import ConsumerOffset
+
+
+class Ownership:
+    """What the leader knows about the owners of inputs: leases, queue locks and members."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        lock_clock: queue_locks.LockClock,
+        on_commit: Callable[[TopicConfig, GroupQueue, int], None],
+    ) -> None:
+        """`on_commit` receives a push consumer's offset before it is proposed."""
+        self._context = context
+        self._lock_clock = lock_clock
+        self._on_commit = on_commit
+
+    def acknowledgement(
+        self, group: str, topic: TopicConfig, request: AckAndSend
+    ) -> list[AttachedCommand]:
+        """Return the commands that acknowledge the input.
+
+        Raises:
+            StaleHandleError: The consumer no longer owns the input.
+        """
+        committed = self._context.store.consumer_offset(group, topic.name, request.queue_id)
+        if request.receipt:
+            return [attached_ack(self._leased(group, topic, request, committed))]
+        self._check_assigned(group, topic, request, committed)
+        if not request.commit_offset:
+            return []
+        _, end = self._context.store.queue_bounds(topic.topic_id, request.queue_id)
+        if not request.queue_offset < request.commit_offset <= end:
+            raise InvalidParameterError(
+                f"invalid offset to commit {request.commit_offset}: expected "
+                f"{request.queue_offset + 1} to {end}"
+            )
+        queue = GroupQueue(group, topic.name, request.queue_id)
+        self._on_commit(topic, queue, request.commit_offset)
+        return [attached_offset(ConsumerOffset(*queue, request.commit_offset))]
+
+    def _leased(
+        self, group: str, topic: TopicConfig, request: AckAndSend, committed: int | None
+    ) -> Ack:
+        """Return the acknowledgement of a popped input whose lease is still running."""
+        handle = decode_receipt(request.receipt, request.queue_offset)
+        bit, rows = request.queue_offset - handle.start, self._context.store.rows
+        if not (0 <= bit < pop_table.SPAN_MAX and handle.start >= 0 <= handle.pop_ms < 1 << 62):
+            raise InvalidParameterError("invalid receipt handle: it does not cover the message")
+        key = RunKey(handle.start, handle.pop_ms)
+        queue = pop_table.queue_key(group, topic.topic_id, request.queue_id)
+        run, progress = pop_table.run_row(rows, queue, key), pop_table.queue_row(rows, queue)
+        if (
+            run is None
+            or not pop_table.unpack_bits(run.bits) >> bit & 1
+            or run.until_ms <= self._context.group_clock.now_ms()
+            or pop_table.valid_cursor(progress, -1 if committed is None else committed) < 0
+        ):
+            raise StaleHandleError("the message's lease has ended")
+        return Ack(group, topic.name, request.queue_id, key, pop_table.pack_bits(1 << bit))
+
+    def _check_assigned(
+        self, group: str, topic: TopicConfig, request: AckAndSend, committed: int | None
+    ) -> None:
+        """Check what the broker knows about the owner of a pulled input; clients assign queues."""
+        if committed is not None and request.queue_offset < committed:
+            raise StaleHandleError(f"consumer group {group} has already committed the message")
+        if request.is_ordered:
+            rows, now_ms = self._context.store.rows, self._lock_clock.now_ms()
+            owner = queue_locks.holder(rows, group, topic.name, request.queue_id, now_ms)
+            if owner != request.client_id:
+                raise StaleHandleError("the consumer no longer holds the queue's lock")
+        elif request.client_id not in self._context.clients.client_ids(group):
+            raise StaleHandleError(f"the consumer is no longer a member of consumer group {group}")

@@ -1,0 +1,185 @@
+"""Storing of outputs in this broker group, whichever group has their input. Serving leader only."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from broker.context import BrokerContext
+from broker.dedup.admission import Admission, Found
+from broker.messages.copies import queue_for
+from broker.replicated.attached_commands import AttachedCommand
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.pending_outputs import CompleteInput
+from broker.send.deduplicated import Send
+from broker.send.handler import SendHeader, SendProcessor, checked_queue
+from dledger.dedup import check_dedup_id
+from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
+from dledger.remoting.bodies.dedup import (
+    AckAndSendResult,
+    Action,
+    ForwardOutputs,
+    Output,
+    OutputSet,
+    StoredSend,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+
+Locations = list[StoredSend | None]
+_Callback = Callable[[DLedgerError | None], None]
+
+
+class OutputWriter:
+    """Writer of the outputs for this broker group's queues."""
+
+    def __init__(self, context: BrokerContext, sends: SendProcessor, admission: Admission) -> None:
+        self._context = context
+        self._sends = sends
+        self._writer = sends.deduplicated
+        self._admission = admission
+        self.born_host = sends.born_host
+
+    def with_topics(
+        self, connection: Connection, command: Command, outputs: OutputSet, then: Callable[[], None]
+    ) -> None:
+        """Create the missing topics as a send would, then call `then`, or respond with an error.
+
+        Raises:
+            DLedgerError: A topic may not be created.
+        """
+        for output in outputs.outputs:
+            if self._context.store.topic(output.topic) is None:
+                self._sends.create_topic(
+                    connection,
+                    command,
+                    _header(outputs, output),
+                    lambda _: self.with_topics(connection, command, outputs, then),
+                )
+                return
+        then()
+
+    async def is_completed(self, mark: bytes) -> bool:
+        """Return whether an input has its outputs already."""
+        found: Found = {}
+
+        def proceed(known: Found, done: _Callback) -> None:
+            found.update(known)
+            done(None)
+
+        await self._look_up([], [mark], proceed)
+        return mark in found
+
+    async def complete(
+        self, outputs: OutputSet, born_host: bytes, commands: Callable[[], list[AttachedCommand]]
+    ) -> AckAndSendResult:
+        """Store an input's outputs in one log entry with `commands`, unless it is completed.
+
+        `commands` is called just before the entry is proposed, and may raise `DLedgerError`.
+        """
+        writer, marks = self._writer, [outputs.mark]
+        sends = [self._send(outputs, output, is_new=True) for output in outputs.outputs]
+        found: Found = {}
+        is_proposed = False
+
+        def proceed(known: Found, done: _Callback) -> None:
+            nonlocal is_proposed
+            found.update(known)
+            if outputs.mark not in found:
+                attached = commands()
+                is_proposed = writer.append(
+                    sends, found, born_host, done, attached=attached, others=marks
+                ) or self._propose_alone(attached, marks, done)
+            if not is_proposed:
+                done(None)
+
+        await self._look_up(sends, marks, proceed)
+        if is_proposed:
+            return AckAndSendResult([*writer.results(sends, found)], is_acknowledged=True)
+        return AckAndSendResult(_locations(sends, found), is_acknowledged=False)
+
+    async def receive(self, request: ForwardOutputs, born_host: bytes) -> Locations:
+        """Check, store or find the outputs of inputs that other broker groups have."""
+        writer, action = self._writer, request.action
+        sends = [
+            self._send(each, output, is_new=action is Action.CHECK)
+            for each in request.sets
+            for output in each.outputs
+        ]
+        found: Found = {}
+
+        def proceed(known: Found, done: _Callback) -> None:
+            found.update(known)
+            if action is Action.CHECK:
+                writer.check(sends, found, born_host)
+            if action is not Action.STORE or not writer.append(sends, found, born_host, done):
+                done(None)
+
+        await self._look_up(sends, [], proceed)
+        if action is Action.STORE:
+            return [*writer.results(sends, found)]
+        return _locations(sends, found)
+
+    async def _look_up(
+        self, sends: list[Send], marks: list[bytes], proceed: Callable[[Found, _Callback], None]
+    ) -> None:
+        """Look the ids up, and wait until `proceed` has called its second argument."""
+        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
+
+        def done(error: DLedgerError | None) -> None:
+            if not outcome.cancelled():
+                outcome.set_result(error)
+
+        self._sends.fast_path.flush()
+        self._writer.look_up(sends, lambda found: proceed(found, done), done, marks)
+        if error := await outcome:
+            raise error
+
+    def _propose_alone(
+        self, commands: list[AttachedCommand], marks: list[bytes], done: _Callback
+    ) -> bool:
+        """Propose commands that have no message to go with; return whether the level allows it."""
+        context = self._context
+        if context.store.level < Level.FIFTH_RELEASE:
+            return False
+        context.gate.check()
+        entry = encode_entry(CompleteInput(context.group_clock.now_ms(), commands))
+        if len(entry) > (limit := context.config.raft.entry_bytes_max):
+            raise MessageRejectedError(
+                f"the outputs take {len(entry)} bytes, but raft.entry_bytes_max is {limit}: send "
+                "fewer or smaller outputs for one input"
+            )
+
+        def committed(_result: object, error: DLedgerError | None) -> None:
+            self._admission.end(append, error)
+            done(error)
+
+        context.raft.propose(entry, committed)
+        append = self._admission.begin(marks)
+        return True
+
+    def _send(self, outputs: OutputSet, output: Output, *, is_new: bool) -> Send:
+        """Return the send of an output. One that was accepted earlier survives fewer queues."""
+        topic = self._context.store.topic(output.topic)
+        if topic is None:
+            raise TopicNotFoundError(f"topic {output.topic} does not exist")
+        queue_id = (checked_queue if is_new else queue_for)(topic, output.queue_id)
+        ids = [check_dedup_id(output.dedup_id).encode()]
+        return Send(topic, queue_id, _header(outputs, output), output.body, ids)
+
+
+def _locations(sends: Sequence[Send], found: Found) -> Locations:
+    return [found.get(send.digests[0]) for send in sends]
+
+
+def _header(outputs: OutputSet, output: Output) -> SendHeader:
+    return SendHeader(
+        producer_group=outputs.group,
+        topic=output.topic,
+        queue_id=output.queue_id,
+        sys_flag=output.sys_flag,
+        born_timestamp_ms=outputs.born_timestamp_ms,
+        flag=output.flag,
+        properties=output.properties,
+    )

@@ -1,0 +1,168 @@
+"""Ack-and-send for a push consumer, whose queues can move to other members at any time.
+
+The broker keeps one set of outputs per input, so two members may safely race for it. It refuses a
+member for one of three reasons, which need different reactions:
+
+==========================================  =======================================================
+The group has committed the input           It is done, here too.
+The member's lock is gone                   The queue's new owner gets the input.
+The member is unknown, after a reconnect    Nobody takes over. The member registers and tries again.
+==========================================  =======================================================
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from typing import Final
+
+from dledger.client.cluster.session import ClientSession
+from dledger.client.consumer.ack_and_send import (
+    Call,
+    Input,
+    OutputSender,
+    awaits_outputs,
+    input_id,
+    is_sending,
+)
+from dledger.client.consumer.coordinator import ConsumerCoordinator
+from dledger.client.consumer.manual_ack import ManualAckQueue
+from dledger.client.consumer.process_queue import ProcessQueue
+from dledger.client.results import SendResult
+from dledger.client.retry import backoff_s
+from dledger.errors import LocalProtocolError, QueueLostError
+from dledger.message import Message, ReceivedMessage
+from dledger.model import MessageQueue
+from dledger.remoting.bodies.dedup import AckAndSend
+
+logger = logging.getLogger(__name__)
+
+REGISTRATIONS_MAX: Final = 5
+
+
+class _TakenOverError(QueueLostError):
+    """Another member of the group has processed the input, or will."""
+
+
+class PulledInputs:
+    """The `ack_and_send` calls of one push consumer. Not thread-safe."""
+
+    def __init__(
+        self, session: ClientSession, member: ConsumerCoordinator, *, ordered: bool
+    ) -> None:
+        self._session = session
+        self._group = member.group
+        self._queues = member.queues
+        self._deliveries = member.deliveries
+        self._is_ordered = ordered
+        self._is_manual = isinstance(member.deliveries, ManualAckQueue)
+
+    async def complete(self, call: Call, sender: OutputSender) -> list[SendResult]:
+        """Store an input's outputs and acknowledge it. See `AsyncPushConsumer.ack_and_send`."""
+        message = call.message
+        queue, window = self._queues.source_of(message)
+        try:
+            return await call.run(functools.partial(self._send, call, sender, queue, window))
+        except _TakenOverError as error:
+            if self._is_manual:
+                raise
+            logger.warning(
+                "outputs not stored, the input is left to another member: id=%s reason=%s",
+                message.message_id,
+                error,
+            )
+            return []
+        finally:
+            if not awaits_outputs(message):
+                self._deliveries.outputs_stored(message)
+            elif not is_sending(message):
+                if window is not None and window.is_unfinished(message):
+                    window.unsent.add(message.queue_offset)
+                self._deliveries.outputs_failed(message)
+
+    async def _send(
+        self,
+        call: Call,
+        sender: OutputSender,
+        queue: MessageQueue,
+        window: ProcessQueue | None,
+        outputs: list[Message],
+    ) -> list[SendResult]:
+        self._check(call.message, window)
+        attempts, is_definite = 0, True
+        while True:
+            try:
+                return await self._attempt(call, sender, queue, window, outputs)
+            except QueueLostError as error:
+                attempts += 1
+                error.definite = is_definite = is_definite and error.definite  # type: ignore[misc]
+                if await self._is_taken_over(call.message, queue, window):
+                    taken_over = _TakenOverError(str(error))
+                    taken_over.definite = is_definite  # type: ignore[misc]
+                    raise taken_over from error
+                if self._is_ordered or attempts > REGISTRATIONS_MAX:
+                    raise
+            await self._session.register_with_leader(queue.broker_name)
+            await asyncio.sleep(backoff_s(attempts))
+
+    def _check(self, message: ReceivedMessage, window: ProcessQueue | None) -> None:
+        self._session.check_open()
+        if not self._queues.offsets.are_shared:
+            raise LocalProtocolError(
+                "a broadcasting consumer has no acknowledgement in the broker: send with dedup_id"
+            )
+        if window is None:
+            if self._is_manual:
+                raise _TakenOverError(
+                    f"queue {message.queue_id} of {message.topic} in {message.broker_name} is no "
+                    "longer assigned to this consumer"
+                )
+        elif self._is_ordered and any(each < message.queue_offset for each in window.unsent):
+            raise LocalProtocolError(
+                f"ack_and_send has failed for offset {min(window.unsent)} of this ordered queue: "
+                f"offset {message.queue_offset} is delivered again after it"
+            )
+
+    async def _attempt(
+        self,
+        call: Call,
+        sender: OutputSender,
+        queue: MessageQueue,
+        window: ProcessQueue | None,
+        outputs: list[Message],
+    ) -> list[SendResult]:
+        message = call.message
+        async with self._queues.acknowledging(window, message) as commit_offset:
+            request = AckAndSend(
+                queue_id=message.queue_id,
+                queue_offset=message.queue_offset,
+                input_id=input_id(message),
+                client_id=self._queues.owner_name(queue),
+                is_ordered=self._is_ordered,
+                commit_offset=commit_offset,
+            )
+            commit = functools.partial(self._queues.commit_at, window, commit_offset)
+            source = Input(queue, request, QueueLostError)
+            return await sender.send(source, outputs, call.shard_key, commit)
+
+    async def _is_taken_over(
+        self, message: ReceivedMessage, queue: MessageQueue, window: ProcessQueue | None
+    ) -> bool:
+        """Return whether an input that the broker refused is another member's business.
+
+        Raises:
+            QueueLostError: This consumer itself has acknowledged the input without outputs.
+        """
+        offset = message.queue_offset
+        if window is None or not self._queues.owns(window):
+            return True
+        if (await self._queues.offsets.committed(self._group, queue) or 0) <= offset:
+            return False
+        if window.has_finished(offset):
+            raise QueueLostError(
+                f"message {message.message_id} is already acknowledged: call ack_and_send before "
+                "the handler returns or the loop continues, or use manual_ack"
+            )
+        window.finish(offset)  # a former owner's last commit came after this one had started
+        return True
