@@ -201,7 +201,7 @@ class OutputForwarder:
                 health.record_success(TASK, instance)
         self._failures.pop(lane, None)
         health.record_success(TASK, instance)
-        del self._draining[lane]
+        self._draining.pop(lane, None)
 
     async def _forward_some(self, lane: Lane, target: str, count_max: int) -> bool:
         """Forward and delete a lane's oldest sets; return whether there were any."""

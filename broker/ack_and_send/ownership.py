@@ -12,7 +12,7 @@ from broker.replicated.attached_offsets import attached_offset
 from broker.replicated.pop_commands import Ack, attached_ack
 from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import GroupQueue
-from dledger.errors import InvalidParameterError
+from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.message import decode_receipt
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import AckAndSend
@@ -40,6 +40,7 @@ class Ownership:
 
         Raises:
             StaleHandleError: The consumer no longer owns the input.
+            FlowControlError: The consumer must send a heartbeat first.
         """
         committed = self._context.store.consumer_offset(group, topic.name, request.queue_id)
         if request.receipt:
@@ -89,4 +90,7 @@ class Ownership:
             if owner != request.client_id:
                 raise StaleHandleError("the consumer no longer holds the queue's lock")
         elif request.client_id not in self._context.clients.client_ids(group):
-            raise StaleHandleError(f"the consumer is no longer a member of consumer group {group}")
+            reason = f"the consumer is no longer a member of consumer group {group}"
+            # A client without `is_complete` would take a refusal for a rebalance, and skip the
+            # input. If it is told to retry, its next heartbeat makes it a member again.
+            raise StaleHandleError(reason) if request.is_complete else FlowControlError(reason)

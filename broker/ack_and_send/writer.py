@@ -112,6 +112,7 @@ class OutputWriter:
         def proceed(known: Found, done: _Callback) -> None:
             found.update(known)
             if action is Action.CHECK:
+                self._context.gate.check_new_data()
                 writer.check(sends, found, born_host)
             if action is not Action.STORE or not writer.append(sends, found, born_host, done):
                 done(None)

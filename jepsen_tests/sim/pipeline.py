@@ -3,8 +3,11 @@
     outbox -> two relays -> FIRST -> push consumers -> SECOND -> simple consumers -> LAST
 
 Relays sometimes die between sending and deleting, and push consumers are replaced while messages
-are unfinished. Rule E1: `LAST` has every value once. Rule E2: `FIRST` has each value at most once,
-and the values of a key in order.
+are unfinished. Each delivery decides anew whether a value skips `SECOND`. Some calls of
+ack-and-send fail or are cancelled, and the consumer then acknowledges the input if it can.
+
+Rule E1: `LAST` has every value once. Rule E2: `FIRST` has each value at most once, and the values
+of a key in order.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import contextlib
 import math
 from collections import Counter
 from collections.abc import Coroutine
+from random import Random
 from typing import Any
 
 import msgspec
@@ -37,7 +41,12 @@ PUSHED, POPPED = "sim-pipe-pushed", "sim-pipe-popped"
 _KEYS = 3
 _RELAY_DIES = 0.3
 _LEFT_UNFINISHED = 0.1
+_SKIPS_SECOND = 0.3
+_INVALID = 0.05
+_CANCELLED = 0.05
 _START_S = 20.0
+
+_Consumer = AsyncPushConsumer | AsyncSimpleConsumer
 
 
 class Pipeline(Feature):
@@ -70,7 +79,8 @@ class Pipeline(Feature):
                     await admin.create_topic(topic, queue_count=2)
                     kept = admin.retention()
                     await kept.set(topic, retention_s=math.inf, keep_until_consumed=True)
-                await admin.create_group(GroupConfig(name=POPPED, retry_max=-1))
+                for group in (PUSHED, POPPED):
+                    await admin.create_group(GroupConfig(name=group, retry_max=-1))
                 break
             except DLedgerError as error:
                 if self.world.loop.time() > deadline:
@@ -96,7 +106,7 @@ class Pipeline(Feature):
             await asyncio.sleep(random.uniform(0.05, 0.5))
             rows = list(self._outbox.values())[: random.randint(1, 8)]
             sent = await send_rows(client.producer, rows)
-            if self._is_settling or random.random() >= _RELAY_DIES:
+            if not self._happens(random, _RELAY_DIES):
                 for row_id in sent.stored:
                     self._outbox.pop(row_id, None)
 
@@ -105,14 +115,20 @@ class Pipeline(Feature):
         random, generation = self.random(f"push/{number}"), 0
         while not self._is_over:
             generation += 1
+            is_manual = random.random() < 0.5
             session = client.session_named(f"pipeline-push-{number}-{generation}")
             consumer = AsyncPushConsumer(
                 PUSHED,
                 subscriptions={FIRST: "*"},
                 nameserver=client.nameserver,
                 consume_from="earliest",
-                manual_ack=True,
-                config=PushConsumerConfig(session=session, drain_timeout_s=0.01),
+                manual_ack=is_manual,
+                config=PushConsumerConfig(
+                    session=session,
+                    drain_timeout_s=0.01,
+                    redelivery_min_s=0.3,
+                    failed_messages="local",
+                ),
                 clock=client.clock,
             )
             with contextlib.suppress(DLedgerError):
@@ -120,8 +136,12 @@ class Pipeline(Feature):
                 ends = self.world.loop.time() + random.uniform(1.0, 4.0)
                 while self.world.loop.time() < ends and not self._is_over:
                     message = await consumer.poll(0.3)
-                    if message and (self._is_settling or random.random() >= _LEFT_UNFINISHED):
-                        await _pass_on(consumer, message, SECOND)
+                    if message is None or (is_manual and self._happens(random, _LEFT_UNFINISHED)):
+                        continue
+                    topic = LAST if random.random() < _SKIPS_SECOND else SECOND
+                    await self._pass_on(consumer, message, topic, random)
+                    if is_manual:
+                        consumer.ack(message)
             await consumer.close()
             await asyncio.sleep(BACKOFF_S)
 
@@ -139,11 +159,27 @@ class Pipeline(Feature):
                 await _start(consumer, client)
                 while not self._is_over:
                     for message in await consumer.receive(4, invisible_s=1.0, wait_s=1.0):
-                        if not self._is_settling and random.random() < _LEFT_UNFINISHED:
+                        if self._happens(random, _LEFT_UNFINISHED):
                             await asyncio.sleep(random.uniform(0.8, 1.2))  # about the lease
-                        await _pass_on(consumer, message, LAST)
+                        if not await self._pass_on(consumer, message, LAST, random):
+                            await consumer.ack_all([message])
             await consumer.close()
             await asyncio.sleep(BACKOFF_S)
+
+    async def _pass_on(
+        self, consumer: _Consumer, message: ReceivedMessage, topic: str, random: Random
+    ) -> bool:
+        """Pass a message on, as an application that ignores errors. Return whether that worked."""
+        output = Message("" if self._happens(random, _INVALID) else topic, message.body)
+        limit_s = random.uniform(0.0, 0.01) if self._happens(random, _CANCELLED) else None
+        with contextlib.suppress(DLedgerError, TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await consumer.ack_and_send(message, output)
+            return True
+        return False
+
+    def _happens(self, random: Random, probability: float) -> bool:
+        return not self._is_settling and random.random() < probability
 
     async def settle(self) -> None:
         """Wait until all values have arrived and the outbox is empty, then check the topics."""
@@ -166,16 +202,8 @@ class Pipeline(Feature):
                 self.world.oracle.violated("E2", f"{FIRST} has the values {values} of one key")
 
 
-async def _start(consumer: AsyncPushConsumer | AsyncSimpleConsumer, client: Client) -> None:
+async def _start(consumer: _Consumer, client: Client) -> None:
     """Start a consumer whose outputs get reproducible unique keys."""
     session, keys = consumer._session, client.unique_keys
     consumer._outputs = OutputSender(session, consumer.group, client.clock, keys)
     await consumer.start()
-
-
-async def _pass_on(
-    consumer: AsyncPushConsumer | AsyncSimpleConsumer, message: ReceivedMessage, topic: str
-) -> None:
-    """Pass a message on. After an error it stays unacknowledged, and is delivered again."""
-    with contextlib.suppress(DLedgerError):
-        await consumer.ack_and_send(message, Message(topic, message.body))

@@ -5,8 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from msgspec.structs import replace
+
+from broker.ack_and_send import handler
 from broker.dedup.admission import Admission
-from dledger.client.consumer import pulled_inputs
+from broker.replicated.attached_commands import AttachedCommand
+from broker.replicated.dedup_table import IdRow, attached_ids
+from dledger.client.consumer import leasing_consumer, pulled_inputs
+from dledger.client.consumer.delivery_queue import Delivery
 from dledger.message import ReceivedMessage
 from dledger.outbox.rows import Row
 from jepsen_tests.planted_faults.pipelines import decode_without_id
@@ -24,6 +30,10 @@ def _id_of_delivery(message: ReceivedMessage) -> str:
     return f"{message.offset_message_id} {asyncio.get_running_loop().time()}"
 
 
+def _short_lived_mark(row: IdRow) -> AttachedCommand:
+    return attached_ids(replace(row, expires_ms=1))
+
+
 _PIPELINE = aimed(features=("pipeline",))
 
 PIPELINE_FAULTS: dict[str, Regression] = {
@@ -35,6 +45,21 @@ PIPELINE_FAULTS: dict[str, Regression] = {
     "input-id-changes": Regression(
         text="ack-and-send does not recognize an input that is pulled again",
         patches=patched((pulled_inputs, "input_id", _id_of_delivery)),
+        aim=_PIPELINE,
+    ),
+    "second-set-stored": Regression(
+        text="only the ids of the outputs recognize an input, so other outputs are stored too",
+        patches=patched((handler, "attached_ids", _short_lived_mark)),
+        aim=_PIPELINE,
+    ),
+    "failed-input-committed": Regression(
+        text="a push consumer acknowledges an input whose ack-and-send failed",
+        patches=patched((Delivery, "awaits_outputs", False)),
+        aim=_PIPELINE,
+    ),
+    "failed-input-acked": Regression(
+        text="a simple consumer acknowledges an input whose ack-and-send failed",
+        patches=patched((leasing_consumer, "awaits_outputs", lambda _message: False)),
         aim=_PIPELINE,
     ),
     "relay-without-ids": Regression(

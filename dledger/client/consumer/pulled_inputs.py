@@ -31,7 +31,7 @@ from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.client.results import SendResult
 from dledger.client.retry import backoff_s
-from dledger.errors import LocalProtocolError, QueueLostError
+from dledger.errors import DLedgerError, LocalProtocolError, QueueLostError
 from dledger.message import Message, ReceivedMessage
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import AckAndSend
@@ -90,21 +90,22 @@ class PulledInputs:
         outputs: list[Message],
     ) -> list[SendResult]:
         self._check(call.message, window)
-        attempts, is_definite = 0, True
-        while True:
-            try:
-                return await self._attempt(call, sender, queue, window, outputs)
-            except QueueLostError as error:
-                attempts += 1
-                error.definite = is_definite = is_definite and error.definite  # type: ignore[misc]
-                if await self._is_taken_over(call.message, queue, window):
-                    taken_over = _TakenOverError(str(error))
-                    taken_over.definite = is_definite  # type: ignore[misc]
-                    raise taken_over from error
-                if self._is_ordered or attempts > REGISTRATIONS_MAX:
-                    raise
-            await self._session.register_with_leader(queue.broker_name)
-            await asyncio.sleep(backoff_s(attempts))
+        refusals: list[QueueLostError] = []
+        try:
+            while True:
+                try:
+                    return await self._attempt(call, sender, queue, window, outputs)
+                except QueueLostError as error:
+                    refusals.append(error)
+                    if await self._is_taken_over(call.message, queue, window):
+                        raise _TakenOverError(str(error)) from error
+                    if self._is_ordered or len(refusals) > REGISTRATIONS_MAX:
+                        raise
+                await self._session.register_with_leader(queue.broker_name)
+                await asyncio.sleep(backoff_s(len(refusals)))
+        except DLedgerError as error:
+            error.definite = all(each.definite for each in (*refusals, error))  # type: ignore[misc]
+            raise
 
     def _check(self, message: ReceivedMessage, window: ProcessQueue | None) -> None:
         self._session.check_open()

@@ -2,19 +2,17 @@
 
 import asyncio
 import dataclasses
-import itertools
+from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
 
+from cli.main import run
 from dledger import (
     Admin,
     AsyncPushConsumer,
     Message,
-    MessageQueue,
     Producer,
-    PushConsumer,
-    PushConsumerConfig,
     SessionConfig,
     SimpleConsumer,
     SimpleConsumerConfig,
@@ -22,48 +20,19 @@ from dledger import (
 from dledger.client.admin.users import UserRule
 from dledger.errors import (
     DLedgerError,
+    InvalidParameterError,
+    LocalProtocolError,
     MessageRejectedError,
     NotPermittedError,
     QueueLostError,
     ReceiptHandleError,
 )
+from dledger.remoting.headers import UnregisterClientHeader
 from dledger.testing import LocalCluster
 from tests.support.realistic_cluster import RealisticCluster
+from tests.support.stages import Stage, configured
 from tests.support.stored import bodies_in, messages_in
 from tests.support.waiting import until, wait_until
-
-NUMBERS = itertools.count()
-NEVER_COMMITS = PushConsumerConfig(commit_interval_s=3600, drain_timeout_s=0.1)
-
-
-class Stage:
-    """A topic with inputs in broker-a, a consumer group, and the topics for its outputs."""
-
-    def __init__(self, cluster):
-        self.cluster = cluster
-        self.name = f"stage-{next(NUMBERS)}"
-        self.near, self.second, self.far = (f"{self.name}-{end}" for end in ("a", "b", "far"))
-        self.place = {"nameserver": cluster.nameserver}
-        self.queue = MessageQueue(self.name, "broker-a", 0)
-        for topic in (self.name, self.near, self.second):
-            cluster.create_topic(topic, queue_count=1, groups=["broker-a"])
-        cluster.create_topic(self.far, queue_count=1, groups=["broker-b"])
-
-    def put(self, *bodies):
-        with Producer(**self.place) as producer:
-            producer.send_batch([Message(self.name, body) for body in bodies])
-
-    def simple(self, **more):
-        return SimpleConsumer(self.name, subscriptions={self.name: "*"}, **self.place, **more)
-
-    def push(self, kind=PushConsumer, **more):
-        more = {"consume_from": "earliest", "config": NEVER_COMMITS, **self.place, **more}
-        return kind(self.name, subscriptions={self.name: "*"}, **more)
-
-    def committed(self):
-        with Admin(**self.place) as admin:
-            found = admin.consumer_progress(self.name, self.name)
-        return next(each.consumer_offset for each in found if each.queue == self.queue)
 
 
 @pytest.fixture(scope="module")
@@ -204,14 +173,10 @@ async def test_a_handler_that_fails_afterwards_causes_no_retry(cluster, stage):
 
 
 def test_a_push_consumer_that_lost_its_queue_cannot_publish(cluster, stage):
-    def member(client_id):
-        config = dataclasses.replace(NEVER_COMMITS, session=SessionConfig(client_id=client_id))
-        return stage.push(config=config, manual_ack=True)
-
     stage.put(b"in")
-    with member("b") as old:
+    with stage.member("b", manual_ack=True) as old:
         stale = old.poll(30)
-        with member("a") as new:  # the first in order gets the only queue
+        with stage.member("a", manual_ack=True) as new:
             fresh = new.poll(30)
             wait_until(lambda: not old.assignment)
             with pytest.raises(QueueLostError):
@@ -231,6 +196,205 @@ def test_the_broker_refuses_a_consumer_that_it_does_not_know_as_owner(stage, ord
         with pytest.raises(QueueLostError, match=reason):
             consumer.ack_and_send(message, Message(stage.near, b""))
     assert stage.committed() == 0
+
+
+def test_a_consumer_whose_lock_has_a_new_name_can_publish(stage):
+    with stage.push(ordered=True) as consumer:
+        wait_until(lambda: consumer.assignment)
+        locks = consumer._inner.reader._locks
+        locks._in_doubt.add(stage.queue)  # as after an unlock without a response
+        consumer._loop.run(locks.lock([stage.queue]))
+        assert locks.owner(stage.queue).endswith("#1")
+        stage.put(b"in")
+        assert consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"out"))
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("successor", ["waits", "publishes", "acknowledges"])
+def test_a_rebalance_does_not_end_the_loop(stage, ordered, successor):
+    stage.put(b"in")
+    with stage.member("b", ordered=ordered) as old:
+        for message in old.messages(idle_timeout_s=30):
+            with stage.member("a", ordered=ordered) as new:
+                wait_until(lambda: not old.assignment)
+                if ordered:  # the broker gives the lock away while the old owner is frozen
+                    old._loop.run(old._inner.reader._locks.unlock([stage.queue]))
+                if successor == "publishes":
+                    new.ack_and_send(new.poll(30), Message(stage.near, b"new"))
+                elif successor == "acknowledges":
+                    assert new.poll(30) and new.commit()
+                results = old.ack_and_send(message, Message(stage.near, b"old"))
+                if successor == "waits":
+                    new.ack_and_send(new.poll(30), Message(stage.near, b"new"))
+            break
+    expected = {
+        "waits": ([], [b"new"]) if ordered else ([False], [b"old"]),
+        "publishes": ([True], [b"new"]),
+        "acknowledges": ([], []),
+    }
+    flags = [result.deduplicated for result in results]
+    assert (flags, stage.outputs(stage.near)) == expected[successor] and stage.committed() == 1
+
+
+def test_an_input_that_a_former_owner_commits_late_does_not_block_its_queue(stage):
+    stage.put(b"1", b"2")
+    with stage.push(ordered=True) as consumer:
+        first = consumer.poll(30)
+        offsets = consumer._inner.reader.queues.offsets
+        consumer._loop.run(offsets.commit(stage.name, stage.queue, 1))
+        assert consumer.ack_and_send(first, Message(stage.near, b"1")) == []
+        second = consumer.poll(30)
+        consumer.ack_and_send(second, Message(stage.near, second.body))
+    assert stage.outputs(stage.near) == [b"2"] and stage.committed() == 2
+
+
+def test_outputs_for_an_input_that_the_loop_has_acknowledged_are_not_dropped_silently(stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        message = consumer.poll(30)
+        consumer.commit()
+        with pytest.raises(QueueLostError, match="already acknowledged"):
+            consumer.ack_and_send(message, Message(stage.near, b"late"))
+
+
+def test_a_member_that_the_broker_has_forgotten_registers_again(cluster, stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        message = consumer.poll(30)
+        session = consumer._inner._session
+        heartbeats = session._heartbeats
+        header = UnregisterClientHeader(client_id=session.client_id, consumer_group=stage.name)
+        consumer._loop.call_soon(setattr, consumer._inner.reader._member, "on_change", lambda: 0)
+        consumer._loop.run(heartbeats._unregister(header))
+        [result] = consumer.ack_and_send(message, Message(stage.near, b"out"))
+        assert not result.deduplicated and stage.committed() == 1
+
+
+def test_no_input_is_lost_with_the_connection(cluster, stage):
+    inputs = [b"%d" % n for n in range(6)]
+    stage.put(*inputs)
+    with stage.push() as consumer:
+        remoting = consumer._inner._session.remoting
+        while stage.committed() != len(inputs):
+            message = consumer.poll(30)
+            consumer._loop.call_soon(remoting.give_up, cluster.address(cluster.leader()), "test")
+            consumer.ack_and_send(message, Message(stage.near, message.body))
+    assert stage.outputs(stage.near) == inputs
+
+
+@pytest.mark.parametrize("kind", ["push", "simple"])
+def test_a_second_call_with_other_outputs_is_refused(stage, kind):
+    stage.put(b"in")
+    output = Message(stage.near, b"debit")
+    with getattr(stage, kind)() as consumer:
+        message = consumer.poll(30) if kind == "push" else consumer.receive()[0]
+        [first] = consumer.ack_and_send(message, output, shard_key="alice")
+        again = consumer.ack_and_send(message, output, shard_key="alice")
+        assert again == [replace(first, deduplicated=True)]
+        with pytest.raises(LocalProtocolError, match="has stored other outputs"):
+            consumer.ack_and_send(message, output, shard_key="bob")
+        output.body = b"credit"
+        with pytest.raises(LocalProtocolError, match="has stored other outputs"):
+            consumer.ack_and_send(message, output, shard_key="alice")
+    assert stage.outputs(stage.near) == [b"debit"] and stage.committed() == 1
+
+
+async def test_a_concurrent_call_is_refused(stage):
+    stage.put(b"in")
+    async with stage.push(AsyncPushConsumer) as consumer:
+        message = await consumer.poll(30)
+        calls = [consumer.ack_and_send(message, Message(stage.near, b)) for b in (b"1", b"2")]
+        first, second = await asyncio.gather(*calls, return_exceptions=True)
+    assert len(first) == 1 and "still running" in str(second)
+    assert stage.outputs(stage.near) == [b"1"] and stage.committed() == 1
+
+
+@pytest.mark.parametrize("kind", ["push", "simple"])
+def test_a_retried_input_is_remembered_for_the_window_of_its_own_topic(cluster, stage, kind):
+    with Admin(**stage.place) as admin:
+        admin.retention().set(stage.name, dedup_window_s=7 * 86_400)
+    stage.put(b"in")
+    with stage.push() as consumer:
+        consumer.poll(30).nack(0)
+        if kind == "push":
+            consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"first"))
+    if kind == "simple":
+        with stage.simple() as consumer:
+            consumer.ack_and_send(consumer.receive()[0], Message(stage.near, b"first"))
+    cluster.advance(days=2)
+    stage.rewind()
+    with stage.push() as consumer:
+        consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"second"))
+    assert stage.outputs(stage.near) == [b"first"]
+
+
+@pytest.mark.parametrize("group", ["broker-a", "broker-b"])
+def test_each_output_has_its_own_options(cluster, stage, group):
+    keyed, ranked, later = (f"{stage.name}-{end}" for end in ("keyed", "ranked", "later"))
+    cluster.create_topic(keyed, queue_count=8, groups=[group])
+    cluster.create_topic(later, queue_count=1, groups=[group])
+    place = ["--nameserver", cluster.nameserver, "--broker-group", group]
+    assert run(["topic", "create", ranked, "--priorities", "4", *place]) == 0
+    with Producer(**stage.place) as producer:
+        queues = [producer.send(Message(keyed, b""), shard_key=key).queue for key in "ab"]
+        queues += [producer.send(Message(ranked, b""), priority=n).queue for n in (3, 1)]
+    assert len(set(queues)) == 4
+    outputs = [Message(keyed, b"").with_shard_key(key) for key in "ab"]
+    outputs += [Message(ranked, b"").with_priority(n) for n in (3, 1)]
+    outputs += [Message(later, b"later").with_delay(60), Message(later, b"now")]
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        results = consumer.ack_and_send(consumer.receive()[0], outputs)
+    assert [result.queue for result in results[:4]] == queues
+    assert stage.outputs(later) == [b"now"] and results[4].recall_handle
+    cluster.advance(seconds=61)
+    wait_until(lambda: stage.outputs(later) == [b"now", b"later"])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda message: message.with_shard_key(""),
+        lambda message: message.with_shard_key("a\x02b"),
+        lambda message: message.with_shard_key("x" * 256),
+        lambda message: message.with_priority(-1),
+        lambda message: message.with_priority(True),
+        lambda message: message.with_priority(1).with_shard_key("a"),
+        lambda message: message.with_shard_key("a").with_priority(1),
+        lambda message: message.with_delay(float("nan")),
+        lambda message: message.with_delay(1).with_delay(2),
+    ],
+)
+def test_an_invalid_option_of_an_output_is_refused(change):
+    with pytest.raises((InvalidParameterError, MessageRejectedError)):
+        change(Message("t", b""))
+
+
+@pytest.mark.parametrize("verb", ["ack", "nack", "commit"])
+@pytest.mark.parametrize("cause", ["rebalance", "reset"])
+def test_no_call_reports_success_for_a_message_of_a_lost_queue(stage, verb, cause):
+    stage.put(b"done", b"in")
+    with stage.member("b", manual_ack=verb != "commit") as old, ExitStack() as others:
+        old.ack_and_send(old.poll(30), [])
+        message = old.poll(30)
+        window = old._inner.reader.queues.windows[stage.queue]
+        if cause == "rebalance":
+            others.enter_context(stage.member("a"))
+        else:
+            stage.rewind()
+        wait_until(lambda: window.released)
+        assert (old.commit() if verb == "commit" else getattr(old, verb)(message)) is False
+
+
+def test_ack_counts_while_an_ordered_queue_is_being_handed_over(stage):
+    stage.put(b"in")
+    config = dataclasses.replace(configured(client_id="b"), drain_timeout_s=30)
+    with stage.push(config=config, ordered=True, manual_ack=True) as old:
+        message = old.poll(30)
+        with stage.member("a", ordered=True):
+            wait_until(lambda: not old.assignment)
+            assert old.ack(message)
+            wait_until(lambda: stage.committed() == 1)
 
 
 def test_outputs_need_the_permission_to_send():

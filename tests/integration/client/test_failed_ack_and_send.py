@@ -1,0 +1,277 @@
+"""An input whose ack-and-send failed comes again, whatever the application does next."""
+
+import asyncio
+import dataclasses
+import threading
+from contextlib import suppress
+
+import pytest
+from msgspec.structs import replace
+
+from dledger import (
+    Admin,
+    AsyncPushConsumer,
+    LiteConsumer,
+    Message,
+    Producer,
+)
+from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
+from dledger.testing import LocalCluster
+from tests.support.stages import NEVER_COMMITS, Stage, configured
+from tests.support.waiting import wait_until
+
+IMPATIENT = configured(operation_timeout_s=0.5)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def stage(cluster):
+    yield Stage(cluster)
+    cluster.mend()
+
+
+def fail(consumer, message):
+    with pytest.raises(DLedgerError):
+        consumer.ack_and_send(message, Message("no such topic", b""))
+
+
+# Each way passes messages to `handle` until `consumer.stop` is called.
+def iterate(consumer, handle):
+    for message in consumer.messages(idle_timeout_s=30):
+        handle(message)
+
+
+def poll(consumer, handle):
+    while message := consumer.poll(30):
+        handle(message)
+
+
+def poll_and_commit(consumer, handle):
+    while message := consumer.poll(30):
+        is_done = handle(message)
+        assert consumer.commit() == is_done
+
+
+def run(consumer, handle):
+    consumer.run(lambda message: handle(message) and None)
+
+
+def run_batches(consumer, handle):
+    consumer.run_batches(lambda messages: [*map(handle, messages)] and None, wait_s=0.01)
+
+
+def ack_anyway(consumer, handle):
+    for message in consumer.messages(idle_timeout_s=30):
+        handle(message)
+        assert not consumer.ack(message)
+
+
+def ack_a_copy(consumer, handle):
+    for message in consumer.messages(idle_timeout_s=30):
+        copy = replace(message)
+        handle(message)
+        assert not consumer.ack(copy)
+
+
+def pass_a_copy(consumer, handle):
+    for message in consumer.messages(idle_timeout_s=30):
+        handle(replace(message))
+
+
+WAYS = [
+    *((way, False) for way in (iterate, poll, poll_and_commit, run, run_batches, pass_a_copy)),
+    *((way, True) for way in (iterate, run, ack_anyway, ack_a_copy, pass_a_copy)),
+]
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize(("way", "manual_ack"), WAYS)
+def test_the_input_comes_again(stage, way, manual_ack, ordered):
+    stage.put(b"1", b"2", b"3")
+    failed, done = [], []
+    with stage.push(manual_ack=manual_ack, ordered=ordered) as consumer:
+
+        def handle(message):
+            if message.body == b"2" and not failed:
+                failed.append(message)
+                fail(consumer, message)
+                return False
+            with suppress(LocalProtocolError):  # behind the failure in an ordered batch
+                consumer.ack_and_send(message, Message(stage.near, message.body))
+                done.append(message.body)
+            if len(set(done)) == 3:
+                consumer.stop()
+            return True
+
+        way(consumer, handle)
+    outputs = stage.outputs(stage.near)
+    assert (outputs if ordered else sorted(outputs)) == [b"1", b"2", b"3"]
+    assert stage.committed() == 3
+
+
+@pytest.mark.parametrize("way", ["poll", "break", "commit"])
+def test_closing_leaves_the_input_to_a_successor(stage, way):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        if way == "break":
+            for message in consumer:
+                fail(consumer, message)
+                break
+        else:
+            fail(consumer, consumer.poll(30))
+        if way == "commit":
+            assert consumer.commit() is False
+    assert stage.committed() == 0
+
+
+@pytest.mark.parametrize("target", ["near", "far"])
+def test_a_full_topic_makes_no_dead_letters(stage, target):
+    topic, attempts = getattr(stage, target), 0
+    stage.fill(topic)
+    stage.put(b"in")
+    with stage.push(config=dataclasses.replace(IMPATIENT, reconsume_max=1)) as consumer:
+        for message in consumer.messages(idle_timeout_s=30):
+            attempts += 1
+            if attempts == 4:
+                assert stage.committed() == 0
+                stage.limit(topic, 100)
+            try:
+                consumer.ack_and_send(message, Message(topic, b"out"))
+                break
+            except DLedgerError as error:
+                assert error.definite and "BACKLOG" in str(error)
+    assert attempts >= 4 and stage.outputs(topic) == [b"out"]
+
+
+def test_an_input_whose_outputs_are_always_invalid_becomes_a_dead_letter(stage):
+    stage.put(b"in")
+    config = dataclasses.replace(NEVER_COMMITS, reconsume_max=0)
+    with stage.push(config=config) as consumer, Admin(**stage.place) as admin:
+        while not admin.dead_letters().queues(stage.name):
+            if message := consumer.poll(0.1):
+                fail(consumer, message)
+    assert stage.committed() == 1
+
+
+def test_an_unknown_outcome_leads_to_one_set_of_outputs(cluster, stage):
+    stage.put(b"in")
+    with stage.push(config=IMPATIENT) as consumer:
+        message, leader = consumer.poll(30), cluster.leader("broker-a")
+        cluster.pause(leader)
+        with pytest.raises(DLedgerError) as caught:
+            consumer.ack_and_send(message, Message(stage.near, b"first"))
+        cluster.resume(leader)
+        assert not caught.value.definite
+        consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"second"))
+    assert len(stage.outputs(stage.near)) == 1 and stage.committed() == 1
+
+
+@pytest.mark.parametrize("manual_ack", [False, True])
+def test_a_call_that_is_repeated_acknowledges_the_input(stage, manual_ack):
+    stage.put(b"1", b"2")
+    with stage.push(manual_ack=manual_ack, ordered=True) as consumer:
+        message = consumer.poll(30)
+        fail(consumer, message)
+        consumer.ack_and_send(message, Message(stage.near, b"out"))
+        assert consumer.poll(30).body == b"2"
+
+
+def test_the_next_delivery_is_acknowledged_as_usual_but_not_by_the_failed_one(stage):
+    stage.put(b"in")
+    with stage.push(manual_ack=True) as consumer:
+        failed = consumer.poll(30)
+        assert consumer.poll(0) is None
+        worker = threading.Thread(target=fail, args=(consumer, failed))
+        worker.start()
+        worker.join()
+        again = consumer.poll(30)
+        assert not consumer.ack(failed)
+        consumer.commit()
+        assert stage.committed() == 0 and consumer.ack(again)
+    assert stage.committed() == 1
+
+
+def test_the_application_can_dead_letter_the_input(stage):
+    stage.put(b"in")
+    with stage.push(manual_ack=True) as consumer, Admin(**stage.place) as admin:
+        message = consumer.poll(30)
+        fail(consumer, message)
+        assert consumer.nack(message, dead_letter=True)
+        wait_until(lambda: admin.dead_letters().queues(stage.name))
+
+
+@pytest.mark.parametrize("way", ["iterate", "run"])
+@pytest.mark.parametrize("steps", [0, 1])
+async def test_a_cancelled_call_leaves_the_input_unacknowledged(stage, way, steps):
+    stage.put(b"in")
+    deliveries = []
+    async with stage.push(AsyncPushConsumer) as consumer:
+
+        async def handle(message):
+            deliveries.append(message)
+            call = asyncio.create_task(consumer.ack_and_send(message, Message(stage.near, b"out")))
+            if len(deliveries) == 1:
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                call.cancel()
+            else:
+                consumer.stop()
+            await asyncio.wait([call])
+
+        async with asyncio.timeout(30):
+            if way == "run":
+                await consumer.run(handle)
+            else:
+                async for message in consumer:
+                    await handle(message)
+    assert stage.outputs(stage.near) == [b"out"] and stage.committed() == 1
+
+
+@pytest.mark.parametrize("is_valid", [False, True])
+async def test_the_loop_does_not_acknowledge_an_input_whose_call_is_running(stage, is_valid):
+    stage.put(b"1", b"2")
+    output = Message(stage.near if is_valid else "no such topic", b"out")
+    async with stage.push(AsyncPushConsumer, ordered=True) as consumer:
+        call = asyncio.create_task(consumer.ack_and_send(await consumer.poll(30), output))
+        following = await consumer.poll(30)
+        await asyncio.wait([call])
+        assert (call.exception() is None) == is_valid
+        assert following.body in ((b"1", b"2") if is_valid else (b"1",))
+
+
+def test_a_simple_consumer_cannot_acknowledge_the_input(cluster, stage):
+    stage.put(b"1", b"2", b"3")
+    with stage.simple() as consumer:
+        first, second, third = consumer.receive(invisible_s=60)
+        fail(consumer, second)
+        with pytest.raises(ReceiptHandleError, match="ack_and_send did not succeed"):
+            consumer.ack(second)
+        outcomes = consumer.ack_all([first, second, third])
+        assert [type(each) for each in outcomes] == [type(None), ReceiptHandleError, type(None)]
+        cluster.advance(seconds=61)
+        [again] = consumer.receive()
+        consumer.ack(again)
+    assert again.body == b"2" and stage.committed() == 3
+
+
+def test_a_lite_consumer_cannot_acknowledge_the_input(cluster, stage):
+    parent = f"{stage.name}-lite"
+    cluster.create_topic(parent, lite=True)
+    with (
+        LiteConsumer(stage.name, topic=parent, **stage.place) as consumer,
+        Producer(**stage.place) as producer,
+    ):
+        consumer.subscribe("chat")
+        producer.send(Message(parent, b"in").with_lite_topic("chat"))
+        [message] = consumer.receive()
+        fail(consumer, message)
+        with pytest.raises(ReceiptHandleError):
+            consumer.ack(message)
+        consumer.suspend(message, 0)
+        [again] = consumer.receive()
+        assert consumer.ack_and_send(again, Message(stage.far, b"out"))
