@@ -8,7 +8,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from broker.access.authorizer import make_authorizer
-from broker.ack_and_send import AckAndSendProcessor
+from broker.ack_and_send.forwarder import OutputForwarder
+from broker.ack_and_send.handler import AckAndSendProcessor
+from broker.ack_and_send.ownership import Ownership
+from broker.ack_and_send.writer import OutputWriter
 from broker.admin.dead_letters import DeadLetterProcessor
 from broker.admin.peer_groups import PeerGroups
 from broker.admin.replicas import ReplicaProcessor
@@ -314,6 +317,7 @@ def make_services(
     )
     exchanges = ExchangeRouter(context, sends.backlogs, store_host=store_host)
     pulls = PullProcessor(context, catalog, offsets.commit_from_pull, resets.pending)
+    outputs = OutputWriter(context, sends, admission)
     handlers = (
         sends,
         pulls,
@@ -363,9 +367,11 @@ def make_services(
         DedupProcessor(context, ids, peers, admission, other_groups),
         AckAndSendProcessor(
             context,
-            sends,
-            lock_clock,
-            on_commit=offsets.record_member_commit,
+            outputs,
+            OutputForwarder(context, outputs, other_groups, client),
+            Ownership(context, lock_clock, offsets.record_member_commit),
+            reader,
+            other_groups,
             on_acknowledged=pops.acknowledged,
             redirect=redirect,
         ),

@@ -23,6 +23,7 @@ from broker.replicated import (
     live_settings,
     metadata_commands,
     offset_resets,
+    pending_outputs,
     pop_commands,
     pop_leases,
     queue_locks,
@@ -76,6 +77,8 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     lite_commands.PopLite: CommandType.POP_LITE,
     lite_commands.ChangeSubscriptions: CommandType.CHANGE_LITE_SUBSCRIPTIONS,
     lite_commands.SweepLite: CommandType.SWEEP_LITE,
+    pending_outputs.CompleteInput: CommandType.COMPLETE_INPUT,
+    pending_outputs.OutputsForwarded: CommandType.OUTPUTS_FORWARDED,
 }
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     type_: msgspec.msgpack.Decoder(record) for record, type_ in _RECORDS.items()

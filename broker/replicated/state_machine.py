@@ -23,6 +23,7 @@ from broker.replicated import (
     lite_commands,
     live_settings,
     offset_resets,
+    pending_outputs,
     pop_commands,
     pop_leases,
     pop_table,
@@ -77,6 +78,7 @@ _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     pop_commands.ChangeVisibility: "group_ms",
     dedup_table.PutIds: "now_ms",
     dedup_table.ExpireIds: "now_ms",
+    pending_outputs.CompleteInput: "now_ms",
     lite_commands.PopLite: "group_ms",
     lite_commands.ChangeSubscriptions: "group_ms",
 }
@@ -89,6 +91,7 @@ ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] 
     live_settings.PutSettings: live_settings.apply_settings,
     users.ChangeAccess: users.apply_access,
     topic_groups.ReleaseTopic: topic_generations.apply_release,
+    pending_outputs.OutputsForwarded: pending_outputs.apply_forwarded,
 }
 _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], object]]] = {
     offset_resets.ResetOffsets: offset_resets.apply_reset,
@@ -127,6 +130,10 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
     group_ms = getattr(command, _GROUP_TIME.get(type_, ""), 0)
     if group_ms and batch.level >= Level.THIRD_RELEASE:
         effects.clock_moved(group_clock.advance_clock(batch.rows, group_ms))
+    if isinstance(command, pending_outputs.CompleteInput):
+        for attached in command.decoded():
+            apply_attached(batch, attached, effects)
+        return None
     if type_ in ON_ROWS:
         return ON_ROWS[type_](batch.rows, command)
     if type_ in _MOVES:
@@ -146,6 +153,8 @@ def apply_attached(
         dedup_table.apply_attached(batch, attached, effects)
     elif attached.kind == attached_offsets.ATTACHED_OFFSET:
         attached_offsets.apply_attached(batch, attached, effects)
+    elif attached.kind == pending_outputs.ATTACHED_PIECE:
+        pending_outputs.apply_attached(batch.rows, attached)
     else:
         transaction_table.apply_attached(batch.rows, attached)
 

@@ -243,6 +243,15 @@ class DeduplicatedSends:
             backlog.begin_send(count, size_bytes)
         return True
 
+    def check(self, sends: Sequence[Send], found: Found, born_host: bytes) -> None:
+        """Raise the error with which `append` would reject the messages, except for quotas."""
+        seen = set(found)
+        prepared = [each for send in sends if (each := self._prepare(send, seen, born_host))]
+        for topic in {each.send.topic.topic_id: each.send.topic for each in prepared}.values():
+            self._context.gate.check()
+            parts = [each for each in prepared if each.send.topic.topic_id == topic.topic_id]
+            self._backlogs.check(topic, *_size(parts))
+
     def results(self, sends: Sequence[Send], found: Found) -> list[StoredSend]:
         """Return the location of every message, after `append` has succeeded."""
         known, results = dict(found), []

@@ -25,6 +25,7 @@ GROUP_TIME: Final = "group_time"
 RECALLS: Final = "recalls"
 DEDUP_IDS: Final = "dedup_ids"
 LITE: Final = "lite"
+OUTPUTS: Final = "outputs"
 ROW_DATABASES: Final = (
     LOCKS,
     TRANSACTIONS,
@@ -37,6 +38,7 @@ ROW_DATABASES: Final = (
     RECALLS,
     DEDUP_IDS,
     LITE,
+    OUTPUTS,
 )
 
 _ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page

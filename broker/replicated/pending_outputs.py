@@ -1,0 +1,147 @@
+"""The outputs of ack-and-send that other broker groups have yet to store. No I/O.
+
+The outputs for one topic of one broker group wait in a *lane*, in log order. Those of one input
+form a set, which is split into pieces that fit an attached command.
+
+Rows in `outputs`:
+
+    "c"                                      -> the newest set number u64, the size of all sets u64
+    "o", lane, set number u64, piece u16     -> a piece of msgpack OutputSet
+
+A lane is the broker group's name, 0x00, the topic and 0x00. Requires `Level.FIFTH_RELEASE`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+from struct import Struct
+from typing import Final, NamedTuple
+
+import msgspec
+
+from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
+from broker.replicated.pop_table import U62
+from store.state.feature_tables import OUTPUTS, RowChanges, RowReader
+
+ATTACHED_PIECE: Final = 0x90
+PIECE_BYTES: Final = 60_000
+_ROWS_PER_SCAN: Final = 32
+_COUNTS_KEY: Final = b"c"
+_COUNTS: Final = Struct(">QQ")
+_POSITION: Final = Struct(">QH")
+
+
+class Lane(NamedTuple):
+    """The destination of pending outputs."""
+
+    broker_name: str
+    topic: str
+
+    @property
+    def prefix(self) -> bytes:
+        """The start of the keys of this lane's rows."""
+        return f"o{self.broker_name}\0{self.topic}\0".encode()
+
+
+class CompleteInput(msgspec.Struct, frozen=True, array_like=True):
+    """Command that applies attached commands for which there is no message. Result: None."""
+
+    now_ms: U62
+    commands: list[AttachedCommand]
+
+    def decoded(self) -> Iterator[DecodedAttachedCommand]:
+        """Yield the commands in the form in which they are applied."""
+        for kind, payload in self.commands:
+            yield DecodedAttachedCommand(kind, 0, 0, 0, 0, self.now_ms, payload)
+
+
+class OutputsForwarded(msgspec.Struct, frozen=True, array_like=True):
+    """Command that deletes a lane's sets up to and including a number. Result: None."""
+
+    lane: Lane
+    number: U62
+
+
+class _Piece(msgspec.Struct, frozen=True, array_like=True):
+    lane: Lane
+    index: int
+    data: bytes
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_piece = msgspec.msgpack.Decoder(_Piece).decode
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+def counts(rows: RowReader | RowChanges) -> tuple[int, int]:
+    """Return the newest set number and the size in bytes of all pending outputs."""
+    raw = rows.get(OUTPUTS, _COUNTS_KEY)
+    return (0, 0) if raw is None else _COUNTS.unpack(raw)
+
+
+def lanes(rows: RowReader) -> Iterator[Lane]:
+    """Yield the lanes that have pending outputs."""
+    start = b""
+    while found := rows.scan(OUTPUTS, b"o", start=start, limit=1):
+        lane = Lane(*found[0][0][1 : -_POSITION.size - 1].decode().split("\0"))
+        yield lane
+        start = lane.prefix[:-1] + b"\1"
+
+
+def oldest(rows: RowReader, lane: Lane) -> int | None:
+    """Return the number of a lane's oldest set, or None if the lane is empty."""
+    found = rows.scan(OUTPUTS, lane.prefix, limit=1)
+    return _number_of(found[0]) if found else None
+
+
+def sets(rows: RowReader, lane: Lane) -> Iterator[tuple[int, bytes]]:
+    """Yield a lane's encoded sets with their numbers, oldest first."""
+    for number, pieces in groupby(_pieces(rows, lane), _number_of):
+        yield number, b"".join(data for _, data in pieces)
+
+
+# --- changing -------------------------------------------------------------------------------------
+
+
+def attached_outputs(lane: Lane, data: bytes) -> list[AttachedCommand]:
+    """Return the commands that add a set to a lane. They must be consecutive in one log entry."""
+    return [
+        AttachedCommand(ATTACHED_PIECE, _encode(_Piece(lane, index, data[at : at + PIECE_BYTES])))
+        for index, at in enumerate(range(0, len(data), PIECE_BYTES))
+    ]
+
+
+def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
+    """Store a piece of a set."""
+    piece = _decode_piece(attached.payload)
+    number, size_bytes = counts(rows)
+    if piece.index == 0:
+        number += 1
+    rows.put(OUTPUTS, piece.lane.prefix + _POSITION.pack(number, piece.index), piece.data)
+    rows.put(OUTPUTS, _COUNTS_KEY, _COUNTS.pack(number, size_bytes + len(piece.data)))
+
+
+def apply_forwarded(rows: RowChanges, command: OutputsForwarded) -> None:
+    """Delete the sets that their broker group has stored."""
+    newest, size_bytes = counts(rows)
+    for row in _pieces(rows, command.lane):
+        if _number_of(row) > command.number:
+            break
+        rows.delete(OUTPUTS, row[0])
+        size_bytes -= len(row[1])
+    rows.put(OUTPUTS, _COUNTS_KEY, _COUNTS.pack(newest, size_bytes))
+
+
+def _pieces(rows: RowReader | RowChanges, lane: Lane) -> Iterator[tuple[bytes, bytes]]:
+    start = b""
+    while found := rows.scan(OUTPUTS, lane.prefix, start=start, limit=_ROWS_PER_SCAN):
+        yield from found
+        start = found[-1][0] + b"\0"
+
+
+def _number_of(row: tuple[bytes, bytes]) -> int:
+    number: int = _POSITION.unpack(row[0][-_POSITION.size :])[0]
+    return number
