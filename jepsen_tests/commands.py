@@ -53,8 +53,8 @@ Workload = Annotated[
     typer.Option(
         "--workload",
         help=(
-            "Workload to run: W1 (log) to W8 (changing topic), W1-client, W1-wire, "
-            "`W2-group` or GRPC."
+            "Workload to run: W1 (log) to W9 (transfers), W1-client, W1-wire, "
+            "`W2-group`, `W9-postgres`, `W9-mariadb` or GRPC."
         ),
     ),
 ]

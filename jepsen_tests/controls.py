@@ -203,6 +203,15 @@ CONTROLS: Sequence[Control] = (
         time_s=30,
     ),
     Control(
+        "K24",
+        "transfers written to the database twice",
+        "last stage without an inbox",
+        "W9-POSTGRES",
+        ("E1",),
+        ("F15", "F16"),
+        time_s=15,
+    ),
+    Control(
         "K19",
         "a fault without effect",
         "cut between hosts that never talk",

@@ -6,7 +6,6 @@ Commits are written but not synced: they survive `kill`, though not a crash of t
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -14,14 +13,14 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar, Self
 
-import sqlalchemy as sa
+from jepsen_tests.hosts.shell import HarnessError
 
 _DEADLINE_S = 60.0
 _POLL_S = 0.05
 _LOG_TAIL_CHARS = 2000
 
 
-class NotInstalledError(RuntimeError):
+class NotInstalledError(HarnessError):
     """The programs of a database server are missing."""
 
 
@@ -77,12 +76,16 @@ class DatabaseServer(ABC):
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
         self._process = self._spawn(self._serve_command())
-        engine = sa.create_engine(self.url, poolclass=sa.NullPool)
         deadline = time.monotonic() + _DEADLINE_S
-        while not (_listens(self._socket) and _accepts(engine)):
+        while not self.is_serving():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 raise self._failure("did not start")
             time.sleep(_POLL_S)
+
+    def is_serving(self) -> bool:
+        """Return whether the server accepts connections."""
+        probe = subprocess.run(self._probe_command(), capture_output=True, timeout=_DEADLINE_S)
+        return probe.returncode == 0
 
     def stop(self) -> None:
         """End all sessions and shut down cleanly."""
@@ -92,9 +95,8 @@ class DatabaseServer(ABC):
         """End the server at once, so that the next start runs crash recovery."""
         self._end(self._kill_signal)
 
-    @property
     @abstractmethod
-    def _socket(self) -> str: ...
+    def _probe_command(self) -> list[str]: ...
 
     @abstractmethod
     def _initialize_command(self) -> list[str]: ...
@@ -121,9 +123,9 @@ class DatabaseServer(ABC):
             self._process.wait(_DEADLINE_S)
             self._process = None
 
-    def _failure(self, what: str) -> RuntimeError:
+    def _failure(self, what: str) -> HarnessError:
         log = Path(self.directory, "log").read_text(errors="replace")
-        return RuntimeError(f"{self.name} {what}:\n{log[-_LOG_TAIL_CHARS:]}")
+        return HarnessError(f"{self.name} {what}:\n{log[-_LOG_TAIL_CHARS:]}")
 
 
 class Postgres(DatabaseServer):
@@ -144,9 +146,8 @@ class Postgres(DatabaseServer):
         engine = "django.db.backends.postgresql"
         return {"ENGINE": engine, "NAME": "postgres", "USER": "postgres", "HOST": self.directory}
 
-    @property
-    def _socket(self) -> str:
-        return f"{self.directory}/.s.PGSQL.5432"
+    def _probe_command(self) -> list[str]:
+        return [self._versioned("pg_isready"), "-h", self.directory, "-U", "postgres"]
 
     def _initialize_command(self) -> list[str]:
         options = ["--no-sync", "-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C"]
@@ -186,6 +187,9 @@ class MariaDB(DatabaseServer):
     def _socket(self) -> str:
         return f"{self.directory}/socket"
 
+    def _probe_command(self) -> list[str]:
+        return [self._program("mariadb"), "--no-defaults", "-S", self._socket, "-e", "DO 0"]
+
     def _initialize_command(self) -> list[str]:
         return [self._program("mariadb-install-db"), *self._options()]
 
@@ -206,17 +210,3 @@ class MariaDB(DatabaseServer):
 
 
 SERVERS: dict[str, type[DatabaseServer]] = {Postgres.name: Postgres, MariaDB.name: MariaDB}
-
-
-def _listens(path: str) -> bool:
-    """Probe without the driver, since PyMySQL leaves its socket open if it cannot connect."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(path) == 0
-
-
-def _accepts(engine: sa.Engine) -> bool:
-    try:
-        engine.connect().close()
-    except sa.exc.OperationalError:
-        return False
-    return True

@@ -95,7 +95,7 @@ _FULL: Final = {
     "W8": ("F1", "F4", "F10", "F14"),
     "GRPC": ("F4",),
 }
-_FULL_S: Final = 35.0
+_FULL_S: Final = 34.0
 
 
 def cells(tier: str) -> list[Cell]:
@@ -106,6 +106,7 @@ def cells(tier: str) -> list[Cell]:
     found += [Cell("W1", (f,), _FULL_S, replicas=5) for f in ("F1", "F2", "F4", "F10", "F14")]
     found += [Cell("W1", ("F7", other), 50) for other in ("F1", "F6")]
     found.append(Cell("W9", ("F1", "F3", "F4"), 50, groups=2))
+    found += [Cell(name, ("F4", "F15", "F16"), 30) for name in ("W9-POSTGRES", "W9-MARIADB")]
     return [*found, Cell("W1", ("F1", "F4", "F5", "F6"), 50, groups=2)]
 
 

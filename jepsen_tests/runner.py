@@ -18,6 +18,7 @@ from typing import Any
 from dledger.errors import DLedgerError
 from jepsen_tests.checkers import Outcome, check_file
 from jepsen_tests.client_killer import ClientKiller
+from jepsen_tests.databases import SERVERS, DatabaseServer
 from jepsen_tests.external_cluster import ExternalRun
 from jepsen_tests.history import Meta
 from jepsen_tests.hosts.addressing import Addressing, HostAddressing, ProxyAddressing
@@ -178,6 +179,7 @@ class _Run:
         self._begin_ns = time.monotonic_ns()
         self._shown_at = 0.0
         self.client_killer: ClientKiller | None = None  # set only during the load
+        self.database: DatabaseServer | None = None
         self._build()
 
     def _build(self) -> None:
@@ -222,6 +224,10 @@ class _Run:
     def execute(self) -> None:
         """Run all phases. A harness error after setup becomes a reason for `unknown`."""
         self.log.phase("setup")
+        if self.workload.database:
+            stack = contextlib.ExitStack()
+            self.clean_up.add("database", stack.close)
+            self.database = stack.enter_context(SERVERS[self.workload.database]())
         self.cluster.prepare()
         self.clean_up.add("cluster", self.cluster.stop_all)
         self.clean_up.add("workers", self.pool.kill)
@@ -258,6 +264,7 @@ class _Run:
             client_hosts=self.clients,
             worker_pids=self.pool.pids,
             target=self.options.target,
+            database=self.database,
         )
         self.client_killer = ClientKiller(
             self.pool,
@@ -315,6 +322,7 @@ class _Run:
             rate=min(options.rate or 1e9, self.workload.rate_max) / clients,
             retry_max=self.workload.retry_max,
             plant=options.plant,
+            database=self.database.url if self.database else "",
         )
 
     def _count(self) -> None:

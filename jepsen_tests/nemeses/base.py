@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from jepsen_tests.databases import DatabaseServer
 from jepsen_tests.hosts.capabilities import Capabilities
 from jepsen_tests.hosts.cluster import ClusterUnderTest
 from jepsen_tests.hosts.network import NamespaceNetwork, Network, Pair
@@ -59,6 +60,7 @@ class NemesisContext:
         client_hosts: The hosts on which the workers run.
         worker_pids: Returns the pids of the running workers, by host.
         target: The target of every injection, or "" to let each nemesis choose at random.
+        database: The workload's database server, if it has one.
     """
 
     cluster: ClusterUnderTest
@@ -70,6 +72,7 @@ class NemesisContext:
     client_hosts: Sequence[str]
     worker_pids: Callable[[], Mapping[str, int]]
     target: str = ""
+    database: DatabaseServer | None = None
     cuts: CutTable = field(init=False)
 
     def __post_init__(self) -> None:

@@ -13,6 +13,7 @@ from jepsen_tests.nemeses.disks import BitFlipNemesis, DiskNemesis, PowerNemesis
 from jepsen_tests.nemeses.links import LinkNemesis
 from jepsen_tests.nemeses.membership import MembershipNemesis
 from jepsen_tests.nemeses.partitions import ClientCutNemesis, IsolateNemesis, TopologyNemesis
+from jepsen_tests.nemeses.pipelines import DatabaseNemesis, FullTopicNemesis
 from jepsen_tests.nemeses.processes import KillNemesis, PauseNemesis
 from jepsen_tests.nemeses.resource_limits import LimitNemesis
 from jepsen_tests.nemeses.snapshots import SnapshotNemesis
@@ -34,6 +35,8 @@ NEMESES: Mapping[str, type[Nemesis]] = {
         LimitNemesis,
         MembershipNemesis,
         MixNemesis,
+        DatabaseNemesis,
+        FullTopicNemesis,
     )
 }
 

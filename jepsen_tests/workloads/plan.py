@@ -30,6 +30,7 @@ class WorkerPlan(msgspec.Struct, kw_only=True):
         body_bytes: The size of a message body.
         timeout_s: The time after which an operation is recorded as `info`.
         plant: The name of a positive control to plant in the client, or "".
+        database: The SQLAlchemy URL of the run's database server, or "".
     """
 
     kind: str
@@ -51,6 +52,7 @@ class WorkerPlan(msgspec.Struct, kw_only=True):
     body_bytes: int = 64
     timeout_s: float = 1.0
     plant: str = ""
+    database: str = ""
 
 
 def save_plan(plan: WorkerPlan, path: Path) -> None:

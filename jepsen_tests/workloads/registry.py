@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any
 
@@ -35,6 +35,7 @@ class Workload:
         killable: The activities whose workers are killed and replaced during the load.
         kill_gap_s: The range of the time between two such kills.
         setup: The activity that prepares the run.
+        database: The name of the server in `databases.SERVERS` that the workers use, or "".
     """
 
     name: str
@@ -50,9 +51,34 @@ class Workload:
     killable: tuple[str, ...] = ()
     kill_gap_s: tuple[float, float] = (4.0, 9.0)
     setup: str = "setup"
+    database: str = ""
 
 
 _PIPELINE = ("transfer-relay", "transfer-approve", "transfer-debit", "transfer-credit")
+_TRANSFERS = Workload(
+    "W9",
+    "money transfers through an outbox and three stages, whose processes are killed",
+    ("transfer-request", "transfer-relay", *_PIPELINE),
+    rate_max=600,
+    acks_min_per_s=10,
+    supports_external=False,
+    settings={"timers": {"delay_levels": " ".join(["1s"] * 18)}},
+    killable=_PIPELINE,
+    kill_gap_s=(1.5, 3.0),
+    setup="transfer-setup",
+)
+
+
+def _into_database(name: str, product: str) -> Workload:
+    return replace(
+        _TRANSFERS,
+        name=name,
+        title=f"W9 on {product}, ending in an inbox; connections drop and members join",
+        workers=(*_TRANSFERS.workers, "transfer-ledger"),
+        killable=(*_PIPELINE, "transfer-ledger"),
+        database=product.lower(),
+    )
+
 
 WORKLOADS: Mapping[str, Workload] = {
     workload.name: workload
@@ -133,18 +159,9 @@ WORKLOADS: Mapping[str, Workload] = {
             supports_external=False,
             promises={"lasting_topics": False, "final_read_required": False},
         ),
-        Workload(
-            "W9",
-            "money transfers through an outbox and three stages, whose processes are killed",
-            ("transfer-request", "transfer-relay", *_PIPELINE),
-            rate_max=600,
-            acks_min_per_s=10,
-            supports_external=False,
-            settings={"timers": {"delay_levels": " ".join(["1s"] * 18)}},
-            killable=_PIPELINE,
-            kill_gap_s=(1.5, 3.0),
-            setup="transfer-setup",
-        ),
+        _TRANSFERS,
+        _into_database("W9-POSTGRES", "PostgreSQL"),
+        _into_database("W9-MARIADB", "MariaDB"),
     )
 }
 
@@ -152,7 +169,7 @@ _STAGES: Mapping[str, Stage] = {
     "transact": Stage.SETTLE,
     "delayed-send": Stage.SETTLE,
     "transfer-request": Stage.SETTLE,
-    **dict.fromkeys(_PIPELINE, Stage.DRAIN),
+    **dict.fromkeys((*_PIPELINE, "transfer-ledger"), Stage.DRAIN),
     "group-consume": Stage.DRAIN,
     "ordered-consume": Stage.DRAIN,
     "ordered-group": Stage.DRAIN,

@@ -4,8 +4,12 @@
                                                  |        |
                                                  +--------+--> ledger
 
-`approve` and `debit` are push consumers, and `credit` is a simple consumer. The workers share a
-SQLite database in the run's folder. At the end, the ledger is read and recorded.
+`approve` and `debit` are push consumers, and `credit` is a simple consumer. At the end, the ledger
+is read and recorded.
+
+In W9 itself, the database is a SQLite file and the ledger is a topic. In W9-POSTGRES and
+W9-MARIADB, a further consumer writes that topic to a table through the inbox, and the table is the
+ledger. Their workers also drop their connections, and further members join and leave.
 """
 
 from __future__ import annotations
@@ -13,12 +17,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
-from pathlib import Path
+from typing import Any
 
 import msgspec
-import sqlalchemy as sa
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import ProducerConfig, PushConsumerConfig, SimpleConsumerConfig
@@ -29,9 +32,10 @@ from dledger.client.producer.producer import AsyncProducer
 from dledger.errors import DLedgerError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.outbox import Relay
-from dledger.outbox.sqlalchemy import Outbox
-from jepsen_tests.history import Posting, Transfer
+from jepsen_tests.history import Note, Posting, Transfer
 from jepsen_tests.planted_faults.pipelines import planted
+from jepsen_tests.workloads import churn
+from jepsen_tests.workloads.bank import Bank, Order
 from jepsen_tests.workloads.group_member import name_of
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.pacing import Pacer
@@ -39,24 +43,16 @@ from jepsen_tests.workloads.plan import WorkerPlan
 from jepsen_tests.workloads.recorder import Process, Recorder, now_ns
 
 APPROVE, DEBIT, CREDIT, LEDGER = STEPS = ("approve", "debit", "credit", "ledger")
+SKIPPED = "duplicate skipped"
 _ACCOUNTS = 20
 _ROLLED_BACK = 0.05
+_FAILS_AFTER_COMMIT = 0.01
 _CONCURRENCY = 8
 _LEASE_S = 2.0
 _DRAIN_S = 60.0
 
-_metadata = sa.MetaData()
-_outbox = Outbox(_metadata)
-_transfers = sa.Table("transfers", _metadata, sa.Column("value", sa.BigInteger, primary_key=True))
-
-
-class Order(msgspec.Struct):
-    """The body of a message in the pipeline. In the ledger, `source` is the posting's account."""
-
-    value: int
-    source: int
-    target: int
-    amount: int
+_Activity = Callable[[WorkerPlan, Recorder, asyncio.Event], Awaitable[None]]
+_Handler = Callable[[AsyncPushConsumer, ReceivedMessage], Awaitable[None]]
 
 
 def _message(plan: WorkerPlan, step: str, order: Order, account: int) -> Message:
@@ -77,14 +73,6 @@ def _outputs(plan: WorkerPlan, step: str, message: ReceivedMessage) -> list[Mess
     return [_message(plan, LEDGER, Order(order.value, order.target, 0, order.amount), order.target)]
 
 
-def _engine(plan: WorkerPlan) -> sa.Engine:
-    path = Path(plan.history).with_name("transfers.sqlite")
-    engine = sa.create_engine(f"sqlite:///{path}", connect_args={"timeout": 30})
-    # No fault loses the page cache of this file, so its syncs would only slow the load.
-    sa.event.listen(engine, "connect", lambda raw, _: raw.execute("PRAGMA synchronous = OFF"))
-    return engine
-
-
 def _producer_config(plan: WorkerPlan) -> ProducerConfig:
     return ProducerConfig(
         attempt_timeout_s=plan.timeout_s,
@@ -95,7 +83,8 @@ def _producer_config(plan: WorkerPlan) -> ProducerConfig:
 
 async def set_up(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Create the tables and the topics."""
-    _metadata.create_all(_engine(plan))
+    bank = Bank(plan)
+    bank.metadata.create_all(bank.engine)
     async with AsyncAdmin(nameserver=plan.nameserver) as admin:
         for topic in (plan.topic, *(f"{plan.topic}-{step}" for step in STEPS)):
             await admin.create_topic(topic, queue_count=plan.queue_count)
@@ -103,40 +92,45 @@ async def set_up(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) 
 
 async def run_requests(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Commit transfers until the cluster is healed, then wait for the pipeline and audit it."""
-    engine, process = _engine(plan), Process(recorder)
+    bank, process = Bank(plan), Process(recorder)
     rng = random.Random(f"{plan.seed}-transfers")
     pacer = Pacer(plan.rate, rng, stopping)
     while await pacer.wait_next():
         source, target = rng.sample(range(_ACCOUNTS), 2)
         order = Order(process.new_value(), source, target, rng.randint(1, 1000))
         commits, begin = rng.random() >= _ROLLED_BACK, now_ns()
-        with engine.connect() as connection:
-            connection.execute(_transfers.insert().values(value=order.value))
-            connection.execute(_outbox.insert(_message(plan, APPROVE, order, source)))
-            if commits:
-                connection.commit()
+        is_committed = bank.request(order, _message(plan, APPROVE, order, source), commits=commits)
         transfer = Transfer(
             process=process.number,
             inv=begin,
             ret=now_ns(),
-            status="ok" if commits else "fail",
+            status="ok" if is_committed else "fail",
             **msgspec.structs.asdict(order),
         )
         recorder.note("transfer", transfer.status, transfer)
     with contextlib.suppress(TimeoutError):  # the checker then reports the missing transfers
         async with asyncio.timeout(_DRAIN_S):
-            await _wait_drained(plan, engine)
-    await _read_ledger(plan, recorder)
+            await _wait_drained(plan, bank, 2 * recorder.counts["transfer-ok"])
+    if plan.database:
+        for row in bank.postings():
+            recorder.event(
+                Posting(value=row.value, account=row.source, amount=row.amount, t=now_ns())
+            )
+    else:
+        await _read_ledger(plan, recorder)
 
 
-async def _wait_drained(plan: WorkerPlan, engine: sa.Engine) -> None:
-    """Wait until the outbox, every stage and the scheduled retries are empty, twice in a row."""
+async def _wait_drained(plan: WorkerPlan, bank: Bank, postings: int) -> None:
+    """Wait until the outbox, every stage and the scheduled retries are empty, twice in a row.
+
+    Outputs between broker groups show in none of these, so also wait for the number of `postings`.
+    """
 
     async def is_drained(admin: AsyncAdmin) -> bool:
-        with engine.connect() as connection:
-            if connection.execute(_outbox.table.select().limit(1)).first():
-                return False
-        for step in STEPS[:-1]:
+        queues = await admin.queues(f"{plan.topic}-{LEDGER}")
+        if bank.has_unsent() or sum([await admin.offset_max(each) for each in queues]) < postings:
+            return False
+        for step in STEPS if plan.database else STEPS[:-1]:
             progress = await admin.consumer_progress(f"{plan.consumers}-{step}")
             if not progress or any(queue.lag for queue in progress):
                 return False
@@ -174,7 +168,8 @@ async def _read_ledger(plan: WorkerPlan, recorder: Recorder) -> None:
 async def run_relay(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
     """Run a relay."""
     place = {"nameserver": plan.nameserver, "config": _producer_config(plan)}
-    store = _outbox.store(_engine(plan))
+    bank = Bank(plan)
+    store = bank.outbox.store(bank.engine)
     with planted(plan.plant), Relay(store, hold_s=1.0, **place) as relay:  # type: ignore[arg-type]
         await _until(stopping, asyncio.create_task(asyncio.to_thread(relay.run)), relay.stop)
 
@@ -182,21 +177,67 @@ async def run_relay(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Even
 async def _run_pushed(
     step: str, plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event
 ) -> None:
-    consumer = AsyncPushConsumer(
-        f"{plan.consumers}-{step}",
-        subscriptions={f"{plan.topic}-{step}": "*"},
-        nameserver=plan.nameserver,
-        consume_from="earliest",
-        config=PushConsumerConfig(session=session_config(plan)),
-    )
-
-    async def handle(message: ReceivedMessage) -> None:
+    async def handle(consumer: AsyncPushConsumer, message: ReceivedMessage) -> None:
         await consumer.ack_and_send(message, _outputs(plan, step, message))
 
-    async with consumer, _producer(plan) as producer:
+    async with _producer(plan) as producer:
         with planted(plan.plant, producer):
-            running = asyncio.create_task(consumer.run(handle, concurrency=_CONCURRENCY))
-            await _until(stopping, running, consumer.stop)
+            await _run_members(step, handle, plan, recorder, stopping)
+
+
+async def run_ledger(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
+    """Write the postings to the database, through the inbox."""
+    bank, rng = Bank(plan), random.Random(f"{plan.seed}-ledger")
+
+    async def handle(_: AsyncPushConsumer, message: ReceivedMessage) -> None:
+        if not await asyncio.to_thread(bank.post, message):
+            recorder.event(Note(name=SKIPPED, t=now_ns()))
+        if rng.random() < _FAILS_AFTER_COMMIT:
+            message.nack(reason="as if the answer to the commit had been lost")
+
+    await _run_members(LEDGER, handle, plan, recorder, stopping)
+
+
+async def _run_members(
+    step: str, handle: _Handler, plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event
+) -> None:
+    """Run a push consumer and, with a database server, another one that comes and goes."""
+
+    async def run_member(leaving: asyncio.Event) -> None:
+        consumer = AsyncPushConsumer(
+            f"{plan.consumers}-{step}",
+            subscriptions={f"{plan.topic}-{step}": "*"},
+            nameserver=plan.nameserver,
+            consume_from="earliest",
+            config=PushConsumerConfig(session=session_config(plan)),
+        )
+        async with consumer:
+            consuming = consumer.run(partial(handle, consumer), concurrency=_CONCURRENCY)
+            await _until(leaving, asyncio.create_task(consuming), consumer.stop)
+
+    visits = partial(churn.visit, run_member, random.Random(f"{plan.seed}-visits"), recorder)
+    await _disturbed(plan, run_member(stopping), visits)
+
+
+async def _disturbed(
+    plan: WorkerPlan, work: Awaitable[None], disturb: Callable[[], Coroutine[Any, Any, None]]
+) -> None:
+    """Do some work. In the workloads with a database server, run `disturb` meanwhile."""
+    if not plan.database:
+        await work
+        return
+    async with asyncio.TaskGroup() as tasks:
+        disturbing = tasks.create_task(disturb())
+        await work
+        disturbing.cancel()
+
+
+def _with_drops(activity: _Activity) -> _Activity:
+    async def run(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
+        drops = partial(churn.drop_connections, random.Random(f"{plan.seed}-drops"), recorder)
+        await _disturbed(plan, activity(plan, recorder, stopping), drops)
+
+    return run
 
 
 async def run_credit(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
@@ -239,11 +280,12 @@ async def _until(
     await running
 
 
-ACTIVITIES: Mapping[str, Callable[[WorkerPlan, Recorder, asyncio.Event], Awaitable[None]]] = {
+ACTIVITIES: Mapping[str, _Activity] = {
     "transfer-setup": set_up,
     "transfer-request": run_requests,
-    "transfer-relay": run_relay,
-    "transfer-approve": partial(_run_pushed, APPROVE),
-    "transfer-debit": partial(_run_pushed, DEBIT),
-    "transfer-credit": run_credit,
+    "transfer-relay": _with_drops(run_relay),
+    "transfer-approve": _with_drops(partial(_run_pushed, APPROVE)),
+    "transfer-debit": _with_drops(partial(_run_pushed, DEBIT)),
+    "transfer-credit": _with_drops(run_credit),
+    "transfer-ledger": _with_drops(run_ledger),
 }

@@ -32,7 +32,7 @@ from jepsen_tests.workloads.group_member import Member
 from jepsen_tests.workloads.recorder import Recorder
 
 FAST = [control for control in CONTROLS if control.fast]
-ELSEWHERE = {"K3", "K19", "K20", "K23"}  # planted in the library, nemesis, limits or workload
+ELSEWHERE = {"K3", "K19", "K20", "K23", "K24"}  # in the library, nemesis, limits or workload
 
 
 @pytest.mark.parametrize("control", FAST, ids=[control.name for control in FAST])

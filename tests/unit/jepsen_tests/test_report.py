@@ -81,7 +81,7 @@ def test_a_corrupted_body_is_detected() -> None:
 
 
 def test_every_nemesis_is_registered_and_names_are_parsed() -> None:
-    assert [f"F{number}" for number in range(1, 15)] == list(ALL_NAMES)
+    assert [f"F{number}" for number in range(1, 17)] == list(ALL_NAMES)
     assert set(NEMESES) == set(ALL_NAMES)
     assert parse_nemeses("f1, F4,F1") == ["F1", "F4"]
     assert parse_nemeses("none") == []
