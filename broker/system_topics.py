@@ -17,30 +17,18 @@ from dledger.codes import (
     RETRY_PREFIX,
     Permission,
 )
+from dledger.message.send_rules import FORBIDDEN_SEND_TOPICS as FORBIDDEN_SEND_TOPICS
+from dledger.message.send_rules import OFFSET_MOVED_TOPIC as OFFSET_MOVED_TOPIC
+from dledger.message.send_rules import SCHEDULE_TOPIC as SCHEDULE_TOPIC
+from dledger.message.send_rules import SELF_TEST_TOPIC as SELF_TEST_TOPIC
+from dledger.message.send_rules import TIMER_TOPIC as TIMER_TOPIC
 from dledger.message.trace import TRACE_TOPIC
 from dledger.model import TopicConfig
 
-SCHEDULE_TOPIC = "SCHEDULE_TOPIC_XXXX"
-TIMER_TOPIC = "rmq_sys_wheel_timer"
-SELF_TEST_TOPIC = "SELF_TEST_TOPIC"
-OFFSET_MOVED_TOPIC = "OFFSET_MOVED_EVENT"
 BENCHMARK_TOPIC = "BenchmarkTest"
 DELAY_LEVELS = 18  # queues of the schedule topic
 SYSTEM_TOPIC_PREFIX = "rmq_sys_"
 SYSTEM_GROUP_PREFIX = "CID_RMQ_SYS_"
-
-# Internal topics to which clients may not send.
-FORBIDDEN_SEND_TOPICS = frozenset(
-    {
-        SCHEDULE_TOPIC,
-        TIMER_TOPIC,
-        "RMQ_SYS_TRANS_HALF_TOPIC",
-        "RMQ_SYS_TRANS_OP_HALF_TOPIC",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-        SELF_TEST_TOPIC,
-        OFFSET_MOVED_TOPIC,
-    }
-)
 
 # Topics that store messages on behalf of other topics.
 CARRIER_TOPICS = frozenset(

@@ -22,6 +22,7 @@ from cli.commands import (
     consumer,
     dlq,
     message,
+    outbox,
     quota,
     replica,
     service,
@@ -105,6 +106,7 @@ add_commands("replica", replica.app)
 add_commands("message", message.app)
 add_commands("config", config.app)
 add_commands("dlq", dlq.app)
+add_commands("outbox", outbox.app)
 add_commands("nameserver", nameserver_app)
 add_commands("broker", broker_app)
 add_commands("cert", cert.app)

@@ -60,7 +60,7 @@ def _row(ways: tuple[str, ...], usual: str, *others: tuple[str, tuple[str, ...]]
 SENDING: Final[Matrix] = {
     "tag, keys, properties": _row(SEND_WAYS, WORKS),
     "flag": _row(SEND_WAYS, WORKS, (ABSENT, ("CLI", *_GRPC))),
-    "queue": _row(SEND_WAYS, WORKS, (ABSENT, ("output", "outbox", *_GRPC))),
+    "queue": _row(SEND_WAYS, WORKS, (ABSENT, ("output", *_GRPC))),
     "shard key": _row(SEND_WAYS, WORKS, (ERROR, _GRPC[1:])),
     "shard key, order topic": _row(SEND_WAYS, WORKS, (ERROR, _GRPC[1:])),
     "delay": _row(

@@ -18,7 +18,6 @@ times are exact to the millisecond rather than rounded to a tick, and delivery i
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -35,6 +34,7 @@ from dledger.message import (
     pack_host,
     stored_properties,
 )
+from dledger.message.send_rules import delay_number
 
 _TIMERS = (
     (Property.TIMER_DELAY_SECONDS, 1000),
@@ -45,7 +45,6 @@ _TIMER_NAMES = (
     Property.TIMER_DELAY_MS,
     Property.TIMER_DELIVER_MS,
 )
-_NUMBER = re.compile(r"-?[0-9]{1,18}")
 
 
 class Parking(NamedTuple):
@@ -90,7 +89,7 @@ class DelayRules:
             raise MessageRejectedError(
                 "message properties are not valid Unicode: they contain a lone surrogate"
             ) from error
-        level = _number(named, Property.DELAY)
+        level = delay_number(named, Property.DELAY)
         if level is not None and level > 0:
             level = min(level, len(self._levels))
             return _park(
@@ -124,10 +123,10 @@ class DelayRules:
         if Property.TIMER_OUT_MS in named:
             return None
         for name, unit_ms in _TIMERS:
-            delay = _number(named, name)
+            delay = delay_number(named, name)
             if delay is not None:
                 return _after(now_ms, delay * unit_ms) if delay > 0 else None
-        return _number(named, Property.TIMER_DELIVER_MS)
+        return delay_number(named, Property.TIMER_DELIVER_MS)
 
 
 def _after(now_ms: int, delay_ms: int) -> int:
@@ -157,15 +156,6 @@ def _park(
     properties[Property.REAL_QUEUE_ID] = str(target[1])
     properties[Property.TIMER_OUT_MS] = str(deliver_ms)
     return Parking(*parking_queue, deliver_ms, encode_properties(properties).decode())
-
-
-def _number(named: dict[str, str], name: str) -> int | None:
-    value = named.get(name)
-    if value is None:
-        return None
-    if not _NUMBER.fullmatch(value.strip()):
-        raise MessageRejectedError(f"{name} = {value[:32]!r} is not a number")
-    return int(value)
 
 
 # --- delivery -----------------------------------------------------------------------------------

@@ -17,32 +17,17 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.messages.retention_policy import policy_of
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY
-from dledger.errors import MessageRejectedError
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.message import get_property, stored_properties
+from dledger.message.send_rules import TTL_NAME as TTL_NAME
+from dledger.message.send_rules import has_ttl as has_ttl
+from dledger.message.send_rules import parse_ttl_ms
 from dledger.model import TopicConfig
 
 HAS_MESSAGE_TTL: Final = "message.ttl.used"
-TTL_NAME: Final = TTL_PROPERTY.encode()
 # A scan stops after it has collected about this much for the dead-letter queue.
 DEAD_LETTER_BYTES_MAX: Final = 1024 * 1024
 UNITS_PER_CHECK: Final = 8  # between checks of that limit
-_DIGITS_MAX: Final = 18
-
-
-def has_ttl(properties: bytes) -> bool:
-    """Return whether encoded properties give a message its own TTL.
-
-    Raises:
-        MessageRejectedError: The TTL is not a positive whole number.
-    """
-    text = get_property(properties, TTL_NAME) if TTL_NAME in properties else None
-    if text is not None and not _milliseconds(text):
-        raise MessageRejectedError(
-            f"{TTL_PROPERTY} = {text[:32].decode(errors='replace')!r} must be a positive whole "
-            "number of milliseconds"
-        )
-    return text is not None
 
 
 def may_expire(topic: TopicConfig) -> bool:
@@ -60,7 +45,7 @@ def is_checked(topic: TopicConfig) -> bool:
 def ttl_ms_of(stored: bytes | memoryview, default_ttl_ms: int | None) -> int | None:
     """Return the TTL of a message in its topic, or None if it has none."""
     own = get_property(stored_properties(stored), TTL_NAME)
-    return (own and _milliseconds(own)) or default_ttl_ms
+    return (own and parse_ttl_ms(own)) or default_ttl_ms
 
 
 class ExpiryFilter:
@@ -106,8 +91,3 @@ class ExpiryFilter:
         self.expired.append((physical_offset, size_bytes))
         self._expired_bytes += size_bytes
         return False
-
-
-def _milliseconds(text: bytes) -> int:
-    """Return the value of a TTL property, or 0 if it is invalid."""
-    return int(text) if text.isdigit() and len(text) <= _DIGITS_MAX else 0

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from broker.messages.expiry import has_ttl
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from dledger import lite, retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, ResponseCode
 from dledger.errors import InvalidParameterError, MessageRejectedError, RequestError
 from dledger.message import Property, get_property, iter_batch
+from dledger.message.send_rules import check_lite_message
 from dledger.model import GroupConfig, TopicConfig
 
 LITE_TOPIC_NAME: Final = Property.LITE_TOPIC.encode()
@@ -167,9 +167,4 @@ def _check_message(topic: TopicConfig, name: str, properties: bytes) -> None:
         raise MessageRejectedError(
             f"topic {topic.name} is a parent of lite topics: each message must name its lite topic"
         )
-    try:
-        lite.check_lite_name(name)
-    except InvalidParameterError as error:
-        raise MessageRejectedError(str(error)) from error
-    if has_ttl(properties):
-        raise MessageRejectedError("a message in a lite topic cannot have a time to live")
+    check_lite_message(name, properties)

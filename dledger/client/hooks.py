@@ -24,6 +24,7 @@ Hooks added to `EVERYWHERE` apply to all clients created afterwards.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextvars
 import logging
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -82,6 +83,7 @@ class Incoming:
 Around = AbstractContextManager[object] | Iterator[None] | None
 SendHook = Callable[[Outgoing], Around]
 HandleHook = Callable[[Incoming], Around]
+_Future = asyncio.Future[Any] | concurrent.futures.Future[Any]
 
 
 @dataclass(slots=True)
@@ -105,10 +107,15 @@ class SendHookRunner:
 
     Each send runs its hooks in a copy of the caller's context. Context variables set by a hook are
     still set when the result arrives, and do not leak to the caller.
+
+    Args:
+        everywhere: The global hooks, which run before `hooks`. Defaults to `EVERYWHERE.send`.
     """
 
-    def __init__(self, hooks: Sequence[SendHook], group: str) -> None:
-        self._hooks = (*EVERYWHERE.send, *hooks)
+    def __init__(
+        self, hooks: Sequence[SendHook], group: str, everywhere: Sequence[SendHook] | None = None
+    ) -> None:
+        self._hooks = (*(EVERYWHERE.send if everywhere is None else everywhere), *hooks)
         self._group = group
 
     def __bool__(self) -> bool:
@@ -119,7 +126,7 @@ class SendHookRunner:
         self,
         messages: Sequence[Message],
         client_id: str,
-        future: asyncio.Future[Any],
+        future: _Future,
         *,
         is_half: bool = False,
     ) -> list[Message]:
@@ -139,7 +146,7 @@ class SendHookRunner:
         context = contextvars.copy_context()
         stack = context.run(self._enter, work)
 
-        def end(done: asyncio.Future[Any]) -> None:
+        def end(done: _Future) -> None:
             context.run(self._leave, stack, work, done)
 
         future.add_done_callback(end)
@@ -152,7 +159,7 @@ class SendHookRunner:
             return stack.pop_all()
         raise MessageRejectedError("a hook refused the message")
 
-    def _leave(self, stack: ExitStack, work: Outgoing, done: asyncio.Future[Any]) -> None:
+    def _leave(self, stack: ExitStack, work: Outgoing, done: _Future) -> None:
         """Run the part of each send hook that follows the send. It cannot change the outcome."""
         error = asyncio.CancelledError() if done.cancelled() else done.exception()
         try:

@@ -5,7 +5,7 @@ The application writes a message to a table, with `dledger.outbox.sqlalchemy` or
 them.
 """
 
-from dledger.outbox.relay import Relay
-from dledger.outbox.rows import OutboxStore
+from dledger.outbox.relay import AsyncRelay, Relay
+from dledger.outbox.rows import AsyncOutboxStore, OutboxStore
 
-__all__ = ["OutboxStore", "Relay"]
+__all__ = ["AsyncOutboxStore", "AsyncRelay", "OutboxStore", "Relay"]

@@ -1,4 +1,4 @@
-"""The relay, which sends the rows of an outbox and deletes them.
+"""The relays, which send the rows of an outbox and delete them.
 
 Neither uniqueness nor order depends on locks. A row has a deduplication id, and is sent only with
 or after the earlier rows of its key. Two relays that send the same rows thus store each once, in
@@ -7,75 +7,82 @@ order. Relays hold the rows that they are sending only to avoid repeating each o
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import threading
-import time
-from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Any, Final
+import contextlib
+import inspect
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from dledger.client.producer.producer import AsyncProducer
-from dledger.client.retry import backoff_s
 from dledger.client.sync.background_loop import BlockingClient
-from dledger.errors import BrokerResponseError, ConfigError, DLedgerError, MessageRejectedError
-from dledger.outbox.rows import HOLD_MAX_MS, Failure, OutboxStore, Row
+from dledger.errors import ClientClosedError, ConfigError, InvariantError
+from dledger.outbox.dispatcher import Dispatcher
+from dledger.outbox.rounds import RETRY_MAX_S, RETRY_MIN_S, OnLoop, Rounds
+from dledger.outbox.rows import HOLD_MAX_MS, AsyncOutboxStore, OutboxStore
+from dledger.outbox.sending import RelayProducer, Sent, send_rows
+from dledger.runtime.lifecycle import AsyncLifetime
 
-logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
-RETRY_MIN_S: Final = 0.5
-RETRY_MAX_S: Final = 30.0
+__all__ = ["COUNT_MAX", "RETRY_MAX_S", "RETRY_MIN_S", "AsyncRelay", "Relay", "Sent", "send_rows"]
+
+T = TypeVar("T")
+
 COUNT_MAX: Final = 900  # below the 999 parameters that old versions of SQLite allow
-_ERROR_LENGTH_MAX: Final = 500
 
 
-@dataclass
-class Sent:
-    """The outcome of sending rows. A row is skipped if an earlier row of its key has failed."""
+class _Parts:
+    """What both relays consist of, and its lifecycle on the event loop."""
 
-    stored: list[int] = field(default_factory=list)
-    failed: list[tuple[Row, DLedgerError]] = field(default_factory=list)
-    skipped: list[int] = field(default_factory=list)
+    def __init__(
+        self,
+        store: OutboxStore | AsyncOutboxStore,
+        on_loop: OnLoop,
+        count_max: int,
+        poll_s: float,
+        hold_s: float,
+        registry: CollectorRegistry | None,
+        producer: RelayProducer,
+    ) -> None:
+        for name, value, limit in (
+            ("count_max", count_max, COUNT_MAX),
+            ("poll_s", poll_s, 3600),
+            ("hold_s", hold_s, HOLD_MAX_MS // 1000),
+        ):
+            if not 0 < value <= limit:
+                raise ConfigError(name, value, f"must be above 0 and at most {limit}")
+        self.dispatcher = Dispatcher(producer, count_max)
+        is_measured = registry is not None
+        self.rounds = Rounds(
+            store, self.dispatcher, on_loop, poll_s=poll_s, hold_s=hold_s, is_measured=is_measured
+        )
+        self.is_open = False
+        self._registry = registry
 
-
-async def send_rows(producer: AsyncProducer, rows: Sequence[Row]) -> Sent:
-    """Send rows, those of one topic and shard key in order and the rest concurrently."""
-    chains: dict[object, list[Row]] = defaultdict(list)
-    for row in rows:
-        chains[row.id if row.shard_key is None else (row.topic, row.shard_key)].append(row)
-    sent = Sent()
-    await asyncio.gather(*(_send_chain(producer, chain, sent) for chain in chains.values()))
-    return sent
-
-
-async def _send_chain(producer: AsyncProducer, rows: list[Row], sent: Sent) -> None:
-    """Send rows as one atomic batch if they allow it, and else one after another."""
-    shard_key, at = rows[0].shard_key, 0
-    try:
-        if len(rows) > 1:
+    async def start(self) -> None:
+        if self._registry is not None and not self.is_open:
             try:
-                await producer.send_batch([row.decode() for row in rows], shard_key=shard_key)
-                at = len(rows)
-            except (MessageRejectedError, BrokerResponseError):
-                pass  # too large, a delayed message, or a row that the broker rejects
-        while at < len(rows):
-            await producer.send(rows[at].decode(), shard_key=shard_key)
-            at += 1
-    except DLedgerError as error:
-        sent.failed.append((rows[at], error))
-    sent.stored += [row.id for row in rows[:at]]
-    sent.skipped += [row.id for row in rows[at + 1 :]]
+                self._registry.register(self.rounds.metrics)
+            except ValueError as error:
+                rule = "already has the metrics of a relay: give each relay its own registry"
+                raise ConfigError("registry", self._registry, rule) from error
+        self.is_open = True
+        await self.dispatcher.start()
+
+    async def close(self) -> None:
+        if self._registry is not None and self.is_open:
+            self._registry.unregister(self.rounds.metrics)
+        self.is_open = False
+        await self.dispatcher.close()
 
 
-class Relay(BlockingClient[AsyncProducer]):
+class Relay(BlockingClient[_Parts]):
     """A blocking client that sends the rows of an outbox. Any number of relays may run.
 
         with Relay(store) as relay:
             relay.run()
 
-    A row that cannot be sent is retried for ever, and holds back the later rows of its key. Its
-    columns `attempts` and `error` show why. The database is used in the caller's thread only.
+    A row that cannot be sent is retried for ever, and holds back the later rows of its key. Other
+    keys and topics go on. The database is used in the caller's thread only.
     """
 
     def __init__(
@@ -85,6 +92,7 @@ class Relay(BlockingClient[AsyncProducer]):
         count_max: int = 500,
         poll_s: float = 0.1,
         hold_s: float = 10.0,
+        registry: CollectorRegistry | None = None,
         group: str = "outbox-relay",
         **producer: Any,
     ) -> None:
@@ -96,73 +104,135 @@ class Relay(BlockingClient[AsyncProducer]):
             poll_s: The pause after a round that found no rows.
             hold_s: How long other relays leave the rows of a round alone, at most 600 s. The rows
                 of a relay that dies wait this long.
+            registry: A Prometheus registry, which has the relay's metrics while the relay is open.
             group, producer: The arguments of `AsyncProducer`, such as `nameserver`.
 
         Raises:
             ConfigError, InvalidParameterError: An argument is invalid.
         """
-        for name, value, limit in (
-            ("count_max", count_max, COUNT_MAX),
-            ("poll_s", poll_s, 3600),
-            ("hold_s", hold_s, HOLD_MAX_MS // 1000),
-        ):
-            if not 0 < value <= limit:
-                raise ConfigError(name, value, f"must be above 0 and at most {limit}")
-        super().__init__(f"relay {group}", AsyncProducer(group, **producer))
-        self._store = store
-        self._count_max = count_max
-        self._poll_s = poll_s
-        self._hold_s = hold_s
-        self._stopping = threading.Event()
+        if inspect.iscoroutinefunction(store.claim):
+            raise ConfigError("store", store, "is for asyncio: use AsyncRelay")
+        sender = RelayProducer(group, **producer)
+        parts = _Parts(store, self._on_loop, count_max, poll_s, hold_s, registry, sender)
+        super().__init__(f"relay {group}", parts)
+
+    def __repr__(self) -> str:
+        return f"<Relay {'open' if self._loop.is_running else 'closed'}>"
 
     def run(self) -> None:
-        """Send rows until `stop`. Errors of the database are logged, and the relay tries again."""
-        failures = 0
-        while not self._stopping.is_set():
-            try:
-                pause_s = 0.0 if self.run_once() else self._poll_s
-                failures = 0
-            except self._store.errors as error:
-                failures += 1
-                pause_s = backoff_s(failures, self._poll_s, RETRY_MAX_S)
-                logger.warning("cannot use the outbox table, will retry: error=%s", error)
-            self._stopping.wait(pause_s)
+        """Send rows until `stop`. Errors of the database are logged, and the relay tries again.
+
+        The relay does not wait for slow sends before it claims the rows of other topics and keys.
+        """
+        _complete(self._inner.rounds.run())
 
     def run_once(self) -> int:
         """Send one round of rows, and return the number that were sent and deleted.
+
+        The call waits for all sends of the round. Other rows may be left even if it returns 0.
 
         Raises:
             Exception: An error of the database. No message is lost.
         """
         self._loop.check_running()
-        rows = self._store.claim(self._count_max, _in_ms(0), _in_ms(self._hold_s))
-        if not rows:
-            return 0
-        sent = self._loop.run(send_rows(self._inner, rows))
-        if sent.failed:
-            row, error = sent.failed[0]
-            logger.warning(
-                "cannot send rows of the outbox, will retry: rows=%d first_id=%d topic=%s error=%s",
-                *(len(sent.failed), row.id, row.topic, error),
-            )
-        self._store.finish(sent.stored, [_failure(*each) for each in sent.failed], sent.skipped)
-        return len(sent.stored)
+        return _complete(self._inner.rounds.run_once())
+
+    def drain(self) -> int:
+        """Send rows until none is left that can be sent now, and return their number.
+
+        Each row gets one attempt. After a send has timed out, the remaining rows for its topic and
+        broker group are left.
+
+        Raises:
+            Exception: An error of the database. No message is lost.
+        """
+        self._loop.check_running()
+        return _complete(self._inner.rounds.drain())
 
     def stop(self) -> None:
-        """Make `run` return after the current round. Thread-safe."""
-        self._stopping.set()
+        """Make `run` and `drain` return once the sends in flight have ended. Thread-safe."""
+        self._inner.rounds.is_stopping = True
+        with contextlib.suppress(ClientClosedError, RuntimeError):  # the loop is not running
+            self._loop.call_soon(self._inner.dispatcher.wake)
 
     def close(self) -> None:
         """Stop and disconnect. Further calls do nothing."""
         self.stop()
         super().close()
 
-
-def _failure(row: Row, error: DLedgerError) -> Failure:
-    text = "".join(filter(str.isprintable, str(error)[:_ERROR_LENGTH_MAX]))
-    return Failure(row.id, text, _in_ms(backoff_s(row.attempts + 1, RETRY_MIN_S, RETRY_MAX_S)))
+    async def _on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._loop.run(work)
 
 
-def _in_ms(seconds: float) -> int:
-    """Return the wall time, in milliseconds, after this many seconds."""
-    return int((time.time() + seconds) * 1000)
+class AsyncRelay(AsyncLifetime):
+    """The asyncio form of `Relay`, for the store of an `AsyncEngine`.
+
+        async with AsyncRelay(outbox.store(engine)) as relay:
+            await relay.run()
+
+    Cancelling a call loses no message: another round repeats its rows.
+    """
+
+    def __init__(
+        self,
+        store: AsyncOutboxStore,
+        *,
+        count_max: int = 500,
+        poll_s: float = 0.1,
+        hold_s: float = 10.0,
+        registry: CollectorRegistry | None = None,
+        group: str = "outbox-relay",
+        **producer: Any,
+    ) -> None:
+        """Validate the arguments, which are those of `Relay`, without connecting.
+
+        Raises:
+            ConfigError, InvalidParameterError: An argument is invalid.
+        """
+        if not inspect.iscoroutinefunction(store.claim):
+            raise ConfigError("store", store, "would block the event loop: use Relay")
+        sender = RelayProducer(group, **producer)
+        self._parts = _Parts(store, self._on_loop, count_max, poll_s, hold_s, registry, sender)
+
+    async def start(self) -> None:
+        """Start the relay. Neither the database nor the brokers need to be running yet."""
+        await self._parts.start()
+
+    async def run(self) -> None:
+        """Send rows until `stop`. See `Relay.run`."""
+        await self._parts.rounds.run()
+
+    async def run_once(self) -> int:
+        """Send one round of rows. See `Relay.run_once`."""
+        return await self._parts.rounds.run_once()
+
+    async def drain(self) -> int:
+        """Send rows until none is left that can be sent now. See `Relay.drain`."""
+        return await self._parts.rounds.drain()
+
+    def stop(self) -> None:
+        """Make `run` and `drain` return once the sends in flight have ended."""
+        self._parts.rounds.is_stopping = True
+        self._parts.dispatcher.wake()
+
+    async def close(self) -> None:
+        """Stop and disconnect. Further calls do nothing."""
+        self.stop()
+        await self._parts.close()
+
+    async def _on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        if not self._parts.is_open:
+            work.close()
+            raise ClientClosedError("the relay is closed or was not started")
+        return await work
+
+
+def _complete(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that blocks instead of suspending, and return its result."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    work.close()
+    raise InvariantError("a round of a blocking relay was suspended")

@@ -1,27 +1,30 @@
-"""The rows of an outbox table, independent of the database library. No I/O."""
+"""The rows of an outbox table, and what a relay needs of the table. No I/O.
+
+The rows of one topic with the same value in the column `shard_key` form a *key*, and are sent in
+the order of their ids. The column `held_until_ms` gives a row's state:
+
+    0            ready
+    a time       held until then: a relay is sending the row, or it waits for a retry
+    -1           blocked: an earlier row of its key was held
+
+Blocked is only a hint, which keeps the row out of the way of polls. A store may treat it as ready.
+"""
 
 from __future__ import annotations
 
-import datetime
-import time
 import uuid
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
-import msgspec
-
-from dledger.client.config import ProducerConfig
-from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, split_dedup_id
-from dledger.client.producer.placement import SHARD_KEY_LENGTH_MAX
-from dledger.clock import SystemClock
-from dledger.errors import InvalidParameterError, MessageRejectedError
-from dledger.message import Message, Property, UniqueKeyGenerator, validate_topic
+from dledger.message import Message
+from dledger.outbox import envelope
+from dledger.outbox.new_rows import prepare_row
 
 TABLE_NAME: Final = "dledger_outbox"
+READY: Final = 0
+BLOCKED: Final = -1
 # A row that is held for longer than this was held by a relay whose clock is ahead.
 HOLD_MAX_MS: Final = 600_000
-
-_encoder = MessageEncoder(ProducerConfig(compress_min_bytes=0), UniqueKeyGenerator(SystemClock()))
 
 
 class Row(NamedTuple):
@@ -30,7 +33,9 @@ class Row(NamedTuple):
     Attributes:
         id: Orders the rows. It is never reused.
         dedup_id: Identifies the row in all databases.
-        message: The encoded `Message`.
+        shard_key: The row's key: its lite topic, its shard key or its queue. None if the row has no
+            order.
+        message: The encoded message.
         attempts: The number of failed attempts to send it.
     """
 
@@ -47,10 +52,7 @@ class Row(NamedTuple):
         Raises:
             MessageRejectedError: The row is malformed.
         """
-        try:
-            return msgspec.msgpack.decode(self.message, type=Message).with_dedup_id(self.dedup_id)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise MessageRejectedError(f"the row's message is malformed: {error}") from error
+        return envelope.decode(self.message).with_dedup_id(self.dedup_id)
 
 
 class Failure(NamedTuple):
@@ -61,10 +63,40 @@ class Failure(NamedTuple):
     retry_at_ms: int
 
 
-class OutboxStore(Protocol):
-    """The operations of a relay on an outbox table. Each call is one database transaction.
+class Claim(list[Row]):
+    """The rows that a poll has claimed.
 
-    A row is *held* while its column `held_until_ms` is in the future, by at most `HOLD_MAX_MS`.
+    Attributes:
+        is_partial: The poll spent its effort on other rows, so the next one may find more.
+        has_swept: The poll ended a pass over the blocked rows.
+    """
+
+    is_partial: bool = False
+    has_swept: bool = True
+
+
+class Backlog(NamedTuple):
+    """The number of waiting rows, and the insertion time of the oldest if it is known."""
+
+    row_count: int
+    oldest_ms: int | None
+
+
+class StuckRow(NamedTuple):
+    """A row whose last attempt failed."""
+
+    id: int
+    topic: str
+    key: str | None
+    attempts: int
+    error: str
+
+
+class OutboxStore(Protocol):
+    """The operations of a relay on an outbox table.
+
+    A row is *held* while its column `held_until_ms` is in the future, by at most `HOLD_MAX_MS`. A
+    relay may claim again before it has finished a claim, and may finish a claim in parts.
 
     Attributes:
         errors: The exceptions after which a call may succeed later.
@@ -73,10 +105,9 @@ class OutboxStore(Protocol):
     errors: tuple[type[Exception], ...]
 
     def claim(self, count_max: int, now_ms: int, until_ms: int) -> list[Row]:
-        """Hold and return the oldest rows, in order, except those of a key with a held row.
+        """Hold and return rows that are not held, in the order of their ids.
 
-        The rows must come from one query, so that they include the oldest row of each of their
-        keys. Return none if another relay has just claimed one of them.
+        The rows of a key must be its oldest ones, without a gap, as one query saw them.
         """
         ...
 
@@ -87,56 +118,36 @@ class OutboxStore(Protocol):
         ...
 
 
+class AsyncOutboxStore(Protocol):
+    """The asyncio form of `OutboxStore`, for `AsyncRelay`."""
+
+    errors: tuple[type[Exception], ...]
+
+    async def claim(self, count_max: int, now_ms: int, until_ms: int) -> list[Row]:
+        """See `OutboxStore.claim`."""
+        ...
+
+    async def finish(
+        self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
+    ) -> None:
+        """See `OutboxStore.finish`."""
+        ...
+
+
+def is_held(held_until_ms: int, now_ms: int) -> bool:
+    """Return whether a row with this value in `held_until_ms` is held."""
+    return now_ms < held_until_ms <= now_ms + HOLD_MAX_MS
+
+
 def new_dedup_id() -> str:
     """Return a deduplication id for one row."""
     return uuid.uuid4().hex
 
 
-def new_row(
-    message: Message,
-    *,
-    shard_key: str | None,
-    delay: float | datetime.timedelta | None,
-    deliver_at: float | datetime.datetime | None,
-    priority: int | None,
-) -> dict[str, Any]:
-    """Return the columns of a new row. A message that could never be sent is rejected here.
+def new_row(message: Message, **arguments: Any) -> dict[str, Any]:
+    """Return the columns of one new row. The arguments and errors are those of `prepare_row`.
 
-    `dedup_id` is absent unless the message has one. Each inserted row then needs a `new_dedup_id`.
-
-    Raises:
-        InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
+    `dedup_id` is absent unless the message has one. The row then needs a `new_dedup_id`.
     """
-    validate_topic(message.topic)
-    message, dedup_id = split_dedup_id(message, None)
-    if delay is not None:
-        delayed(message, delay, deliver_at)  # validates both
-        seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
-        deliver_at = time.time() + seconds
-    message = prioritized(delayed(message, None, deliver_at), priority, shard_key)
-    if shard_key is None:
-        shard_key = message.properties.get(Property.SHARDING_KEY)
-    if shard_key is not None and not (
-        isinstance(shard_key, str)
-        and 0 < len(shard_key) <= SHARD_KEY_LENGTH_MAX
-        and shard_key.isprintable()
-    ):
-        raise InvalidParameterError(
-            f"invalid shard key {shard_key!r:.40}: expected a string of 1 to "
-            f"{SHARD_KEY_LENGTH_MAX} printable characters"
-        )
-    body = _encoder.check(message, shard_key or "")
-    plain = Message(
-        message.topic,
-        body,
-        message.tags,
-        [message.keys] if isinstance(message.keys, str) and message.keys else list(message.keys),
-        {name: str(value) for name, value in message.properties.items()},
-        message.flag,
-    )
-    return {
-        **({"dedup_id": dedup_id} if dedup_id else {}),
-        "topic": message.topic,
-        "shard_key": shard_key,
-        "message": msgspec.msgpack.encode(plain),
-    }
+    row = prepare_row(message, **arguments)
+    return {**row.columns, "message": row.encode()}

@@ -10,13 +10,28 @@ with Relay(outbox.store(engine)) as relay:
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.schema import conv
 
+from dledger.client.config import ProducerConfig
+from dledger.client.hooks import SendHook
 from dledger.message import Message
-from dledger.outbox.rows import HOLD_MAX_MS, TABLE_NAME, Failure, Row, new_dedup_id, new_row
+from dledger.model import MessageQueue
+from dledger.outbox import queries
+from dledger.outbox.budget import Budget
+from dledger.outbox.new_rows import prepare_row
+from dledger.outbox.queries import BY_KEY, BY_STATE, MYSQL, POSTGRESQL
+from dledger.outbox.rows import TABLE_NAME, Backlog, Claim, Failure, new_dedup_id
+from dledger.outbox.sql_store import SqlStore, Table
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+T = TypeVar("T")
 
 _BODY_BYTES_MAX = 8 << 20  # makes MySQL choose a large enough type
 
@@ -28,8 +43,27 @@ class Outbox:
         table: The table. `metadata.create_all` and Alembic create it like the application's own.
     """
 
-    def __init__(self, metadata: sa.MetaData, name: str = TABLE_NAME) -> None:
-        """Define the table `name` in `metadata`."""
+    def __init__(
+        self,
+        metadata: sa.MetaData,
+        name: str = TABLE_NAME,
+        *,
+        hooks: Sequence[SendHook] = (),
+        config: ProducerConfig | None = None,
+    ) -> None:
+        """Define the table `name` in `metadata`.
+
+        Args:
+            metadata, name: Where to define the table.
+            hooks: Send hooks that `insert` runs, after the global ones.
+            config: The relay's settings, if it has a lower `message_bytes_max` than the default.
+        """
+        self._hooks = hooks
+        self._config = config
+        self._indexes = {  # `conv` shortens a name that is too long for the database
+            BY_STATE: sa.Index(conv(f"{name}_by_state"), *BY_STATE),
+            BY_KEY: sa.Index(conv(f"{name}_by_key"), *BY_KEY),
+        }
         self.table = sa.Table(
             name,
             metadata,
@@ -41,83 +75,163 @@ class Outbox:
             sa.Column("attempts", sa.Integer, nullable=False, default=0),
             sa.Column("error", sa.Text, nullable=False, default=""),
             sa.Column("held_until_ms", sa.BigInteger, nullable=False, default=0, index=True),
+            *self._indexes.values(),
             sqlite_autoincrement=True,  # a slow relay must not delete a new row under an old id
         )
+        sa.event.listen(self.table, "after_create", _set_collation)
 
     def insert(
         self,
         message: Message,
         *,
+        queue: MessageQueue | int | None = None,
         shard_key: str | None = None,
         delay: float | datetime.timedelta | None = None,
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
+        dedup_id: str | None = None,
     ) -> sa.Insert:
         """Return the statement that adds a message. Execute it in the application's transaction.
 
         It works with a `Session`, a `Connection` and their asyncio forms. The arguments are those
-        of `AsyncProducer.send`; `delay` counts from this call.
+        of `AsyncProducer.send`. The send hooks run in this call, and `delay` counts from it.
 
         Raises:
             InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
         """
-        columns = new_row(
-            message, shard_key=shard_key, delay=delay, deliver_at=deliver_at, priority=priority
+        row = prepare_row(
+            message,
+            queue=queue,
+            shard_key=shard_key,
+            delay=delay,
+            deliver_at=deliver_at,
+            priority=priority,
+            dedup_id=dedup_id,
+            hooks=self._hooks,
+            config=self._config,
         )
-        return self.table.insert().values(columns)
+        # Each execution of the statement encodes a message with an id of its own.
+        encoded = sa.bindparam("message", callable_=row.encode, type_=self.table.c.message.type)
+        return self.table.insert().values(**row.columns, message=encoded)
 
-    def store(self, engine: sa.Engine) -> EngineStore:
-        """Return the table in a database, for a `Relay`."""
+    def migrate(self, connection: sa.Connection) -> None:
+        """Bring an existing table up to date. Further calls do nothing.
+
+        This adds the missing indexes and, on MySQL and MariaDB, sets an exact collation. It keeps
+        the rows, and leaves the commit to the caller. In Alembic, pass `op.get_bind()`.
+        """
+        adapter = _Connection(self.table, connection)
+        if adapter.vendor == MYSQL and not queries.has_exact_collation(adapter):
+            _set_collation(self.table, connection)
+        existing = adapter.indexes()
+        for columns, index in self._indexes.items():
+            if columns not in existing:
+                index.create(connection)
+
+    @overload
+    def store(self, engine: sa.Engine) -> EngineStore: ...
+
+    @overload
+    def store(self, engine: AsyncEngine) -> AsyncEngineStore: ...
+
+    def store(self, engine: sa.Engine | AsyncEngine) -> EngineStore | AsyncEngineStore:
+        """Return the table in a database, for a `Relay` or, if async, an `AsyncRelay`."""
+        if hasattr(engine, "sync_engine"):  # importing the class needs greenlet
+            return AsyncEngineStore(self.table, engine)  # type: ignore[arg-type]
         return EngineStore(self.table, engine)
 
 
-class EngineStore:
+class EngineStore(SqlStore):
     """An outbox table in the database of an engine. Implements `OutboxStore`."""
 
-    errors: tuple[type[Exception], ...] = (DBAPIError,)
-
     def __init__(self, table: sa.Table, engine: sa.Engine) -> None:
+        super().__init__()
         self._table = table
         self._engine = engine
 
-    def claim(self, count_max: int, now_ms: int, until_ms: int) -> list[Row]:
-        """Hold and return the oldest rows, except those of a key with a held row."""
-        table, other = self._table, self._table.alias("other")
-        hold = (now_ms + 1, now_ms + HOLD_MAX_MS)
-        is_free = ~table.c.held_until_ms.between(*hold)
-        is_key_held = sa.exists().where(
-            other.c.held_until_ms.between(*hold),
-            other.c.topic == table.c.topic,
-            other.c.shard_key == table.c.shard_key,
-        )
-        oldest = sa.select(*(table.c[name] for name in Row._fields)).where(is_free, ~is_key_held)
+    def _run(self, operation: Callable[..., T], *arguments: object) -> T:
         with self._engine.connect() as connection:
-            found = connection.execute(oldest.order_by(table.c.id).limit(count_max))
-            rows = list(map(Row._make, found))
-            if not rows:
-                return []
-            claim = table.update().where(table.c.id.in_([row.id for row in rows]), is_free)
-            if connection.execute(claim.values(held_until_ms=until_ms)).rowcount != len(rows):
-                return []  # rolled back
-            connection.commit()
-        return rows
+            return _run(connection, self._table, operation, *arguments)
 
-    def finish(
+
+class AsyncEngineStore:
+    """An outbox table in the database of an `AsyncEngine`. Implements `AsyncOutboxStore`."""
+
+    errors = SqlStore.errors
+
+    def __init__(self, table: sa.Table, engine: AsyncEngine) -> None:
+        self._state = Table()
+        self._table = table
+        self._engine = engine
+
+    async def claim(
+        self, count_max: int, now_ms: int, until_ms: int, *, budget: Budget | None = None
+    ) -> Claim:
+        """See `SqlStore.claim`."""
+        return await self._run(self._state.claim, budget or Budget(count_max), now_ms, until_ms)
+
+    async def finish(
         self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
     ) -> None:
-        """Delete the rows that were sent, hold those that failed, and release the skipped ones."""
-        table = self._table
-        with self._engine.begin() as connection:
-            connection.execute(table.delete().where(table.c.id.in_(sent)))
-            for failure in failures:
-                failed = table.update().where(table.c.id == failure.id)
-                connection.execute(
-                    failed.values(
-                        attempts=table.c.attempts + 1,
-                        error=failure.error,
-                        held_until_ms=failure.retry_at_ms,
-                    )
-                )
-            if skipped:
-                release = table.update().where(table.c.id.in_(skipped))
-                connection.execute(release.values(held_until_ms=0))
+        """See `SqlStore.finish`."""
+        await self._run(self._state.finish, sent, failures, skipped)
+
+    async def backlog(self) -> Backlog:
+        """See `SqlStore.backlog`."""
+        return await self._run(self._state.backlog)
+
+    async def _run(self, operation: Callable[..., T], *arguments: object) -> T:
+        async with self._engine.connect() as connection:
+            return await connection.run_sync(_run, self._table, operation, *arguments)
+
+
+class _Connection:
+    """Implements `queries.Connection`."""
+
+    def __init__(self, table: sa.Table, connection: sa.Connection) -> None:
+        self._connection = connection
+        self._name, self._schema = table.name, connection.schema_for_object(table)
+        self.vendor = _vendor(connection)
+        self.table = ".".join(map(self._quote, filter(None, (self._schema, self._name))))
+
+    def execute(self, sql: str, parameters: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        # Statements with lists of ids would push the application's out of the engine's cache.
+        uncached = {"compiled_cache": None}
+        result = self._connection.execute(sa.text(sql), parameters, execution_options=uncached)
+        return result.all() if result.returns_rows else ()
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        self._connection.rollback()  # ends the transaction that a query has begun
+        with self._connection.begin():
+            yield
+
+    def indexes(self) -> dict[tuple[str, ...], str]:
+        found = sa.inspect(self._connection).get_indexes(self._name, self._schema)
+        return {
+            tuple(map(str, index["column_names"])): self._quote(index["name"] or "")
+            for index in found
+        }
+
+    def _quote(self, name: str) -> str:
+        return self._connection.dialect.identifier_preparer.quote(name)
+
+
+def _run(
+    connection: sa.Connection, table: sa.Table, operation: Callable[..., T], *arguments: object
+) -> T:
+    if _vendor(connection) in (POSTGRESQL, MYSQL):
+        # Whatever the engine's level: see no uncommitted row, and lock no gap between rows.
+        connection.execution_options(isolation_level="READ COMMITTED")
+    return operation(_Connection(table, connection), *arguments)
+
+
+def _vendor(connection: sa.Connection) -> str:
+    return MYSQL if connection.dialect.name == "mariadb" else connection.dialect.name
+
+
+def _set_collation(table: sa.Table, connection: sa.Connection, **_event: object) -> None:
+    if _vendor(connection) == MYSQL:
+        is_mariadb = getattr(connection.dialect, "is_mariadb", False)
+        sql = queries.exact_collation_sql("%(fullname)s", is_mariadb=is_mariadb)
+        connection.execute(sa.DDL(sql).against(table))  # type: ignore[no-untyped-call]

@@ -10,8 +10,11 @@
 from __future__ import annotations
 
 import datetime
+from collections.abc import Sequence
 
+from dledger.client.hooks import SendHook
 from dledger.message import Message
+from dledger.model import MessageQueue
 from dledger.outbox.rows import new_dedup_id, new_row
 
 __all__ = ["add"]
@@ -20,22 +23,36 @@ __all__ = ["add"]
 def add(
     message: Message,
     *,
+    queue: MessageQueue | int | None = None,
     shard_key: str | None = None,
     delay: float | datetime.timedelta | None = None,
     deliver_at: float | datetime.datetime | None = None,
     priority: int | None = None,
+    dedup_id: str | None = None,
+    hooks: Sequence[SendHook] = (),
     using: str = "default",
 ) -> None:
     """Add a message to the outbox, in the current transaction of the database `using`.
 
-    The other arguments are those of `AsyncProducer.send`; `delay` counts from this call.
+    The other arguments are those of `AsyncProducer.send`, and `delay` counts from this call. The
+    global send hooks run in this call, followed by `hooks`.
 
     Raises:
         InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
     """
+    from django.conf import settings
+
     from dledger.outbox.django.models import OutboxMessage  # not before the apps are loaded
 
     columns = new_row(
-        message, shard_key=shard_key, delay=delay, deliver_at=deliver_at, priority=priority
+        message,
+        queue=queue,
+        shard_key=shard_key,
+        delay=delay,
+        deliver_at=deliver_at,
+        priority=priority,
+        dedup_id=dedup_id,
+        hooks=hooks,
+        config=getattr(settings, "DLEDGER_RELAY", {}).get("config"),
     )
     OutboxMessage.objects.using(using).create(**{"dedup_id": new_dedup_id(), **columns})

@@ -2,6 +2,7 @@
 
 from django.db import models
 
+from dledger.outbox.queries import BY_KEY, BY_STATE
 from dledger.outbox.rows import TABLE_NAME
 
 
@@ -18,6 +19,10 @@ class OutboxMessage(models.Model):
     held_until_ms = models.BigIntegerField(default=0, db_index=True)
 
     class Meta:
-        """The table's name."""
+        """The table's name and indexes."""
 
         db_table = TABLE_NAME
+        indexes = (
+            models.Index(fields=BY_STATE, name=f"{TABLE_NAME}_by_state"),
+            models.Index(fields=BY_KEY, name=f"{TABLE_NAME}_by_key"),
+        )

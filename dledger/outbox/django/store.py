@@ -1,64 +1,60 @@
-"""The operations of a relay on Django's outbox table."""
+"""Django's outbox table, for relays and operators."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, TypeVar
 
 from django.db import Error, connections, transaction
-from django.db.models import Exists, F, OuterRef, Q
 
-from dledger.outbox.django.models import OutboxMessage
-from dledger.outbox.rows import HOLD_MAX_MS, Failure, Row
+from dledger.outbox.rows import TABLE_NAME
+from dledger.outbox.sql_store import SqlStore
+
+T = TypeVar("T")
+
+_PARAMETER = re.compile(r":(\w+)")
 
 
-class DjangoStore:
+class DjangoStore(SqlStore):
     """The outbox table in the database `using`. Implements `OutboxStore`."""
 
-    errors: tuple[type[Exception], ...] = (Error,)
-
     def __init__(self, using: str = "default") -> None:
+        super().__init__()
         self._using = using
-        self._rows = OutboxMessage.objects.using(using)
 
-    def claim(self, count_max: int, now_ms: int, until_ms: int) -> list[Row]:
-        """Hold and return the oldest rows, except those of a key with a held row."""
-        is_held = Q(held_until_ms__range=(now_ms + 1, now_ms + HOLD_MAX_MS))
-        same_key = self._rows.filter(topic=OuterRef("topic"), shard_key=OuterRef("shard_key"))
-        free = self._rows.filter(~is_held)
-        oldest = free.filter(~Exists(same_key.filter(is_held))).order_by("id")
-        with self._reconnecting():
-            found = map(Row._make, oldest.values_list(*Row._fields)[:count_max])
-            rows = [row._replace(message=bytes(row.message)) for row in found]
-            if not rows:
-                return []
-            with transaction.atomic(self._using):
-                claimed = free.filter(id__in=[row.id for row in rows])
-                if claimed.update(held_until_ms=until_ms) != len(rows):
-                    transaction.set_rollback(True, self._using)
-                    return []
-        return rows
-
-    def finish(
-        self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
-    ) -> None:
-        """Delete the rows that were sent, hold those that failed, and release the skipped ones."""
-        with self._reconnecting(), transaction.atomic(self._using):
-            # Write first: SQLite cannot wait for a lock in a transaction that began with a read.
-            self._rows.filter(id__in=[*sent, *skipped]).update(held_until_ms=0)
-            self._rows.filter(id__in=sent).delete()
-            for failure in failures:
-                self._rows.filter(id=failure.id).update(
-                    attempts=F("attempts") + 1,
-                    error=failure.error,
-                    held_until_ms=failure.retry_at_ms,
-                )
-
-    @contextmanager
-    def _reconnecting(self) -> Iterator[None]:
-        """Drop the connection after an error. Django does so only between HTTP requests."""
+    def _run(self, operation: Callable[..., T], *arguments: object) -> T:
+        database = connections[self._using]
         try:
-            yield
+            return operation(_Connection(database), *arguments)
         except Error:
-            connections[self._using].close()
+            database.close()  # Django drops a broken connection only between HTTP requests
             raise
+
+
+class _Connection:
+    """Implements `queries.Connection`."""
+
+    def __init__(self, database: Any) -> None:
+        self._database = database
+        self.vendor: str = database.vendor
+        self.table: str = database.ops.quote_name(TABLE_NAME)
+
+    def execute(self, sql: str, parameters: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        values = [parameters[name] for name in _PARAMETER.findall(sql)]
+        with self._database.cursor() as cursor:
+            cursor.execute(_PARAMETER.sub("%s", sql), values)
+            return cursor.fetchall() if cursor.description else ()
+
+    def transaction(self) -> AbstractContextManager[object]:
+        block: AbstractContextManager[object] = transaction.atomic(self._database.alias)
+        return block
+
+    def indexes(self) -> dict[tuple[str, ...], str]:
+        with self._database.cursor() as cursor:
+            found = self._database.introspection.get_constraints(cursor, TABLE_NAME)
+        quote = self._database.ops.quote_name
+        return {
+            tuple(each["columns"]): quote(name) for name, each in found.items() if each["index"]
+        }

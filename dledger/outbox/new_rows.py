@@ -1,0 +1,206 @@
+"""The first half of a send through the outbox: all that happens before a broker is needed. No I/O.
+
+The steps are those of `AsyncProducer.send`, in the same order and with the same functions. The
+broker's rules that depend only on the message apply here too, while the application can still roll
+back.
+"""
+
+from __future__ import annotations
+
+import datetime
+import functools
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from dledger.client.config import ProducerConfig
+from dledger.client.hooks import EVERYWHERE, SendHook, SendHookRunner
+from dledger.client.ignored_options import IgnoredOptions
+from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, split_dedup_id
+from dledger.client.producer.placement import SHARD_KEY_LENGTH_MAX, placement
+from dledger.codes import PROPERTIES_BYTES_MAX
+from dledger.dedup import check_dedup_id
+from dledger.errors import InvalidParameterError, MessageRejectedError
+from dledger.message import (
+    Message,
+    Property,
+    UniqueKeyGenerator,
+    encode_properties,
+    message_properties,
+    validate_topic,
+)
+from dledger.message.send_rules import (
+    FORBIDDEN_SEND_TOPICS,
+    check_lite_message,
+    delay_number,
+    has_ttl,
+)
+from dledger.model import MessageQueue
+from dledger.outbox.envelope import Envelope, encode, hook_name
+
+_GROUP: Final = "outbox"  # the producer group that hooks and warnings see
+_BROKER_PROPERTIES_BYTES: Final = 512  # for the cluster's name and the target of a delayed message
+_UNIQUE_KEY_BYTES_MAX: Final = 128  # in a message with a deduplication id
+_DELAYS: Final = (
+    Property.DELAY,
+    Property.TIMER_DELAY_SECONDS,
+    Property.TIMER_DELAY_MS,
+    Property.TIMER_DELIVER_MS,
+)
+_DEFAULT_CONFIG: Final = ProducerConfig()
+_ignored = IgnoredOptions(_GROUP)
+
+
+@dataclass(frozen=True, slots=True)
+class NewRow:
+    """A validated message, which may be inserted any number of times.
+
+    Attributes:
+        columns: All columns but `message`. Unless they include `dedup_id`, each inserted row needs
+            a `new_dedup_id`.
+    """
+
+    columns: dict[str, Any]
+    envelope: Envelope
+    needs_new_relay: bool
+
+    def encode(self) -> bytes:
+        """Return the column `message` for one row, with its own message id and the current time."""
+        properties = {Property.UNIQUE_KEY: _unique_keys(os.getpid())(), **self.envelope.properties}
+        stamped = msgspec.structs.replace(
+            self.envelope, properties=properties, inserted_ms=int(time.time() * 1000)
+        )
+        return encode(stamped, needs_new_relay=self.needs_new_relay)
+
+
+def prepare_row(
+    message: Message,
+    *,
+    queue: MessageQueue | int | None = None,
+    shard_key: str | None = None,
+    delay: float | datetime.timedelta | None = None,
+    deliver_at: float | datetime.datetime | None = None,
+    priority: int | None = None,
+    dedup_id: str | None = None,
+    hooks: Sequence[SendHook] = (),
+    config: ProducerConfig | None = None,
+) -> NewRow:
+    """Run the send hooks on a message and validate it. The hooks get no results.
+
+    Raises:
+        InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
+    """
+    if delay is not None:
+        delayed(message, delay, deliver_at)  # validates both
+        seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
+        deliver_at = time.time() + seconds
+    message = prioritized(delayed(message, None, deliver_at), priority, queue, shard_key)
+    body, everywhere = message.body, EVERYWHERE.send
+    outcome: Future[list[object]] = Future()
+    [message] = SendHookRunner(hooks, _GROUP, everywhere).begin([message], "", outcome)
+    try:
+        message, dedup_id = split_dedup_id(message, dedup_id)
+        _, shard_key = placement((message,), queue, shard_key, _ignored)
+        envelope = _checked(message, queue, shard_key, config or _DEFAULT_CONFIG)
+        own_id = {} if dedup_id is None else {"dedup_id": check_dedup_id(dedup_id)}
+    except BaseException as error:
+        outcome.set_exception(error)
+        raise
+    outcome.set_result([])
+    envelope.hooks = tuple(map(hook_name, everywhere))
+    key = _key(envelope)
+    # An older relay ignores the queue, passes the key as the shard key, and runs all hooks again.
+    needs_new_relay = (
+        queue is not None
+        or shard_key not in (None, key)
+        or (bool(everywhere) and message.body is not body)
+    )
+    return NewRow({"topic": message.topic, "shard_key": key, **own_id}, envelope, needs_new_relay)
+
+
+def _key(envelope: Envelope) -> str | None:
+    """Return what a message must stay in order with, within its topic."""
+    if lite_topic := envelope.properties.get(Property.LITE_TOPIC):
+        return lite_topic
+    if isinstance(envelope.queue, MessageQueue):
+        return f"queue {envelope.queue.queue_id}"
+    return envelope.shard_key if envelope.queue is None else f"queue {envelope.queue}"
+
+
+def _checked(
+    message: Message,
+    queue: MessageQueue | int | None,
+    shard_key: str | None,
+    config: ProducerConfig,
+) -> Envelope:
+    """Validate a message, and return it with the plain types that the relay decodes."""
+    validate_topic(message.topic)
+    _check_target(message.topic, queue, shard_key)
+    encoder = MessageEncoder(config, _unique_keys(os.getpid()))
+    keys = message.keys or ()
+    envelope = Envelope(
+        message.topic,
+        encoder.check(message, shard_key or ""),
+        message.tags or "",
+        [keys] if isinstance(keys, str) else list(keys),
+        {f"{name}": f"{value}" for name, value in message.properties.items()},
+        int(message.flag),
+        queue=queue,
+        shard_key=shard_key,
+    )
+    _check_as_broker(envelope)
+    return envelope
+
+
+def _check_target(topic: str, queue: object, shard_key: object) -> None:
+    if queue is not None and shard_key is not None:
+        raise InvalidParameterError("give a queue or a shard key, not both")
+    is_own = isinstance(queue, MessageQueue) and queue.topic == topic
+    number = queue.queue_id if is_own and isinstance(queue, MessageQueue) else queue
+    if queue is not None and not (type(number) is int and 0 <= number < 2**31):
+        raise InvalidParameterError(
+            f"invalid queue {queue!r:.200}: expected a queue of topic {topic}, or its id"
+        )
+    if shard_key is not None and not (
+        isinstance(shard_key, str)
+        and 0 < len(shard_key) <= SHARD_KEY_LENGTH_MAX
+        and shard_key.isprintable()
+    ):
+        raise InvalidParameterError(
+            f"invalid shard key {shard_key!r:.40}: expected a string of 1 to "
+            f"{SHARD_KEY_LENGTH_MAX} printable characters"
+        )
+
+
+def _check_as_broker(envelope: Envelope) -> None:
+    """Reject what every broker would reject, whatever its topics and settings."""
+    if envelope.topic in FORBIDDEN_SEND_TOPICS:
+        raise MessageRejectedError(f"topic {envelope.topic} is internal: choose another name")
+    named = message_properties(envelope)
+    if len(named.get(Property.UNIQUE_KEY, "").encode()) > _UNIQUE_KEY_BYTES_MAX:
+        raise MessageRejectedError(
+            f"the property {Property.UNIQUE_KEY} may have at most {_UNIQUE_KEY_BYTES_MAX} bytes"
+        )
+    raw = encode_properties(named)
+    size = len(raw) + len((envelope.shard_key or "").encode())
+    if size > PROPERTIES_BYTES_MAX - _BROKER_PROPERTIES_BYTES:
+        raise MessageRejectedError(
+            f"message properties of {size} bytes leave no room for the broker's: use at most "
+            f"{PROPERTIES_BYTES_MAX - _BROKER_PROPERTIES_BYTES}"
+        )
+    has_ttl(raw)
+    for name in _DELAYS:
+        delay_number(named, name)
+    if Property.LITE_TOPIC in named:
+        check_lite_message(named[Property.LITE_TOPIC], raw)
+
+
+@functools.lru_cache(maxsize=1)
+def _unique_keys(pid: int) -> UniqueKeyGenerator:
+    """Return the generator of message ids for a process. A forked child gets its own."""
+    return UniqueKeyGenerator(pid=pid)

@@ -1,0 +1,363 @@
+"""The SQL statements on an outbox table, for SQLAlchemy and Django alike.
+
+Every query of a poll reads a bounded range of one of two indexes. An outbox swings between empty
+and full, so the planner's statistics mislead, and each query leaves it no choice of index. Without
+the indexes, the same methods scan the table.
+
+Only integers and quoted identifiers are put into the text of a statement.
+"""
+
+# ruff: noqa: S608
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, Final, NamedTuple, Protocol
+
+from dledger.outbox.rows import HOLD_MAX_MS, READY, Failure, Row, StuckRow
+
+BY_STATE: Final = ("held_until_ms", "topic", "shard_key", "id")
+BY_KEY: Final = ("topic", "shard_key", "id")
+POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
+
+_MARIADB_COLLATION: Final = "utf8mb4_nopad_bin"
+_MYSQL_COLLATION: Final = "utf8mb4_0900_bin"
+_IDS_MAX: Final = 500  # in one statement
+_KEYS_MAX: Final = 250  # SQLite allows 500 terms in a union
+_INDEX_SCANS_ONLY: Final = (
+    "SELECT set_config(name, 'off', true) FROM (VALUES ('enable_seqscan'), ('enable_bitmapscan'), "
+    "('enable_sort'), ('enable_incremental_sort'), ('jit')) AS settings (name) "
+    "WHERE current_setting(name, true) IS NOT NULL"
+)
+
+
+class Connection(Protocol):
+    """A connection to the database of one outbox table.
+
+    Attributes:
+        vendor: `POSTGRESQL`, `MYSQL` (also for MariaDB), `SQLITE`, or another name.
+        table: The table's quoted name.
+    """
+
+    vendor: str
+    table: str
+
+    def execute(self, sql: str, parameters: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        """Execute a statement with parameters of the form `:name`, and return its rows."""
+        ...
+
+    def transaction(self) -> AbstractContextManager[object]:
+        """Return a block that is one transaction."""
+        ...
+
+    def indexes(self) -> dict[tuple[str, ...], str]:
+        """Return the quoted name of each index of the table, by its columns."""
+        ...
+
+
+class Layout(NamedTuple):
+    """What a table and its server offer.
+
+    Attributes:
+        indexes: The names of `BY_STATE` and `BY_KEY`. Empty if the table needs a migration.
+        skips_locked: Whether the server has `SKIP LOCKED`.
+    """
+
+    indexes: dict[tuple[str, ...], str]
+    skips_locked: bool
+
+
+class Entry(NamedTuple):
+    """A row without its message."""
+
+    id: int
+    key: str
+    held_until_ms: int
+
+
+def inspect_table(connection: Connection) -> Layout:
+    """Return the layout of the table."""
+    found = connection.indexes()
+    is_migrated = BY_STATE in found and BY_KEY in found
+    skips_locked = connection.vendor == POSTGRESQL
+    if connection.vendor == MYSQL:
+        is_migrated = is_migrated and has_exact_collation(connection)
+        [[text]] = connection.execute("SELECT VERSION()", {})
+        version = tuple(map(int, re.findall(r"\d+", text)[:2]))
+        skips_locked = version >= ((10, 6) if "MariaDB" in text else (8, 0))
+    return Layout(found if is_migrated else {}, skips_locked)
+
+
+def has_exact_collation(connection: Connection) -> bool:
+    """Return whether a MySQL table distinguishes all topics and keys."""
+    columns = connection.execute(f"SHOW FULL COLUMNS FROM {connection.table}", {})
+    collations = {column[2] for column in columns if column[0] in BY_KEY[:2]}
+    return collations <= {_MARIADB_COLLATION, _MYSQL_COLLATION}
+
+
+def exact_collation_sql(table: str, *, is_mariadb: bool) -> str:
+    """Return the statement after which MySQL minds case, accents and trailing spaces."""
+    text = f"CHARACTER SET utf8mb4 COLLATE {_MARIADB_COLLATION if is_mariadb else _MYSQL_COLLATION}"
+    return (
+        f"ALTER TABLE {table} MODIFY dedup_id VARCHAR(256) {text} NOT NULL, "
+        f"MODIFY topic VARCHAR(255) {text} NOT NULL, MODIFY shard_key VARCHAR(255) {text} NULL"
+    )
+
+
+class Queries:
+    """The statements, on one connection. Call them inside `reading` or `writing`."""
+
+    def __init__(self, connection: Connection, layout: Layout) -> None:
+        self._connection = connection
+        self._layout = layout
+        self._vendor = connection.vendor
+        self._table = connection.table
+        self._topic, self._key = self._exact("topic"), self._exact("shard_key")
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Return a block for queries, which take no locks."""
+        if self._vendor == POSTGRESQL and self._layout.indexes:
+            with self._connection.transaction():
+                self._execute(_INDEX_SCANS_ONLY)
+                yield
+        else:
+            yield
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Return a block that is one transaction."""
+        with self._connection.transaction():
+            if self._vendor == SQLITE:  # it cannot wait for the lock once a transaction has read
+                self._execute(f"UPDATE {self._table} SET attempts = 0 WHERE 0")
+            elif self._vendor == POSTGRESQL:
+                self._execute(_INDEX_SCANS_ONLY)
+            yield
+
+    # --- ranges of an index ---------------------------------------------------------------------
+
+    def expired(self, now_ms: int, limit: int) -> list[int]:
+        """Return the ids of rows whose hold has ended, or was set by a clock that is far ahead."""
+        ended = f"held_until_ms > {READY} AND held_until_ms <= :now"
+        ahead = f"held_until_ms > :now + {HOLD_MAX_MS}"
+        parts = [
+            f"SELECT id FROM {self._indexed(BY_STATE)} WHERE {condition} "
+            f"ORDER BY {', '.join(BY_STATE)} {self._limit(limit)}"
+            for condition in (ended, ahead)
+        ]
+        return [row[0] for row in self._execute(_union(parts), now=now_ms)]
+
+    def topics(self, state: int, after: str | None, limit: int) -> list[str]:
+        """Return the topic of each of the first rows in a state, from the topic after `after`."""
+        where = [] if after is None else [f"{self._topic} > {self._exact(':after')}"]
+        sql = self._in_state("topic", state, where, [self._topic], limit)
+        return [row[0] for row in self._execute(sql, after=after)]
+
+    def unordered(self, topic: str, limit: int) -> list[int]:
+        """Return the ids of a topic's oldest ready rows that have no key."""
+        where = [self._is_topic(), "shard_key IS NULL"]
+        sql = self._in_state("id", READY, where, ["id"], limit)
+        return [row[0] for row in self._execute(sql, topic=topic)]
+
+    def keyed(
+        self, state: int, topic: str, after: str | None, until: str | None, limit: int
+    ) -> list[Entry]:
+        """Return a topic's rows in a state, by key and id, with `after < key <= until`."""
+        where = [self._is_topic()]
+        if after is None:
+            where.append(f"{self._key} >= ''")
+        else:
+            where.append(f"{self._key} > {self._exact(':after')}")
+        if until is not None:
+            where.append(f"{self._key} <= {self._exact(':until')}")
+        sql = self._in_state("id, shard_key", state, where, [self._key, "id"], limit)
+        found = self._execute(sql, topic=topic, after=after, until=until)
+        return [Entry(row_id, key, state) for row_id, key in found]
+
+    def fronts(self, topic: str, limits: Mapping[str, int]) -> dict[str, list[Entry]]:
+        """Return the oldest rows of some keys, in order. Those of a key come from one query."""
+        fronts: dict[str, list[Entry]] = {key: [] for key in limits}
+        for keys in _chunks(list(limits), _KEYS_MAX):
+            sql = self._fronts_sql([limits[key] for key in keys])
+            named = {f"k{number}": key for number, key in enumerate(keys)}
+            for entry in sorted(map(Entry._make, self._execute(sql, topic=topic, **named))):
+                if len(fronts[entry.key]) < limits[entry.key]:
+                    fronts[entry.key].append(entry)
+        return fronts
+
+    def _fronts_sql(self, limits: Sequence[int]) -> str:
+        columns = "id, shard_key, held_until_ms"
+        if not self._layout.indexes:
+            keys = ", ".join(self._exact(f":k{number}") for number in range(len(limits)))
+            return (
+                f"SELECT {columns} FROM (SELECT {columns}, "
+                f"ROW_NUMBER() OVER (PARTITION BY {self._key} ORDER BY id) AS place "
+                f"FROM {self._table} WHERE {self._is_topic()} AND {self._key} IN ({keys})) ranked "
+                f"WHERE place <= {max(limits):d}"
+            )
+        if self._vendor == POSTGRESQL:
+            pairs = ", ".join(f"(:k{number}, {limit:d})" for number, limit in enumerate(limits))
+            return (
+                f"SELECT front.* FROM (VALUES {pairs}) AS wanted (name, most), LATERAL ("
+                f"SELECT {columns} FROM {self._table} "
+                "WHERE topic IN (:topic, :topic) AND shard_key = wanted.name "  # see `_in_state`
+                "ORDER BY topic, id LIMIT wanted.most) AS front"
+            )
+        return _union(
+            f"SELECT {columns} FROM {self._indexed(BY_KEY)} "
+            f"WHERE topic = :topic AND shard_key = :k{number} ORDER BY id {self._limit(limit)}"
+            for number, limit in enumerate(limits)
+        )
+
+    def _in_state(
+        self, columns: str, state: int, where: list[str], order: Sequence[str], limit: int
+    ) -> str:
+        is_state = f"held_until_ms = {state:d}"
+        if self._vendor == POSTGRESQL:
+            # PostgreSQL has no hints, but only one index has this order. With `=`, the planner
+            # would drop the first column from the order.
+            is_state, order = f"held_until_ms IN ({state:d}, {state:d})", BY_STATE
+        return (
+            f"SELECT {columns} FROM {self._indexed(BY_STATE)} "
+            f"WHERE {' AND '.join([is_state, *where])} "
+            f"ORDER BY {', '.join(order)} {self._limit(limit)}"
+        )
+
+    # --- rows by id -----------------------------------------------------------------------------
+
+    def sizes(self, ids: Collection[int]) -> dict[int, int]:
+        """Return the size of each row's message."""
+        length = "DATALENGTH" if self._vendor == "mssql" else "LENGTH"
+        return dict(self._select(f"id, {length}(message)", ids))
+
+    def rows(self, ids: Collection[int]) -> list[Row]:
+        """Return rows with their messages, in order."""
+        found = self._select(", ".join(Row._fields), ids)
+        return sorted(_with_bytes(Row._make(columns)) for columns in found)
+
+    def keys_of(self, ids: Collection[int]) -> dict[str, set[str]]:
+        """Return the keys of some rows, by topic."""
+        keys = defaultdict(set)
+        for topic, key in self._select("topic, shard_key", ids):
+            if key is not None:
+                keys[topic].add(key)
+        return keys
+
+    def lock(self, ids: Collection[int]) -> dict[int, int]:
+        """Lock the rows that nobody else has locked, and return their `held_until_ms`."""
+        suffix = " FOR UPDATE" if self._vendor in (POSTGRESQL, MYSQL) else ""
+        suffix += " SKIP LOCKED" if self._layout.skips_locked else ""
+        return dict(self._select("id, held_until_ms", ids, suffix))
+
+    def set_state(self, ids: Collection[int], held_until_ms: int) -> None:
+        """Make rows ready, held or blocked."""
+        self._update(f"held_until_ms = {held_until_ms:d}", ids)
+
+    def record(self, failures: Iterable[Failure]) -> None:
+        """Count a failed attempt of each row, and hold it until the next."""
+        alike = defaultdict(list)
+        for failure in failures:
+            alike[failure.error, failure.retry_at_ms].append(failure.id)
+        changes = "attempts = attempts + 1, error = :error, held_until_ms = :until"
+        for (error, until_ms), ids in alike.items():
+            text = error.encode("ascii", "backslashreplace").decode()  # fits any character set
+            self._update(changes, ids, error=text, until=until_ms)
+
+    def delete(self, ids: Collection[int]) -> None:
+        """Delete rows."""
+        target = self._table if self._vendor == MYSQL else ""
+        for source, where in self._by_id(ids):
+            self._execute(f"DELETE {target} FROM {source} {where}")
+
+    # --- for operators --------------------------------------------------------------------------
+
+    def count(self, limit: int) -> int:
+        """Return the number of rows, or `limit` if there are more."""
+        some = f"SELECT 1 AS one FROM {self._table} {self._limit(limit)}"
+        return int(self._execute(f"SELECT COUNT(*) FROM ({some}) counted")[0][0])
+
+    def first_id(self) -> int | None:
+        """Return the lowest id, or None if the table is empty."""
+        first: int | None = self._execute(f"SELECT MIN(id) FROM {self._table}")[0][0]
+        return first
+
+    def stuck(self, topic: str | None, ids: Collection[int], limit: int | None) -> list[StuckRow]:
+        """Return the oldest rows that have failed. This scans the table."""
+        where = ["attempts > 0"]
+        where += [] if topic is None else [self._is_topic()]
+        where += [f"id IN ({_listed(ids)})"] if ids else []
+        sql = (
+            f"SELECT id, topic, shard_key, attempts, error FROM {self._table} "
+            f"WHERE {' AND '.join(where)} ORDER BY id {'' if limit is None else self._limit(limit)}"
+        )
+        return list(map(StuckRow._make, self._execute(sql, topic=topic)))
+
+    # --- building blocks ------------------------------------------------------------------------
+
+    def _execute(self, sql: str, **parameters: object) -> Sequence[Any]:
+        return self._connection.execute(sql, parameters)
+
+    def _select(self, columns: str, ids: Collection[int], suffix: str = "") -> list[Any]:
+        return [
+            row
+            for source, where in self._by_id(ids)
+            for row in self._execute(f"SELECT {columns} FROM {source} {where}{suffix}")
+        ]
+
+    def _update(self, changes: str, ids: Collection[int], **parameters: object) -> None:
+        for source, where in self._by_id(ids):
+            self._execute(f"UPDATE {source} SET {changes} {where}", **parameters)
+
+    def _by_id(self, ids: Collection[int]) -> Iterator[tuple[str, str]]:
+        """Yield the table expression and the WHERE clause for each part of some rows."""
+        for some in _chunks(sorted(ids), _IDS_MAX):
+            if self._vendor != MYSQL:
+                yield self._table, f"WHERE id IN ({_listed(some)})"
+                continue
+            # For IN, MySQL may scan a small table despite a hint, and so wait for the rows of
+            # every open transaction. A join in this order looks each row up.
+            wanted = " UNION ALL ".join(f"SELECT {row_id:d} AS wanted_id" for row_id in some)
+            table = f"{self._table} FORCE INDEX (PRIMARY)"
+            yield f"({wanted}) wanted STRAIGHT_JOIN {table} ON id = wanted_id", ""
+
+    def _indexed(self, index: tuple[str, ...]) -> str:
+        name = self._layout.indexes.get(index)
+        if name is not None and self._vendor == MYSQL:
+            return f"{self._table} FORCE INDEX ({name})"
+        if name is not None and self._vendor == SQLITE:
+            return f"{self._table} INDEXED BY {name}"
+        return self._table
+
+    def _exact(self, text: str) -> str:
+        """Return an expression that compares text byte by byte, whatever the column's collation."""
+        if self._vendor == MYSQL and not self._layout.indexes:
+            return f"CAST(CONVERT({text} USING utf8mb4) AS BINARY)"
+        return text
+
+    def _is_topic(self) -> str:
+        return f"{self._topic} = {self._exact(':topic')}"
+
+    def _limit(self, count: int) -> str:
+        if self._vendor in (POSTGRESQL, MYSQL, SQLITE):
+            return f"LIMIT {count:d}"
+        return f"OFFSET 0 ROWS FETCH NEXT {count:d} ROWS ONLY"
+
+
+def _union(parts: Iterable[str]) -> str:
+    return " UNION ALL ".join(f"SELECT * FROM ({sql}) p{n}" for n, sql in enumerate(parts))
+
+
+def _listed(ids: Iterable[int]) -> str:
+    return ", ".join(f"{row_id:d}" for row_id in ids)
+
+
+def _chunks(items: list[Any], size: int) -> Iterator[list[Any]]:
+    return (items[at : at + size] for at in range(0, len(items), size))
+
+
+def _with_bytes(row: Row) -> Row:
+    message: object = row.message  # some drivers return a view
+    return row._replace(message=bytes(message)) if isinstance(message, memoryview) else row
