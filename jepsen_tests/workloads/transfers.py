@@ -33,6 +33,7 @@ from dledger.errors import DLedgerError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.outbox import Relay
 from jepsen_tests.history import Note, Posting, Transfer
+from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.planted_faults.pipelines import planted
 from jepsen_tests.workloads import churn
 from jepsen_tests.workloads.bank import Bank, Order
@@ -50,6 +51,7 @@ _FAILS_AFTER_COMMIT = 0.01
 _CONCURRENCY = 8
 _LEASE_S = 2.0
 _DRAIN_S = 60.0
+_STILL_S = 15.0
 
 _Activity = Callable[[WorkerPlan, Recorder, asyncio.Event], Awaitable[None]]
 _Handler = Callable[[AsyncPushConsumer, ReceivedMessage], Awaitable[None]]
@@ -108,9 +110,7 @@ async def run_requests(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.E
             **msgspec.structs.asdict(order),
         )
         recorder.note("transfer", transfer.status, transfer)
-    with contextlib.suppress(TimeoutError):  # the checker then reports the missing transfers
-        async with asyncio.timeout(_DRAIN_S):
-            await _wait_drained(plan, bank, 2 * recorder.counts["transfer-ok"])
+    await _wait_drained(plan, bank, 2 * recorder.counts["transfer-ok"])
     if plan.database:
         for row in bank.postings():
             recorder.event(
@@ -124,11 +124,19 @@ async def _wait_drained(plan: WorkerPlan, bank: Bank, postings: int) -> None:
     """Wait until the outbox, every stage and the scheduled retries are empty, twice in a row.
 
     Outputs between broker groups show in none of these, so also wait for the number of `postings`.
+    If the pipeline stands still instead, return, so that the checker reports what is missing.
+
+    Raises:
+        HarnessError: The time is over but the ledger still grows, so nothing is known to be lost.
     """
+    loop = asyncio.get_running_loop()
+    first_seen: dict[int, float] = {}  # when the ledger's topic had each size
 
     async def is_drained(admin: AsyncAdmin) -> bool:
         queues = await admin.queues(f"{plan.topic}-{LEDGER}")
-        if bank.has_unsent() or sum([await admin.offset_max(each) for each in queues]) < postings:
+        size = sum([await admin.offset_max(each) for each in queues])
+        first_seen.setdefault(size, loop.time())
+        if size < postings or bank.has_unsent():
             return False
         for step in STEPS if plan.database else STEPS[:-1]:
             progress = await admin.consumer_progress(f"{plan.consumers}-{step}")
@@ -137,12 +145,18 @@ async def _wait_drained(plan: WorkerPlan, bank: Bank, postings: int) -> None:
         waiting = await admin.waiting().timers(count_max=1)
         return not any(each.timers for each in waiting.found.values())
 
-    async with AsyncAdmin(nameserver=plan.nameserver) as admin:
-        drained = 0
-        while drained < 2:
-            await asyncio.sleep(0.5)
-            with contextlib.suppress(DLedgerError):
-                drained = drained + 1 if await is_drained(admin) else 0
+    try:
+        async with asyncio.timeout(_DRAIN_S), AsyncAdmin(nameserver=plan.nameserver) as admin:
+            drained = 0
+            while drained < 2:
+                await asyncio.sleep(0.5)
+                with contextlib.suppress(DLedgerError):
+                    drained = drained + 1 if await is_drained(admin) else 0
+    except TimeoutError:
+        if loop.time() - max(first_seen.values(), default=0.0) < _STILL_S:
+            raise HarnessError(
+                f"the ledger still grows {_DRAIN_S:g} s after the load: lower --rate"
+            ) from None
 
 
 async def _read_ledger(plan: WorkerPlan, recorder: Recorder) -> None:

@@ -334,3 +334,13 @@ def test_django(cluster):
         command = [sys.executable, program, cluster.nameserver, json.dumps(server.django_settings)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_rpc_backend_needs_the_broker_unless_the_result_is_ignored(make_shop):
+    down = f"127.0.0.1:{free_port()}"
+    shop = make_shop(nameserver=down, result_backend="rpc://", broker_connection_timeout=0.5)
+    with shop.transaction():
+        shop.add.apply_async((1,), ignore_result=True)
+        with pytest.raises(OperationalError):
+            shop.add.delay(2)
+    assert shop.relay() == 1
