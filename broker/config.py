@@ -86,6 +86,7 @@ INTERNAL_SETTINGS = frozenset(
 )
 _AUDIT_BYTES_MIN = 64 * 1024
 _PREFIX = "DLEDGER_BROKER"
+DEDUP_IDS_MAX = 1_000_000_000
 
 
 def parse_address(text: str, name: str = "address") -> tuple[str, int]:
@@ -232,8 +233,8 @@ class LimitsSection:
         topics_max: Topics, including retry topics.
         groups_max: Consumer groups and producer groups.
         members_max: Members of all consumer and producer groups connected to this replica.
-        dedup_ids_max: Deduplication ids within their windows. Each takes 8 bytes of memory and 55
-            to 200 bytes of the state.
+        dedup_ids_max: Deduplication ids within their windows. They may also take at most a quarter
+            of the disk. Below feature level 4, the default means 20 million.
         lite_topics_max: Lite topics below one parent topic.
         lite_subscriptions_max: Subscriptions to the lite topics of one parent topic.
         forwards_max: Requests on a follower that wait for a leader or for the leader's response.
@@ -253,7 +254,7 @@ class LimitsSection:
     topics_max: int = 20_000
     groups_max: int = 20_000
     members_max: int = 100_000
-    dedup_ids_max: int = 20_000_000
+    dedup_ids_max: int = DEDUP_IDS_MAX
     lite_topics_max: int = 1_000_000
     lite_subscriptions_max: int = 1_000_000
     forwards_max: int = 10_000

@@ -20,6 +20,7 @@ from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.delays.upkeep import TimerUpkeep
 from broker.disk.disk_budget import DiskBudget
+from broker.disk.id_indexer import IdIndexer
 from broker.disk.indexer import Indexer
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
@@ -695,6 +696,8 @@ class Broker:
         self._tasks.spawn(sample_statistics(services.context), "statistics")
         self._tasks.spawn(services.topics.run(), "topics")
         self._tasks.spawn(services.ids.run(), "dedup-ids")
+        id_indexer = IdIndexer(services.context, services.ids, self._maintenance)
+        self._tasks.spawn(id_indexer.run(), "id-indexer")
         self._tasks.spawn(TimerUpkeep(services.context).run(), "timer-upkeep")
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
         self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")

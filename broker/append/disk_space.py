@@ -66,6 +66,7 @@ class Reserves:
     Attributes:
         unit_bytes, retention_free_bytes: `store.disk_free_min_bytes`, and the setting of that name.
         snapshot_bytes: For the snapshot that precedes the deletion of segments.
+        merge_bytes: For merging files of the id index.
         move_bytes: For moving the messages that must stay out of the oldest segments.
         owed_bytes: For the copies that pending delayed messages and open transactions will need.
     """
@@ -73,6 +74,7 @@ class Reserves:
     unit_bytes: int
     retention_free_bytes: int = 0
     snapshot_bytes: int = 0
+    merge_bytes: int = 0
     move_bytes: int = 0
     owed_bytes: int = 0
 
@@ -94,7 +96,7 @@ class Reserves:
     @property
     def for_new_data(self) -> int:
         """The space that new data must leave."""
-        return self.for_copies + self.unit_bytes
+        return self.for_copies + self.unit_bytes + self.merge_bytes
 
     @property
     def wanted(self) -> int:

@@ -17,7 +17,7 @@ from broker.backup.point_in_time import OutOfReachError
 from broker.config import BrokerConfig
 from broker.disk.stores import open_stores
 from broker.messages.retention_policy import policy_of
-from broker.replicated import transaction_table
+from broker.replicated import id_ranges, transaction_table
 from broker.replicated.commands import encode_trim_log, encode_trim_queues
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.topics.consumption import Consumption
@@ -61,10 +61,12 @@ def complete(directory: Path, config: BrokerConfig) -> None:
 
 
 def _check_waiting(log: CommitLog, store: StateStore) -> None:
-    """Check that the log has the delayed messages and those of open transactions."""
+    """Check that the log has the delayed messages, those of open transactions, and the ids."""
     position = store.timers.first_position()
     if position is not None and position < log.offset_min:
         raise _lacks("delayed messages")
+    if (id_ranges.first_index(store.rows) or log.first_index) < log.first_index:
+        raise _lacks("deduplication ids")
     start = 0
     while found := transaction_table.transactions_before(
         store.rows, log.offset_min, start=start, limit=_STEP

@@ -19,6 +19,7 @@ from typing import Final
 
 from broker.append.deduplication import RECHECK_S, still_in_flight_error
 from broker.context import BrokerContext
+from broker.dedup.limit import id_limit
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.replicated.feature_levels import Level
@@ -112,12 +113,9 @@ class Admission:
 
     def check_capacity(self, count: int) -> None:
         """Raise `FlowControlError` unless the table can take `count` more ids."""
-        limit = self._context.config.limits.dedup_ids_max
-        if self._table.count + len(self._appending) + count > limit:
-            raise FlowControlError(
-                f"limits.dedup_ids_max = {limit} is reached: raise it, or shorten the windows "
-                "with `dledger topic update --dedup-window`"
-            )
+        limit = id_limit(self._context)
+        if self._table.count + len(self._appending) + count > limit.id_count:
+            raise limit.error()
 
     def begin(self, digests: list[bytes]) -> Append:
         """Record that the appender has accepted messages with these ids."""

@@ -11,11 +11,12 @@ from msgspec.structs import replace
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
+from broker.dedup.log_rows import read_live_rows
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.handler_registry import HandledBy, handles
 from broker.other_groups import OtherGroups
-from broker.replicated import dedup_table
+from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, IdRow, PutIds, RemovePeer
 from broker.replicated.feature_levels import Level
@@ -28,6 +29,8 @@ from dledger.remoting.server import Connection
 
 COPY_ROWS_MAX: Final = 512
 COPY_IDS_MAX: Final = 8192
+COPY_BYTES: Final = 256 * 1024
+_LOG_POSITION: Final = 1 << 38  # positions count the state rows, and from here the log's entries
 _TIME_MAX_MS: Final = 1 << 61
 
 # The request of FIND_DEDUP_IDS.
@@ -94,11 +97,9 @@ class DedupProcessor:
         context, store = self._context, self._context.store
         await context.raft.read_barrier()
         by_target: dict[str, CopiedRows] = defaultdict(lambda: defaultdict(list))
-        position = count = 0
-        for number, row in dedup_table.rows_after(store.rows, request.after, COPY_ROWS_MAX):
-            if count >= COPY_IDS_MAX:
-                break
-            position = number
+        found, position = await self._rows_after(request.after)
+        count = 0
+        for row in found:
             topic = store.topic_by_id(row.topic_id)
             left_ms = row.expires_ms - context.group_clock.now_ms()
             # A row without unique keys marks an input of ACK_AND_SEND, which stays here.
@@ -111,6 +112,23 @@ class DedupProcessor:
         for target, rows in by_target.items():
             await self._others.call(target, Code.IMPORT_DEDUP_IDS, rows)
         connection.reply(command, body=encode_body(CopiedIds(position, count)))
+
+    async def _rows_after(self, position: int) -> tuple[list[IdRow], int]:
+        """Return some rows after a position, and the position of the last. It is 0 at the end."""
+        context, rows, count = self._context, list[IdRow](), 0
+        for number, row in dedup_table.rows_after(context.store.rows, position, COPY_ROWS_MAX):
+            rows.append(row)
+            position, count = number, count + row.count
+            if count >= COPY_IDS_MAX:
+                break
+        if rows:
+            return rows, position
+        start = position + 1 - _LOG_POSITION
+        for each in id_ranges.ranges(context.store.rows):
+            if (first := max(start, each.first_index)) <= each.last_index:
+                rows, next_index = await read_live_rows(context, first, each.last_index, COPY_BYTES)
+                return rows, _LOG_POSITION + next_index - 1
+        return [], 0
 
     @handles(Code.IMPORT_DEDUP_IDS, at=HandledBy.LEADER, requires=[SERVERS])
     async def import_ids(self, connection: Connection, command: Command) -> None:

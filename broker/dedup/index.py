@@ -1,4 +1,4 @@
-"""The in-memory hash index of the table of deduplication ids.
+"""The in-memory hash index of the deduplication ids that were recorded at feature level 3.
 
 The first two bytes of an id's digest select one of 65,536 buckets. A bucket holds 8-byte slots:
 
@@ -27,7 +27,7 @@ _SLOT_BYTES: Final = 8
 _DIGEST: Final = Struct(f">H{_MARK_BYTES}s{DIGEST_BYTES - 2 - _MARK_BYTES}x")
 
 
-class IdIndex:
+class StateRowIndex:
     """A map from the digest of an id to the numbers of the rows that may have it.
 
     Attributes:

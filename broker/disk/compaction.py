@@ -2,8 +2,8 @@
 
 All topics share the log, and only its oldest segments can be deleted. The messages in them that are
 still in a queue are therefore appended again (`broker.replicated.move_command`), as are the pending
-delayed messages (`broker.replicated.timer_commands`). Replication, snapshots and backups then carry
-them like any other entry.
+delayed messages (`broker.replicated.timer_commands`) and the deduplication ids within their windows
+(`broker.replicated.dedup_table`). Replication and backups then carry them like any other entry.
 
 Messages are moved only if that frees at least as many bytes as it writes. The log thus stays within
 twice the size of its messages, and moving at most doubles the bytes written.
@@ -13,11 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from broker.context import BrokerContext
+from broker.dedup.log_rows import id_bytes_before, index_at, read_live_rows
 from broker.disk.queue_positions import QueuePositions
+from broker.replicated import id_ranges
+from broker.replicated.commands import encode_entry
+from broker.replicated.dedup_table import MoveIds
 from broker.replicated.move_command import MESSAGE_HEAD, MoveBuilder, MovedMessage
 from broker.replicated.timer_commands import TimerMoveBuilder
 from broker.runtime.timer_bodies import until_deadline
@@ -39,6 +45,11 @@ def moved_bytes(extents: Iterable[Extent]) -> int:
     return sum(each.size_bytes + (each.stop - each.first) * MESSAGE_HEAD.size for each in extents)
 
 
+def unqueued_bytes(context: BrokerContext, end: int) -> int:
+    """Return the size of the delayed messages and the ids that lie before a physical offset."""
+    return context.store.timers.log_bytes_before(end) + id_bytes_before(context, end)
+
+
 class Compactor:
     """The service that empties old segments."""
 
@@ -56,7 +67,7 @@ class Compactor:
     async def empty(
         self, ends: Sequence[int], queues: Sequence[Queue], *, is_short: bool
     ) -> AsyncIterator[int]:
-        """Yield increasing physical offsets before which no queue and no timer has a message.
+        """Yield increasing physical offsets before which no message and no id has to stay.
 
         Stop at a segment whose messages there is no room to move.
 
@@ -70,10 +81,14 @@ class Compactor:
             DLedgerError: As for `RaftNode.submit`.
         """
         oldest, live_bytes = await self._survey(queues, ends[-1])
-        timers = self._context.store.timers
-        live_bytes += timers.log_bytes_before(ends[-1])
-        pinned = min([*oldest.values(), timers.first_position() or ends[-1], ends[-1]])
-        start = max(self._context.store.retained_offset, self._context.log.offset_min)
+        context = self._context
+        live_bytes += unqueued_bytes(context, ends[-1])
+        pinned = min(
+            [*oldest.values(), context.store.timers.first_position() or ends[-1], ends[-1]]
+        )
+        start = max(context.store.retained_offset, context.log.offset_min)
+        if (count := bisect_left(ends, 1, key=partial(id_bytes_before, context))) < len(ends):
+            pinned = min(pinned, ends[count] - 1)
         size_bytes = ends[-1] - start
         if empty := [end for end in ends if end <= pinned]:
             yield empty[-1]
@@ -84,11 +99,12 @@ class Compactor:
         for end in ends[len(empty) :]:
             present = [queue for queue, at in oldest.items() if at < end]
             _, queued_bytes = await self._survey(present, end)
-            if not await self._has_room(queued_bytes + timers.log_bytes_before(end)):
+            if not await self._has_room(queued_bytes + unqueued_bytes(context, end)):
                 return
             await self._move_before(present, end)
             await self._move_timers_before(end)
-            if timers.log_bytes_before(end):
+            await self._move_ids_before(end)
+            if unqueued_bytes(context, end):
                 return  # orphans, which are not worth copying because delivery is removing them
             yield end
 
@@ -134,7 +150,17 @@ class Compactor:
                     command.add(timer.key, stored)
             await (self._submit(command, read_bytes) if command.count else asyncio.sleep(0))
 
-    async def _submit(self, command: MoveBuilder | TimerMoveBuilder, size_bytes: int) -> None:
+    async def _move_ids_before(self, end: int) -> None:
+        context, stop = self._context, index_at(self._context.log, end)
+        while (oldest := id_ranges.ranges(context.store.rows, 1)) and oldest[0].first_index < stop:
+            first, last = oldest[0].first_index, min(oldest[0].last_index, stop - 1)
+            rows, next_index = await read_live_rows(context, first, last, COMMAND_BYTES)
+            command = encode_entry(MoveIds(context.group_clock.now_ms(), rows, first, next_index))
+            await self._submit(command, len(command) if rows else 0)
+
+    async def _submit(
+        self, command: MoveBuilder | TimerMoveBuilder | bytes, size_bytes: int
+    ) -> None:
         if size_bytes > self._context.gate.move_room_bytes:
             raise DiskFullError("compaction waits: the log's room is left for acknowledgements")
         await self._context.raft.submit(command)

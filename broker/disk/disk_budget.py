@@ -14,6 +14,7 @@ from typing import Final
 from broker.append.disk_space import UNLIMITED, DiskReport, GroupSpace, Reserves
 from broker.append.write_gate import LAST_BYTES
 from broker.context import BrokerContext
+from broker.disk.id_indexer import merge_bytes_max
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError
 from store.filesystem import FileSystem
@@ -209,7 +210,7 @@ class DiskBudget:
         )
 
     def _free_bytes(self) -> int:
-        """Return the free space. A snapshot in the making counts, because it uses its reserve."""
+        """Return the free space. Unfinished snapshots and merges count: they use their reserves."""
         directory = self._context.config.data_directory
         try:
             free_bytes = self._fs.free_bytes(directory)
@@ -218,7 +219,7 @@ class DiskBudget:
         if self._stores.copying.locked():
             with contextlib.suppress(OSError):
                 free_bytes += self._stores.snapshots.prepared_file.stat().st_size
-        return free_bytes
+        return free_bytes + self._stores.store.ids.merge_bytes
 
     def _reserves(self) -> Reserves:
         context, store = self._context, self._stores.store
@@ -235,6 +236,7 @@ class DiskBudget:
             unit_bytes=context.config.store.disk_free_min_bytes,
             retention_free_bytes=context.config.store.retention_free_bytes,
             snapshot_bytes=store.snapshot_bytes(),
+            merge_bytes=merge_bytes_max(store.ids),
             move_bytes=move_bytes,
             owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
         )

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.context import BrokerContext
-from broker.disk.compaction import moved_bytes
+from broker.disk.compaction import moved_bytes, unqueued_bytes
 from broker.disk.eviction import Usage
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_walk import paced, skipping_on_error
@@ -64,10 +64,10 @@ async def survey_log(
     start = max(store.retained_offset, context.log.offset_min)
     sizes = [end - base for base, end in zip([start, *ends], ends, strict=False)]
     step = max(1, max(sizes) // _AGES_PER_SEGMENT)
-    live, delayed_bytes = [], 0
-    async for end in paced(ends):
-        live.append(store.timers.log_bytes_before(end) - delayed_bytes)
-        delayed_bytes += live[-1]
+    live, counted_bytes = [], 0
+    async for end, size_bytes in paced(zip(ends, sizes, strict=True)):
+        live.append(max(0, min(size_bytes, unqueued_bytes(context, end) - counted_bytes)))
+        counted_bytes += live[-1]
 
     def age_of(origin: int) -> int:
         """Round up, so that the messages of one segment are deleted together and none is moved."""

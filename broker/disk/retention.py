@@ -23,7 +23,7 @@ from typing import Final
 
 from broker import system_topics
 from broker.context import BrokerContext
-from broker.disk.compaction import Compactor, moved_bytes
+from broker.disk.compaction import Compactor, moved_bytes, unqueued_bytes
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.log_start import confirm_log_start
 from broker.disk.maintenance_thread import Maintenance
@@ -376,9 +376,9 @@ class Retention:
         return unconsumed.get(queue, low) if policy and policy.keep_until_consumed else high
 
     async def _kept_bytes(self, first_kept: Mapping[Queue, int]) -> int:
-        """Return the size of the messages from these offsets on, and of pending delayed ones."""
+        """Return the size of the messages from these offsets on, delayed ones and ids."""
         store = self._stores.store
-        kept_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
+        kept_bytes = unqueued_bytes(self._context, self._stores.log.offset_end)
         async for queue, start in paced(first_kept.items()):
             stop = store.queue_bounds(*queue)[1]
             kept_bytes += moved_bytes(store.index.extents(queue, start, stop))

@@ -1,6 +1,6 @@
-"""Background verification and repair of a replica's state, snapshot and message index.
+"""Background verification and repair of a replica's state, snapshot and indexes.
 
-All three are derived from the log, so a replica repairs them on its own:
+All are derived from the log, so a replica repairs them on its own:
 
 * An index file is rebuilt from the log, while reads of it fail with a retryable error.
 * A snapshot is taken again from the state, which is verified as it is copied.
@@ -23,6 +23,8 @@ from broker.disk.stores import Stores
 from broker.task_health import TaskHealth
 from dledger.errors import DiskFailureError, DiskFullError
 from store.state.checked_file import verify_immutable
+from store.state.id_file import DamagedIdFileError
+from store.state.id_index import key_ranges
 from store.state.lmdb_env import UnusableStateError, store_errors
 
 # Each scrub reads at most `STEP_BYTES` every `STEP_S`: 5 MiB/s.
@@ -65,6 +67,7 @@ class StateRepair:
                 self._repeat("state-scrub", self.scrub_state),
                 self._repeat("snapshot-scrub", self.scrub_snapshot),
                 self._repeat("index-scrub", self.scrub_index),
+                self._repeat("id-index-scrub", self.scrub_ids),
             )
         ]
         try:
@@ -129,6 +132,19 @@ class StateRepair:
                 yield
                 if not page:
                     break
+
+    async def scrub_ids(self) -> AsyncIterator[None]:
+        """Verify the files of the id index, yielding after each step."""
+        ids = self._stores.store.ids
+        for file in ids.files:
+            for keys in key_ranges(file.id_count):
+                if file not in ids.parts:
+                    break
+                try:
+                    file.verify(*keys)
+                except DamagedIdFileError as error:
+                    ids.discard(error)
+                yield
 
     async def _rebuild_index_files(self) -> None:
         while True:

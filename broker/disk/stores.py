@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from broker.config import BrokerConfig
 from broker.disk.indexer import recover_index
@@ -20,6 +21,7 @@ from store.log.config import StoreConfig
 from store.log.group_commit import SyncWorker
 from store.log.segment import segment_name
 from store.log.verify import open_error
+from store.state.id_file import IdFile
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 
@@ -54,7 +56,7 @@ class Stores:
     def repair_counts(self) -> dict[str, int]:
         """Return how many damaged files were replaced since the start, by kind of file."""
         return {
-            "index": self.store.index.rebuilt_count,
+            "index": self.store.index.rebuilt_count + self.store.ids.rebuilt_count,
             "snapshot": self.snapshots.damaged_count,
             "state": int(self.store.was_damaged),
         }
@@ -141,11 +143,19 @@ def open_stores(
     try:
         _check(config, log, store, ahead_max)
         recover_index(log, store)
+        store.ids.keep_only(partial(_is_derived_from, log))
     except BaseException:
         store.close(clean=False)
         log.close()
         raise
     return Stores(log, store, snapshots, catching_up)
+
+
+def _is_derived_from(log: CommitLog, file: IdFile) -> bool:
+    try:
+        return log.term_at(file.last_index) == file.last_term
+    except CorruptRecordError:  # possibly in a part that no replica needs any more
+        return False
 
 
 def read_retained_offset(

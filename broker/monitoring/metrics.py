@@ -28,6 +28,7 @@ from prometheus_client.registry import Collector
 
 from broker import system_topics
 from broker.context import BrokerContext
+from broker.dedup.limit import id_limit
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlog, Backlogs
 from broker.monitoring.retention_risks import retention_ms
@@ -386,12 +387,12 @@ class BrokerMetrics(Collector):
         yield _gauge(
             "dledger_dedup_ids",
             "Deduplication ids that are remembered.",
-            dedup_table.counts(context.store.rows)[1],
+            dedup_table.id_count(context.store.rows),
         )
         yield _gauge(
             "dledger_dedup_ids_max",
             "The limit of deduplication ids, beyond which sends with new ids are refused.",
-            context.config.limits.dedup_ids_max,
+            id_limit(context).id_count,
         )
         yield _gauge("dledger_groups", "Consumer groups.", len(context.store.groups))
         yield _counter(

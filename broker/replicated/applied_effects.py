@@ -35,8 +35,10 @@ class AppliedEffects:
             started.
         group_ms: The value to which this call set the group clock, if it did.
         settings: Whether replicated settings or users changed.
-        ids_added: Whether rows of deduplication ids were added.
-        ids_deleted: The packed number and the digests of each deleted row of deduplication ids.
+        entry_index: The log index of the latest entry.
+        ids_logged: The digests of the deduplication ids that stay in the log, by log index.
+        ids_added: Whether state rows of deduplication ids were added.
+        ids_deleted: The packed number and the digests of each deleted state row.
         lite_topics: (topic ID, name) of lite topics with new messages, subscribers or positions.
         lite_runs: (topic ID, consumer group, offset) of the messages of lite topics that were
             delivered, acknowledged or given a new visibility time.
@@ -55,6 +57,8 @@ class AppliedEffects:
     settings: bool = False
     clock_ms: int | None = None
     group_ms: int | None = None
+    entry_index: int = 0
+    ids_logged: dict[int, list[bytes]] = field(default_factory=dict)
     ids_added: bool = False
     ids_deleted: list[tuple[bytes, bytes]] = field(default_factory=list)
     lite_topics: dict[tuple[int, str], None] = field(default_factory=dict)

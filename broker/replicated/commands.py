@@ -71,6 +71,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     pop_leases.EndLeases: CommandType.END_LEASES,
     bindings.ChangeBindings: CommandType.CHANGE_BINDINGS,
     dedup_table.PutIds: CommandType.PUT_DEDUP_IDS,
+    dedup_table.MoveIds: CommandType.MOVE_DEDUP_IDS,
     dedup_table.ExpireIds: CommandType.EXPIRE_DEDUP_IDS,
     dedup_table.AddPeers: CommandType.ADD_DEDUP_PEERS,
     dedup_table.RemovePeer: CommandType.REMOVE_DEDUP_PEER,

@@ -1,18 +1,20 @@
-"""The table of deduplication ids, and the commands that change it. No I/O.
+"""The records of deduplication ids, and the commands that add, move and expire them. No I/O.
 
-A row holds the ids of up to 256 consecutive messages. Rows are numbered in log order, so storing
-ids appends to the table and dirties few pages, however many it has. Finding an id needs the index
-that each replica derives from the rows (`broker.dedup.index`).
+A *row* holds the ids of up to 256 consecutive messages. It is attached to the log entry of these
+messages, or is a copy in a `PutIds` or `MoveIds` command.
+
+From `Level.FIFTH_RELEASE` on, rows stay in the log, and the state only counts them (`id_ranges`).
+At `Level.FOURTH_RELEASE`, they are copied into the state, where they remain until they expire. Each
+replica indexes those *state rows* in memory (`broker.dedup.index`).
 
 Rows in `dedup_ids`:
 
-    "c"                            -> the newest row number u64, the number of ids u64
+    "c"                            -> the newest state row's number u64, the number of their ids u64
     "e", expiry u64, row number    -> empty: index by expiry, on the group clock
     "p", topic id u32              -> msgpack Peers
     "r", row number u40            -> msgpack IdRow
 
-The rows of a deleted topic stay until they expire. Its topic ID is never reused, so they match
-nothing. Requires `Level.FOURTH_RELEASE`.
+The rows of a deleted topic match nothing, because its topic ID is never reused.
 """
 
 from __future__ import annotations
@@ -22,8 +24,10 @@ from typing import Final
 
 import msgspec
 
+from broker.replicated import id_ranges
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
+from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import U62
 from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader
 from store.state.keys import TOPIC_ID
@@ -75,6 +79,11 @@ class IdRow(msgspec.Struct, frozen=True, array_like=True):
         """The number of ids."""
         return len(self.digests) // DIGEST_BYTES
 
+    @property
+    def size_bytes(self) -> int:
+        """The encoded size."""
+        return len(_encode(self))
+
 
 class Peers(msgspec.Struct, frozen=True, array_like=True):
     """The other broker groups that store ids of a topic. See `broker.dedup.peers`.
@@ -92,6 +101,21 @@ class PutIds(msgspec.Struct, frozen=True, array_like=True):
 
     now_ms: U62
     rows: list[IdRow]
+
+
+class MoveIds(msgspec.Struct, frozen=True, array_like=True):
+    """Command that copies the rows that still count out of old log entries. Result: None.
+
+    Requires `Level.FIFTH_RELEASE`.
+
+    Attributes:
+        first_index, stop_index: The entries, which start the oldest range and no longer count.
+    """
+
+    now_ms: U62
+    rows: list[IdRow]
+    first_index: int
+    stop_index: int
 
 
 class ExpireIds(msgspec.Struct, frozen=True, array_like=True):
@@ -125,26 +149,48 @@ _decode_peers = msgspec.msgpack.Decoder(Peers).decode
 
 
 def counts(rows: RowReader | RowChanges) -> tuple[int, int]:
-    """Return the newest row number and the number of ids, including those about to be deleted."""
+    """Return the number of the newest state row, and the number of ids in state rows."""
     raw = rows.get(DEDUP_IDS, _COUNTS_KEY)
     return (0, 0) if raw is None else _COUNTS.unpack(raw)
 
 
+def id_count(rows: RowReader) -> int:
+    """Return the number of all ids, including those that are about to be deleted."""
+    return counts(rows)[1] + id_ranges.totals(rows).id_count
+
+
+def split_digests(digests: bytes) -> list[bytes]:
+    """Return the single digests of concatenated ones."""
+    return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
+
+
+def attached_row(attached: DecodedAttachedCommand) -> IdRow:
+    """Return the row of an attached command, with its absolute expiry and offsets."""
+    row = _decode_row(attached.payload)
+    return msgspec.structs.replace(
+        row,
+        expires_ms=attached.time_ms + row.expires_ms,
+        queue_offset=attached.queue_offset + row.queue_offset,
+        physical_offset=attached.physical_offset + row.physical_offset,
+    )
+
+
 def id_row(rows: RowReader | RowChanges, number: bytes) -> IdRow | None:
-    """Return the row with a packed number, or None."""
+    """Return the state row with a packed number, or None."""
     raw = rows.get(DEDUP_IDS, b"r" + number)
     return None if raw is None else _decode_row(raw)
 
 
 def rows_after(rows: RowReader, number: int, limit: int) -> list[tuple[int, IdRow]]:
-    """Return up to `limit` (number, row) pairs that follow a row number."""
+    """Return up to `limit` state rows that follow a row number, each with its number."""
     found = rows.scan(DEDUP_IDS, b"r", start=b"r" + pack_number(number + 1), limit=limit)
     return [(int.from_bytes(key[1:]), _decode_row(raw)) for key, raw in found]
 
 
 def has_expired(rows: RowReader, now_ms: int) -> bool:
     """Return whether `ExpireIds` would delete a row."""
-    return any(_expiry_of(key) <= now_ms for key, _ in rows.scan(DEDUP_IDS, b"e", limit=1))
+    oldest = rows.scan(DEDUP_IDS, b"e", limit=1)
+    return any(_expiry_of(k) <= now_ms for k, _ in oldest) or id_ranges.has_expired(rows, now_ms)
 
 
 def peers_of(rows: RowReader | RowChanges, topic_id: int) -> Peers | None:
@@ -170,20 +216,28 @@ def apply_attached(
     batch: WriteBatch, attached: DecodedAttachedCommand, effects: AppliedEffects
 ) -> None:
     """Record the ids of messages that were just stored."""
-    row = _decode_row(attached.payload)
-    row = msgspec.structs.replace(
-        row,
-        expires_ms=attached.time_ms + row.expires_ms,
-        queue_offset=attached.queue_offset + row.queue_offset,
-        physical_offset=attached.physical_offset + row.physical_offset,
-    )
-    _add(batch.rows, row, effects)
+    _add(batch, attached_row(attached), attached.time_ms, effects)
+
+
+def skip_attached(batch: WriteBatch, attached: DecodedAttachedCommand, index: int) -> None:
+    """Void a row of the log entry `index`, whose messages were not stored."""
+    row = attached_row(attached)
+    if batch.level >= Level.FIFTH_RELEASE and row.topic_id != attached.topic_id:
+        id_ranges.void(batch.rows, index, attached.topic_id, row.expires_ms)
 
 
 def apply_put(batch: WriteBatch, command: PutIds, effects: AppliedEffects) -> None:
     """Store copied rows."""
     for row in command.rows:
-        _add(batch.rows, row, effects)
+        _add(batch, row, command.now_ms, effects)
+
+
+def apply_move(batch: WriteBatch, command: MoveIds, effects: AppliedEffects) -> None:
+    """Count rows at their new place instead of the old one."""
+    moved = [_ids_of(row) for row in command.rows]
+    id_ranges.release(batch.rows, command.first_index, command.stop_index, moved)
+    for row in command.rows:
+        _add(batch, row, command.now_ms, effects)
 
 
 def apply_expire(batch: WriteBatch, command: ExpireIds, effects: AppliedEffects) -> int:
@@ -200,7 +254,7 @@ def apply_expire(batch: WriteBatch, command: ExpireIds, effects: AppliedEffects)
         rows.delete(DEDUP_IDS, b"r" + number)
     newest, count = counts(rows)
     rows.put(DEDUP_IDS, _COUNTS_KEY, _COUNTS.pack(newest, count - deleted))
-    return deleted
+    return deleted + id_ranges.expire(rows, command.now_ms)
 
 
 def apply_add_peers(batch: WriteBatch, command: AddPeers) -> None:
@@ -224,11 +278,24 @@ def apply_remove_peer(batch: WriteBatch, command: RemovePeer) -> None:
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Delete the peers of a deleted topic."""
+    """Delete the peers of a deleted topic, and stop counting its ids in the log."""
     rows.delete(DEDUP_IDS, _peers_key(topic_id))
+    id_ranges.drop_topic(rows, topic_id)
 
 
-def _add(rows: RowChanges, row: IdRow, effects: AppliedEffects) -> None:
+def _add(batch: WriteBatch, row: IdRow, now_ms: int, effects: AppliedEffects) -> None:
+    if batch.level < Level.FIFTH_RELEASE:
+        _add_state_row(batch.rows, row, effects)
+    elif batch.has_topic(row.topic_id):
+        id_ranges.add(batch.rows, effects.entry_index, now_ms, _ids_of(row))
+        effects.ids_logged.setdefault(effects.entry_index, []).extend(split_digests(row.digests))
+
+
+def _ids_of(row: IdRow) -> id_ranges.Ids:
+    return id_ranges.Ids(row.topic_id, row.expires_ms, row.count, row.size_bytes)
+
+
+def _add_state_row(rows: RowChanges, row: IdRow, effects: AppliedEffects) -> None:
     newest, count = counts(rows)
     number = pack_number(newest + 1)
     rows.put(DEDUP_IDS, _COUNTS_KEY, _COUNTS.pack(newest + 1, count + row.count))

@@ -77,6 +77,7 @@ _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     pop_commands.PopMessages: "group_ms",
     pop_commands.ChangeVisibility: "group_ms",
     dedup_table.PutIds: "now_ms",
+    dedup_table.MoveIds: "now_ms",
     dedup_table.ExpireIds: "now_ms",
     pending_outputs.CompleteInput: "now_ms",
     lite_commands.PopLite: "group_ms",
@@ -114,6 +115,7 @@ _WITH_EFFECTS: Final[
     dict[type[msgspec.Struct], Callable[[WriteBatch, Any, AppliedEffects], object]]
 ] = {
     dedup_table.PutIds: dedup_table.apply_put,
+    dedup_table.MoveIds: dedup_table.apply_move,
     dedup_table.ExpireIds: dedup_table.apply_expire,
     lite_commands.PopLite: lite_commands.apply_pop,
     lite_commands.ChangeSubscriptions: lite_commands.apply_subscriptions,
@@ -275,6 +277,8 @@ class BrokerStateMachine:
         # Update memory only after the commit, so that a retry after DiskFullError starts from the
         # same state.
         self._clock_ms = effects.clock_ms
+        for index, digests in effects.ids_logged.items():
+            self._store.ids.add(index, entries[index - entries[0].index].term, digests)
         if self._on_applied is not None and (
             effects.queues
             or effects.topics
@@ -356,7 +360,7 @@ def messages_of(body: Buffer) -> Buffer | None:
 def _apply_entry(batch: WriteBatch, entry: Entry, effects: AppliedEffects) -> object:
     """Apply one entry and update the digest."""
     body = entry.body
-    effects.runs, effects.locations = [], []
+    effects.entry_index, effects.runs, effects.locations = entry.index, [], []
     result = _apply_body(batch, entry.index, body, effects)
     is_stored = result is _ALL_STORED and body[0] == CommandType.MESSAGES
     # The digest algorithm depends on the feature level, not on the running version, so that old and
@@ -393,6 +397,8 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
             # transaction could end, or a popped message be acked, without its copy.
             if attached.topic_id not in applied.missing_topic_ids:
                 apply_attached(batch, attached, effects)
+            elif attached.kind == dedup_table.ATTACHED_IDS:
+                dedup_table.skip_attached(batch, attached, index)
         return applied
     effects.settings |= type_ in (CommandType.PUT_SETTINGS, CommandType.CHANGE_ACCESS)
     command = decode_entry(body)

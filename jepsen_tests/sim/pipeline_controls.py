@@ -23,7 +23,10 @@ _on_serving: Any = Admission.on_serving
 
 def _serve_with_empty_index(self: Admission, term: int) -> None:
     _on_serving(self, term)
-    self._table._index._buckets.clear()
+    ids = self._context.store.ids
+    ids.roll()
+    ids.remove(list(ids.parts))
+    ids.may_have_gaps = False
 
 
 def _id_of_delivery(message: ReceivedMessage) -> str:

@@ -12,6 +12,8 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from broker.dedup.log_rows import index_at
+from broker.replicated import id_ranges
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.metadata_commands import DeleteTopic, TrimLog, TrimQueues
@@ -90,7 +92,7 @@ class DeletionTracker:
                             store, log, (topic_id, queue_id), minimum, is_old=True
                         )
                 elif isinstance(command, TrimLog):
-                    self._check_released(store, command.physical_offset)
+                    self._check_released(store, log, command.physical_offset)
                 elif isinstance(command, DeleteTopic) and store.topic(command.name) is not None:
                     topic_id = store.topic(command.name).topic_id
                     for queue_key, (_, high) in list(store.queues.items()):
@@ -99,8 +101,11 @@ class DeletionTracker:
                             if command.name in self._topics():
                                 self._fill_gap(command.name, queue_key[1], high)
 
-    def _check_released(self, store: Any, physical_offset: int) -> None:
-        """Check that no queue or timer has a message in the part of the log that is released."""
+    def _check_released(self, store: Any, log: Any, physical_offset: int) -> None:
+        """Check that the released part of the log has no message or id that must stay."""
+        if id_ranges.bytes_before(id_ranges.ranges(store.rows), index_at(log, physical_offset)):
+            text = f"a deduplication id lies before the released offset {physical_offset}"
+            self._world.oracle.violated("log-dropped", text)
         if (store.timers.first_position() or physical_offset) < physical_offset:
             text = f"a delayed message waits before the released offset {physical_offset}"
             self._world.oracle.violated("log-dropped", text)

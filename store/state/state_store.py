@@ -39,6 +39,7 @@ from store.state import keys
 from store.state.checked_file import SUMS_FILE
 from store.state.clean_shutdown import CleanMark, page_cache_id, read_mark, write_mark
 from store.state.feature_tables import RowReader
+from store.state.id_index import IdIndex
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
@@ -66,6 +67,7 @@ _logger = logging.getLogger(__name__)
 
 MARK_FILE: Final = "state.mark"
 INDEX_DIRECTORY: Final = "index"
+IDS_DIRECTORY: Final = "ids"
 MAP_BYTES: Final = 1 << 30
 UNITS_READ_MAX: Final = 100_000
 CANDIDATES_MAX: Final = 65_536  # per step of a key lookup
@@ -95,6 +97,7 @@ class StateStore:
     Attributes:
         index: The message index. After `open` and `replace` it may be behind the applied index, and
             must be completed from the log.
+        ids: The id index, which may have gaps.
         was_damaged: Whether `open` discarded a state that was damaged.
     """
 
@@ -110,6 +113,7 @@ class StateStore:
         self._tables = _load_tables(environment)
         self._unwritten = UnwrittenRows()
         self.index = MessageIndex(path / INDEX_DIRECTORY, self._tables.applied_index)
+        self.ids = IdIndex(path / IDS_DIRECTORY, self._tables.applied_index)
         self.timers = TimerReader(environment)
 
     @classmethod
@@ -229,6 +233,7 @@ class StateStore:
             raise
         finally:
             self.index.close()
+            self.ids.close()
             self._environment.close()
         if clean:
             with store_errors(self._path):
@@ -528,6 +533,7 @@ class StateStore:
         _check_format(self._environment)
         self._tables = _load_tables(self._environment)
         self._unwritten = UnwrittenRows()
+        self.ids.skip_to(self._tables.applied_index)
         self.rows.replaced()
 
     # --- inspection -------------------------------------------------------------------------

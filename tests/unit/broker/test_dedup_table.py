@@ -1,4 +1,4 @@
-"""Tests of the table of deduplication ids and its index, against a dict."""
+"""Tests of the state rows of deduplication ids and their index, against a dict."""
 
 import random
 from contextlib import closing
@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from broker.dedup import index as index_module
-from broker.dedup.index import IdIndex
+from broker.dedup.index import StateRowIndex
 from broker.replicated import dedup_table
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.dedup_table import ExpireIds, IdRow, PutIds
@@ -17,6 +17,7 @@ from store.state.lmdb_env import MAP_BYTES_MAX, MAP_BYTES_MIN, LmdbEnvironment
 class Batch:
     def __init__(self, environment):
         self.rows = RowChanges(environment)
+        self.level = 3
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -26,7 +27,7 @@ def test_the_index_finds_exactly_the_stored_ids_while_it_is_rebuilt(tmp_path, mo
     sizes = {"map_bytes": MAP_BYTES_MIN, "map_bytes_max": MAP_BYTES_MAX}
     with closing(LmdbEnvironment(tmp_path, database_names=(DEDUP_IDS,), **sizes)) as environment:
         rows = RowReader(environment)
-        index = IdIndex(rows)
+        index = StateRowIndex(rows)
 
         def is_found(digest):
             numbers = [number for _, number in index.candidates([digest])]

@@ -30,7 +30,7 @@ LEADER_ONLY = (
 KEPT = {
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
     "dedup/admission.py:Admission": (LEADER_ONLY, None),
-    "dedup/index.py:IdIndex": ("IdTable resets it", "_buckets _newest is_complete"),
+    "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
     "other_groups.py:OtherGroups": ("addresses of other broker groups", "_leaders"),
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
@@ -44,6 +44,10 @@ KEPT = {
     "disk/disk_budget.py:DiskBudget": (
         "measurements of disks, and a size that each retention pass sets",
         "_absent_since _movable_bytes _reports _was_full",
+    ),
+    "disk/id_indexer.py:IdIndexer": (
+        "only schedules its work",
+        "_merge_after_s _merging _roll_s _transfer_s",
     ),
     "disk/space_reclaimer.py:SpaceReclaimer": ("only limits its own copying", "_credit_bytes"),
     "cluster/registration.py:Registrar": (

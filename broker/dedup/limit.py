@@ -1,0 +1,42 @@
+"""The limit on the number of deduplication ids."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from broker.config import DEDUP_IDS_MAX
+from broker.context import BrokerContext
+from broker.replicated import id_ranges
+from broker.replicated.feature_levels import Level
+from dledger.errors import FlowControlError
+
+STATE_IDS_MAX: Final = 20_000_000  # the default while ids take memory and enlarge snapshots
+DISK_SHARE_MAX: Final = 0.25
+
+
+class IdLimit(NamedTuple):
+    """The number of ids beyond which new ones are refused, and whether the disk sets it."""
+
+    id_count: int
+    is_for_disk: bool = False
+
+    def error(self) -> FlowControlError:
+        """Return the error for a refused id."""
+        cause = f"limits.dedup_ids_max = {self.id_count} is reached: raise it"
+        if self.is_for_disk:
+            cause = f"deduplication ids take {DISK_SHARE_MAX:.0%} of the disk: add disk space"
+        return FlowControlError(
+            f"{cause}, or shorten the windows with `dledger topic update --dedup-window`"
+        )
+
+
+def id_limit(context: BrokerContext) -> IdLimit:
+    """Return the configured limit or, if fewer ids of the current size fit on the disk, that."""
+    configured, report = context.config.limits.dedup_ids_max, context.gate.report
+    if context.store.level < Level.FIFTH_RELEASE:
+        return IdLimit(STATE_IDS_MAX if configured == DEDUP_IDS_MAX else configured)
+    _, id_count, size_bytes = id_ranges.totals(context.store.rows)
+    if report is None or not (id_count and size_bytes):
+        return IdLimit(configured)
+    fitting = int(DISK_SHARE_MAX * report.capacity_bytes * id_count / size_bytes)
+    return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
