@@ -246,6 +246,11 @@ class Broker:
             )
             await self._serve_vip_port()
             services = self._services = self._assemble(stores)
+            # Before the next await: requests are served from now on, and may read damaged records.
+            services.context.counters.log_repairs = repair_count
+            services.context.state_repairs = stores.repair_counts
+            snapshotter = Snapshotter(stores, self._maintenance)
+            self._spawn_repair(services, snapshotter)
             if self._grpc is not None and config.grpc_port is not None:
                 await self._grpc.start(config.listen_host, config.grpc_port)
                 self._server.grpc_port = self._grpc.port
@@ -260,10 +265,6 @@ class Broker:
                 free_bytes_min,
                 self._tasks.health,
             )
-            services.context.counters.log_repairs = repair_count
-            services.context.state_repairs = stores.repair_counts
-            snapshotter = Snapshotter(stores, self._maintenance)
-            self._spawn_repair(services, snapshotter)
             await self._start_raft(services)
         except BaseException as error:
             await self._stop_listening(0)

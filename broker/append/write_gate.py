@@ -5,7 +5,8 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 1. *Optional work*, which must not make the disk short: migrations (`check_optional`).
 2. *New data*: sends and imports (`check_new_data`).
 3. *Copies* of stored messages, such as retries and dead letters (`check_messages`, which the
-   appender calls).
+   appender calls). The last of their room is for the copy of a consumer group's oldest message,
+   without which none of the later originals can be deleted (`check_later_copies`).
 4. *Owed copies*: deliveries of delayed messages and commits of transactions. The kinds above leave
    room for all of them.
 5. Everything else, such as acknowledgements, leases, locks, settings and deletions (`check`). These
@@ -142,6 +143,10 @@ class WriteGate:
         limit = self.limits.owed_copies if is_owed else self.limits.copies
         if end > limit.offset:
             raise DiskFullError(_no_room(limit.replicas))
+
+    def check_later_copies(self, size_bytes: int) -> None:
+        """Like `check_messages`, for copies of messages behind an unacknowledged one."""
+        self.check_messages(size_bytes + self._disk_free_min_bytes // 2)
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""

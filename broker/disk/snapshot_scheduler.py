@@ -76,6 +76,8 @@ class Snapshotter:
         covered = 0 if newest is None else newest.applied_index
         if applied <= covered:
             return False
+        if covered + 1 < log.first_index:  # a repair has removed entries that a replay would need
+            return True
         if store.level < Level.FOURTH_RELEASE and (newest is None or snapshots.has_old_format):
             # A snapshot in the old format costs a pass over the log, so only retention takes one.
             return False

@@ -66,6 +66,12 @@ class _Pass:
         stops = ((name, self._visit(name, row, needed_offset)) for name, row in page)
         return [(name, stop) for name, stop in stops if stop]
 
+    def still_due(self, removals: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
+        """Return the removals of `visit_page` that no offset reset has called off since."""
+        low, _ = self._context.store.queue_bounds(self.table.topic_id, QUEUE_ID)
+        stop_max = max(low, self._needed_offset())
+        return [(name, stop) for name, stop in removals if stop <= stop_max]
+
     def _needed_offset(self) -> int:
         """Return the lowest offset that a group needs, whatever this pass finds of its progress.
 
@@ -205,7 +211,7 @@ class LiteSweeper:
         if not sweep.is_kept:
             self._kept_terms.pop(topic.topic_id, None)
         while page := sweep.table.topics(after=after, limit=PAGE):
-            await self._remove(topic.topic_id, sweep.visit_page(page))
+            await self._remove(sweep, sweep.visit_page(page))
             if len(page) < PAGE:
                 break
             after = page[-1][0]
@@ -217,10 +223,12 @@ class LiteSweeper:
         if sweep.is_kept and sweep.is_covered():
             self._kept_terms[topic.topic_id] = term
 
-    async def _remove(self, topic_id: int, removals: Sequence[tuple[str, int]]) -> None:
+    async def _remove(self, sweep: _Pass, removals: list[tuple[str, int]]) -> None:
+        topic_id = sweep.table.topic_id
         self._delivery.make_ready(topic_id, [name for name, _ in removals])
         while removals:
-            removals = removals[await self._submit(SweepLite(topic_id, list(removals))) :]
+            done = await self._submit(SweepLite(topic_id, removals))
+            removals = sweep.still_due(removals[done:])
 
     async def _submit(self, command: SweepLite) -> int:
         return cast("int", await self._context.raft.submit(encode_entry(command)))

@@ -22,6 +22,7 @@ from broker.replicated.pop_table import (
     unpack_bits,
     valid_cursor,
 )
+from broker.replicated.topic_groups import ReleaseTopic
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
@@ -126,7 +127,8 @@ class ResetProcessor:
         """Copy one consumer group's offsets to another consumer group, for one topic or all.
 
         If the source consumer group has members online, topics that they do not subscribe to are
-        skipped, unless the request sets `offline`. So are released topics, unless it names one.
+        skipped, unless the request sets `offline`. A topic that has released the source does not
+        begin to wait for the target, unless the request names it.
         """
         header = command.header(CloneGroupOffsetHeader)
         validate_group(header.source_group)
@@ -138,14 +140,24 @@ class ResetProcessor:
         offsets = self._context.store.consumer_offsets(header.source_group)
         for (topic, queue_id), offset in sorted(offsets.items()):
             is_consumed = header.offline or online is None or topic in online.subscriptions
-            is_awaited = waits_for(self._context.store, topic, header.source_group)
-            if is_consumed and (topic == header.topic if header.topic else is_awaited):
+            if is_consumed and header.topic in (None, "", topic):
                 by_topic.setdefault(topic, []).append((queue_id, offset))
-        await change_each(
-            by_topic, lambda topic: self._propose(header.target_group, topic, by_topic[topic])
-        )
+        await change_each(by_topic, lambda topic: self._clone(header, topic, by_topic[topic]))
         await self._context.raft.apply_barrier()
         connection.reply(command)
+
+    async def _clone(
+        self, header: CloneGroupOffsetHeader, topic: str, targets: list[tuple[int, int]]
+    ) -> None:
+        store, groups = self._context.store, (header.source_group, header.target_group)
+        stays_released = (
+            not header.topic
+            and store.group(header.source_group) is not None
+            and not any(waits_for(store, topic, group) for group in groups)
+        )
+        await self._propose(header.target_group, topic, targets)
+        if stays_released:
+            await self._context.raft.submit(encode_entry(ReleaseTopic(topic, header.target_group)))
 
     async def _skip(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> None:
         """Pass one message, unless the consumer group is past it already."""

@@ -18,6 +18,7 @@ from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
 from broker.pop.selection import DeadLetterCandidate
+from broker.replicated import pop_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack
 from broker.replicated.pop_table import pack_bits
@@ -30,6 +31,7 @@ from dledger.model import GroupConfig, TopicConfig
 logger = logging.getLogger(__name__)
 
 TASK = "pop-dead-letters"
+_RUNS_EXAMINED = 4  # the oldest message is in one of the first runs
 TIMEOUT_REASON = "not acknowledged in time"
 IN_FLIGHT_MAX = 4096
 POSTPONE_MS = 10_000
@@ -165,6 +167,22 @@ class PopDeadLetters:
             self._pending_changes.drop_resolved()
         return len(self._pending_changes) < IN_FLIGHT_MAX
 
+    def _is_oldest(self, group: str, topic: str, queue_id: int, dead: DeadLetterCandidate) -> bool:
+        """Return whether no earlier message of the queue is in flight."""
+        store = self._context.store
+        if (config := store.topic(topic)) is None:
+            return True
+        queue = pop_table.queue_key(group, config.topic_id, queue_id)
+        runs = (
+            (key.start, pop_table.run_row(store.rows, queue, key))
+            for key in pop_table.first_runs(store.rows, queue, _RUNS_EXAMINED)
+        )
+        return not any(
+            pop_table.offsets_of(start, pop_table.unpack_bits(run.bits))[0] < dead.offset
+            for start, run in runs
+            if run is not None
+        )
+
     def _store(
         self,
         group: GroupConfig,
@@ -177,6 +195,9 @@ class PopDeadLetters:
         ack = Ack(
             group.name, topic, queue_id, dead.key, pack_bits(1 << dead.offset - dead.key.start)
         )
+        if not self._is_oldest(group.name, topic, queue_id, dead):
+            context = self._context
+            context.gate.check_later_copies(context.appender.pending_bytes + dead.size_bytes)
         stored = bytes(self._context.log.read(dead.physical_offset, dead.size_bytes))
         message = decode_stored(stored, decompress=False)
         failed = message.reconsume_times + dead.deliveries - 1

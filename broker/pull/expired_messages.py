@@ -14,7 +14,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
-from broker.messages.expiry import ExpiryFilter, is_checked
+from broker.messages.expiry import DEAD_LETTER_BYTES_MAX, ExpiryFilter, is_checked
 from broker.messages.retention_policy import policy_of
 from broker.replicated.messages_command import EncodedMessage
 from broker.topics.catalog import Catalog, definite_failure
@@ -22,6 +22,8 @@ from dledger.errors import DLedgerError
 from dledger.message import decode_stored, encode_properties, pack_host
 from dledger.model import GroupConfig, MessageModel, TopicConfig
 
+TASK: Final = "expired-dead-letters"
+REQUEST_BYTES: Final = 2 * DEAD_LETTER_BYTES_MAX
 REASON: Final = "expired"
 COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
 
@@ -69,11 +71,22 @@ class ExpiredMessages:
         """
         self._context.gate.check()
         letters = await self._topic_of(group)
-        outcomes = []
-        for physical_offset, size_bytes in expired:
-            outcomes.append(self._append(letters, self._copy(group, physical_offset, size_bytes)))
-        for error in await asyncio.gather(*outcomes):
-            if error is not None:
+        copies = [self._copy(group, *place) for place in expired]
+        health, instance = self._context.tasks.health, f"consumer group {group}"
+        try:
+            await self._store(letters, copies)
+        except DLedgerError as error:
+            health.record_failure(TASK, error, instance)
+            raise
+        health.record_success(TASK, instance)
+
+    async def _store(self, letters: TopicConfig, copies: Sequence[EncodedMessage]) -> None:
+        """Store all copies or none, as far as possible: the next scan would repeat those stored."""
+        size_bytes = sum(len(copy.stored) for copy in copies)
+        self._context.gate.check_later_copies(self._context.appender.pending_bytes + size_bytes)
+        # Only a scan of very large messages needs more than one request.
+        for part in [copies] if size_bytes <= REQUEST_BYTES else [[copy] for copy in copies]:
+            if error := await self._append(letters, part):
                 raise definite_failure(error, "the dead letter of an expired message")
 
     async def _topic_of(self, group: str) -> TopicConfig:
@@ -88,7 +101,7 @@ class ExpiredMessages:
         return topic
 
     def _append(
-        self, letters: TopicConfig, copy: EncodedMessage
+        self, letters: TopicConfig, copies: Sequence[EncodedMessage]
     ) -> asyncio.Future[DLedgerError | None]:
         outcome: asyncio.Future[DLedgerError | None] = asyncio.Future()
 
@@ -96,7 +109,7 @@ class ExpiredMessages:
             if not outcome.done():
                 outcome.set_result(error)
 
-        self._context.appender.append(letters, 0, [copy], appended)
+        self._context.appender.append(letters, 0, list(copies), appended)
         return outcome
 
     def _copy(self, group: str, physical_offset: int, size_bytes: int) -> EncodedMessage:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -86,7 +87,7 @@ class _ClosedLog:
         retained_offset: Callable[[], int],
     ) -> None:
         self._node = node
-        self._retained_offset = retained_offset
+        self._retained_offset = cache(retained_offset)  # it opens the state
         self._files = RawRecords(fs, directory, StoreConfig().record_bytes_max)
         self._exchange = Exchange(node, lambda: self._files, lambda _damage, _has_record: (0, 0))
         vote = load_vote(fs, directory)
@@ -124,7 +125,8 @@ class _ClosedLog:
         give_up_at = loop.time() + GIVE_UP_AFTER_S
         while self._damage is not None:
             outcome = await self._exchange.ask(self._damage, self._use)
-            if outcome is not Outcome.DECLINED:
+            # Only a record that is still needed is worth waiting for a peer that is down.
+            if outcome is Outcome.REPAIRED or (outcome is Outcome.UNANSWERED and self._is_needed()):
                 give_up_at = loop.time() + GIVE_UP_AFTER_S
             if outcome is Outcome.REPAIRED:
                 count += 1
@@ -139,6 +141,9 @@ class _ClosedLog:
                 await asyncio.sleep(RETRY_S)
             progress.advance(0)
         return count
+
+    def _is_needed(self) -> bool:
+        return self._damage is None or self._damage.offset >= self._retained_offset()
 
     def _skip_if_released(self, damage: Damage) -> bool:
         """Delete a damaged part of the log that retention has released. Return False if it has not.

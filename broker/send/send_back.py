@@ -106,6 +106,11 @@ class SendBackProcessor:
         )
         if not back.is_dead:
             check_retry(self._context, message.topic, group.name)
+        committed = self._context.store.consumer_offset(group.name, message.topic, message.queue_id)
+        if committed is not None and message.queue_offset > committed:
+            self._context.gate.check_later_copies(
+                self._context.appender.pending_bytes + len(stored)
+            )
         topic = self._context.store.topic(back.topic)
         source = (group.name, message.topic)
 

@@ -16,12 +16,13 @@ from broker.replicated.feature_levels import NEWEST
 from dledger.codes import RequestCode
 from dledger.errors import DiskFullError, StoreError
 from dledger.model import TopicConfig
-from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
+from dledger.retention import DEAD_LETTER_EXPIRED, KEEP_UNTIL_CONSUMED, RETENTION_MS, TTL_MS
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
 from tests.integration.broker.test_delays import PARKING, send_back
 from tests.integration.broker.test_transactions import end, half, messages
 from tests.support.brokers import TestClient, broker_group, ready_leader
+from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -337,6 +338,63 @@ async def test_retries_leave_room_for_the_delivery_of_delayed_messages(running):
             await until(lambda: group.bounds("history")[1] == 10, "all are delivered")
         finally:
             del clock.wall_ms
+
+
+async def test_the_oldest_message_can_be_sent_back_when_later_ones_have_filled_the_disk(running):
+    async with running() as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 2)
+        oldest, later = messages(await group.client.pull("jobs"))
+        group.leave_free(3 * MIB)
+        await group.run_retention(1)
+        for _ in range(1000):
+            if (answer := await send_back(group.client, "g", later, delay_ms=0)).code:
+                break
+        assert "disk" in answer.remark
+        assert (await send_back(group.client, "g", oldest, delay_ms=0)).code == 0
+
+
+async def test_the_oldest_popped_message_can_be_rejected_when_later_ones_have_filled_the_disk(
+    running,
+):
+    async def reject(handle):
+        place = {"consumerGroup": "g", "topic": "jobs", "queueId": 0, "offset": handle.offset}
+        fields = {**place, "extraInfo": handle.encode()}
+        return await group.client.call(RequestCode.BURY_POPPED, fields)
+
+    async with running() as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 250)
+        popper, handles = Popper(group.client, "jobs"), []
+        while len(handles) < 250:
+            handles += [handle for _, handle in await popper.pop()]
+        group.leave_free(3 * MIB)
+        await group.run_retention(1)
+        for handle in handles[1:]:
+            if (answer := await reject(handle)).code:
+                break
+        assert "disk" in answer.remark
+        assert (await reject(handles[0])).code == 0
+
+
+async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(running):
+    async with running() as group:
+        attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
+        topic = TopicConfig(name="jobs", attributes=attributes)
+        await group.leader.raft.submit(encode_put_topic(topic))
+        await group.commit("jobs", 0)
+        await group.send("jobs", 90)
+        await group.skip(HOUR)
+        group.leave_free(1 << 30)
+        group.leave_free(group.reserves().for_copies + 500 * KIB)  # room for half of them
+        await group.run_retention(1)
+        for _ in range(3):
+            assert "disk" in (await group.client.pull("jobs")).remark
+        assert "expired-dead-letters" in group.context.tasks.health.failing()
+        group.leave_free(1 << 30)
+        await group.run_retention(1)
+        await group.client.pull("jobs")
+        assert group.bounds("%DLQ%g") == (0, 90)
 
 
 async def is_stored(group, topic, size_bytes=BODY):

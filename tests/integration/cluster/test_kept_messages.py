@@ -1,5 +1,6 @@
 """Messages that are kept until consumed outlive their retention, whatever else happens."""
 
+import asyncio
 import json
 import sys
 
@@ -340,7 +341,35 @@ def test_a_lite_topic_does_not_expire_after_a_reset_to_its_messages(scene, is_ke
     assert scene.read_lite("replaying", parent, "alice") == [b"hello"]
 
 
-def test_a_clone_omits_the_topics_from_which_its_source_was_released(scene):
+def test_a_reset_stops_the_removal_of_an_expired_lite_topic(scene, monkeypatch):
+    commands = sys.modules[f"{server_loader.__name__}.broker.replicated.lite_commands"]
+    monkeypatch.setattr(commands, "DELETIONS_PER_COMMAND_MAX", 2)
+    options = ["--lite", "--lite-expiration", "30m", "--nameserver", scene.cluster.nameserver]
+    assert run(["topic", "create", "rooms", *options]) == 0
+    bodies = [b"%d" % number for number in range(5)]
+    for body in bodies:
+        scene.producer.send(Message("rooms", body).with_lite_topic("alice"))
+    for body in bodies:
+        assert scene.read_lite("late", "rooms", "alice") == [body]
+    scene.cluster.advance(minutes=1)
+    sweeper = scene.broker()._services.lite_sweeper
+    submit = sweeper._submit
+
+    async def reset_after_the_first_step(command):
+        done = await submit(command)
+        if command.removals and not done:
+            await asyncio.to_thread(
+                scene.admin.reset_offsets, "late", "rooms", ConsumeFrom.EARLIEST
+            )
+        return done
+
+    monkeypatch.setattr(sweeper, "_submit", reset_after_the_first_step)
+    scene.cluster.advance(hours=1)
+    for body in bodies[2:]:
+        assert scene.read_lite("late", "rooms", "alice") == [body]
+
+
+def test_a_clone_has_the_offsets_of_a_released_topic_but_is_not_awaited(scene):
     for topic in ("former", "present"):
         scene.create(topic)
         scene.fill(topic)
@@ -350,6 +379,18 @@ def test_a_clone_omits_the_topics_from_which_its_source_was_released(scene):
     waiting_for = scene.admin.retention().waiting_for
     assert "copy" in waiting_for("present")["broker-a"]
     assert "copy" not in waiting_for("former")["broker-a"]
+    for queue in scene.admin.queues("former"):
+        assert scene.admin.committed("copy", queue) == scene.admin.committed("original", queue)
+
+
+def test_a_clone_of_a_deleted_group_takes_over_its_offsets(scene):
+    scene.create("renamed")
+    scene.fill("renamed")
+    scene.consume_all("old-name", "renamed")
+    scene.admin.delete_group("old-name", clean_offsets=False)
+    scene.admin.clone_offsets("old-name", "new-name")
+    assert "new-name" in scene.admin.retention().waiting_for("renamed")["broker-a"]
+    assert any(scene.admin.committed("new-name", queue) for queue in scene.admin.queues("renamed"))
 
 
 def test_a_broker_group_that_is_too_old_to_keep_topics_holds_only_kept_ones(scene, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 from collections.abc import Iterator
@@ -325,7 +326,10 @@ def test_a_start_deletes_damage_that_the_peers_have_deleted(
         producer.send(Message("t", b"needs the victim's vote"))
 
 
-@pytest.mark.parametrize("fault", ["flipped bit", "lost file", "start", "start after a truncation"])
+@pytest.mark.parametrize(
+    "fault",
+    ["flipped bit", "lost file", "start", "start after a truncation", "start without a peer"],
+)
 def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -370,8 +374,19 @@ def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
             os.truncate(path, 10_000)
         else:
             group.flip(victim, 3)
+        if fault == "start without a peer":
+            cluster.stop(other)
         if fault.startswith("start"):
             cluster.restart(victim)
+            cluster.restart()
+            broker = cluster._host(victim)._broker
+            snapshots = broker._services.stores.snapshots
+            wait_until(
+                lambda: (
+                    snapshots.newest
+                    and snapshots.newest.applied_index + 1 >= broker.log.first_index
+                )
+            )
         wait_until(lambda: cluster._host(victim)._broker.log.offset_min > 0 and not path.exists())
         wait_until(lambda: not group.info(victim, "logDamagedRecords"))
         cluster.restart(victim)
@@ -380,6 +395,31 @@ def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
         cluster.wait_until_serving()
         assert (cluster.leader(), group.pull_all(len(BODIES))) == (victim, kept)
         assert group.is_running()
+
+
+def test_a_read_during_the_start_waits_for_the_repair(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    victim, errors = group.followers()[0], []
+    broker_class = type(group.cluster._host(victim)._broker)
+    assemble = broker_class._assemble
+
+    def read(log) -> None:
+        try:
+            log.read_entries(log.first_index, 100, 1 << 20)
+        except DLedgerError as error:
+            errors.append(type(error).__name__)
+
+    def assemble_and_read(broker, stores):
+        asyncio.get_running_loop().call_soon(read, stores.log)
+        return assemble(broker, stores)
+
+    group.cluster.stop(victim)
+    group.flip(victim, 3)
+    monkeypatch.setattr(broker_class, "_assemble", assemble_and_read)
+    group.cluster.restart(victim)
+    assert errors == ["RepairPendingError"]
+    wait_until(lambda: group.find(victim, 3))
 
 
 def test_a_damaged_committed_entry_is_not_given_up_while_its_other_holder_is_down(
