@@ -63,6 +63,7 @@ class ExpiryFilter:
         *,
         default_ttl_ms: int | None,
         dead_letters: bool,
+        bytes_max: int = DEAD_LETTER_BYTES_MAX,
     ) -> None:
         """`read` returns the message with a physical offset and size, and `age_ms` its age."""
         self._read = read
@@ -70,13 +71,14 @@ class ExpiryFilter:
         self._last_age_ms: float = math.inf
         self._default_ttl_ms = default_ttl_ms
         self._expired_bytes = 0
+        self._bytes_max = min(bytes_max, DEAD_LETTER_BYTES_MAX)
         self.dead_letters = dead_letters
         self.expired: list[tuple[int, int]] = []
 
     @property
     def is_full(self) -> bool:
         """Whether the scan must stop, so that its dead letters can be stored quickly."""
-        return self.dead_letters and self._expired_bytes >= DEAD_LETTER_BYTES_MAX
+        return self.dead_letters and self._expired_bytes >= self._bytes_max
 
     def passes(self, physical_offset: int, size_bytes: int) -> bool:
         """Return whether a message is still to be delivered. If not, record it as expired."""

@@ -52,6 +52,8 @@ class ExpiredMessages:
             context.message_ages.age_ms,
             default_ttl_ms=policy.ttl_ms,
             dead_letters=policy.dead_letter_expired and not broadcasts,
+            # They must fit on a disk that is not short yet, because only a short one is freed.
+            bytes_max=context.config.store.disk_free_min_bytes // 4 + 1,
         )
 
     def count(self, group: str, topic: str, count: int) -> None:

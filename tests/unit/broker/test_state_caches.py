@@ -29,6 +29,7 @@ LEADER_ONLY = (
 
 KEPT = {
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
+    "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
     "dedup/admission.py:Admission": (LEADER_ONLY, None),
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
