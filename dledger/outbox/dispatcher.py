@@ -13,7 +13,7 @@ from typing import Final
 from dledger.client.producer.accumulator import queue_of_key
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.tasks import TaskSet
-from dledger.errors import FlowControlError
+from dledger.errors import DLedgerError, FlowControlError
 from dledger.model import MessageQueue
 from dledger.outbox.budget import ANY_GROUP, STALL_S, Budget, Destination, Load
 from dledger.outbox.rows import Row
@@ -28,6 +28,11 @@ class _Flight:
     destination: Destination
     size_bytes: int
     stored_at: float  # when it started or last stored a row
+
+    def has_timed_out(self) -> bool:
+        error = self.chain.error
+        is_passing = isinstance(error, DLedgerError) and error.retryable
+        return is_passing and time.monotonic() - self.stored_at >= STALL_S
 
 
 class Dispatcher:
@@ -58,7 +63,7 @@ class Dispatcher:
             await self.pause(_BUSY_POLL_S)
 
     async def give_up_after_timeouts(self, is_on: bool) -> None:
-        """Choose whether a destination stays jammed after a slow failure."""
+        """Choose whether destinations are jammed from a timeout on, instead of while silent."""
         self._timed_out = set() if is_on else None
 
     async def budget(self) -> Budget:
@@ -78,6 +83,8 @@ class Dispatcher:
             )
             for destination, own in flights.items()
         }
+        if self._timed_out is not None:
+            loads = {each: load._replace(silent_s=0.0) for each, load in loads.items()}
         given_up = self._timed_out or ()
         groups = {each.topic: self._groups(each.topic) for each in (*loads, *given_up)}
         return Budget(self._count_max, loads, groups, given_up)
@@ -95,7 +102,7 @@ class Dispatcher:
                 self._ended.skipped += [row.id for row in chain.rows if row.id not in known]
             elif destination in budget.jammed:
                 text = "not tried, because earlier sends to its topic and broker group still wait"
-                chain.fail(FlowControlError(text))
+                chain.error = FlowControlError(text)
                 chain.report(self._ended)
             else:
                 size_bytes = sum(len(row.message) for row in chain.rows)
@@ -134,7 +141,7 @@ class Dispatcher:
             self._flights.remove(flight)
             self._newest.discard(flight)
             flight.chain.report(self._ended)
-            if self._timed_out is not None and time.monotonic() - flight.stored_at >= STALL_S:
+            if self._timed_out is not None and flight.has_timed_out():
                 self._timed_out.add(self._destination(flight.chain))
             if self._ended.stored and not self._newest:
                 self.wake()

@@ -34,6 +34,7 @@ from dledger.message import (
     message_properties,
     validate_topic,
 )
+from dledger.message.records import DELAY_PROPERTIES
 from dledger.message.send_rules import (
     FORBIDDEN_SEND_TOPICS,
     check_lite_message,
@@ -46,12 +47,6 @@ from dledger.outbox.envelope import Envelope, encode, hook_name
 _GROUP: Final = "outbox"  # the producer group that hooks and warnings see
 _BROKER_PROPERTIES_BYTES: Final = 512  # for the cluster's name and the target of a delayed message
 _UNIQUE_KEY_BYTES_MAX: Final = 128  # in a message with a deduplication id
-_DELAYS: Final = (
-    Property.DELAY,
-    Property.TIMER_DELAY_SECONDS,
-    Property.TIMER_DELAY_MS,
-    Property.TIMER_DELIVER_MS,
-)
 _DEFAULT_CONFIG: Final = ProducerConfig()
 _ignored = IgnoredOptions(_GROUP)
 
@@ -194,7 +189,7 @@ def _check_as_broker(envelope: Envelope) -> None:
             f"{PROPERTIES_BYTES_MAX - _BROKER_PROPERTIES_BYTES}"
         )
     has_ttl(raw)
-    for name in _DELAYS:
+    for name in DELAY_PROPERTIES:
         delay_number(named, name)
     if Property.LITE_TOPIC in named:
         check_lite_message(named[Property.LITE_TOPIC], raw)

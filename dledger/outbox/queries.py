@@ -141,14 +141,14 @@ class Queries:
 
     def expired(self, now_ms: int, limit: int) -> list[int]:
         """Return the ids of rows whose hold has ended, or was set by a clock that is far ahead."""
-        ended = f"held_until_ms > {READY} AND held_until_ms <= :now"
-        ahead = f"held_until_ms > :now + {HOLD_MAX_MS}"
+        ended = f"held_until_ms > {READY} AND held_until_ms <= {now_ms:d}"
+        ahead = f"held_until_ms > {now_ms + HOLD_MAX_MS:d}"
         parts = [
             f"SELECT id FROM {self._indexed(BY_STATE)} WHERE {condition} "
             f"ORDER BY {', '.join(BY_STATE)} {self._limit(limit)}"
             for condition in (ended, ahead)
         ]
-        return [row[0] for row in self._execute(_union(parts), now=now_ms)]
+        return [row[0] for row in self._execute(_union(parts))]
 
     def topics(self, state: int, after: str | None, limit: int) -> list[str]:
         """Return the topic of each of the first rows in a state, from the topic after `after`."""

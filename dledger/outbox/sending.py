@@ -59,19 +59,20 @@ class Chain:
 
     Attributes:
         way: How the first row is sent.
+        error: Why the first row that is not stored has failed.
     """
 
     def __init__(self, rows: list[Row]) -> None:
         self.rows = rows
         self._stored = 0
-        self._error: Exception | None = None
+        self.error: Exception | None = None
         self._messages: list[tuple[Way, Message]] = []
         try:
             for row in rows:
                 message = row.decode()
                 self._messages.append((_way(row, message), message))
         except DLedgerError as error:
-            self._error = error  # of the row that follows the decoded ones
+            self.error = error  # of the row that follows the decoded ones
         self.way = self._messages[0][0] if self._messages else Way(None, None, ())
 
     async def send(self, producer: AsyncProducer, on_stored: Callable[[], None]) -> None:
@@ -88,18 +89,14 @@ class Chain:
                     self._stored += 1
                     on_stored()
         except Exception as error:  # a hook may raise anything
-            self.fail(error)
-
-    def fail(self, error: Exception) -> None:
-        """Record the error of the first row that is not stored."""
-        self._error = error
+            self.error = error
 
     def report(self, sent: Sent) -> None:
         """Add the outcome of each row to `sent`."""
         unsent = self.rows[self._stored :]
         sent.stored += [row.id for row in self.rows[: self._stored]]
-        if self._error is not None:
-            sent.failed.append((unsent.pop(0), self._error))
+        if self.error is not None:
+            sent.failed.append((unsent.pop(0), self.error))
         sent.skipped += [row.id for row in unsent]
 
 

@@ -1,94 +1,25 @@
-"""Tests of the outbox with SQLAlchemy and Django, on PostgreSQL and SQLite."""
+"""Tests of the outbox with SQLAlchemy, on PostgreSQL, MariaDB and SQLite."""
 
-import contextlib
-import itertools
-import json
-import subprocess
-import sys
-from concurrent.futures import ThreadPoolExecutor
+import asyncio
+import gc
+import threading
 
 import pytest
 import sqlalchemy as sa
+from prometheus_client import CollectorRegistry
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from dledger import Admin, Message, ProducerConfig
-from dledger.errors import InvalidParameterError, MessageRejectedError
-from dledger.outbox import Relay
-from dledger.outbox.sqlalchemy import Outbox
-from dledger.testing import LocalCluster
-from tests.support.postgres import Postgres
-from tests.support.stored import bodies_in, messages_in
-from tests.support.waiting import wait_until
+from dledger.errors import ConfigError
+from dledger.outbox import AsyncRelay, Relay
+from dledger.outbox.rows import Row, new_dedup_id, new_row
+from tests.support.outbox import in_ms
+from tests.support.stored import messages_in
+from tests.support.waiting import until, wait_until
 
-NUMBERS = itertools.count()
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(replicas=1) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def postgres():
-    with Postgres() as server:
-        yield server
-
-
-class Shop:
-    """An outbox table and a topic."""
-
-    def __init__(self, cluster, url):
-        self.cluster = cluster
-        self.topic = f"outbox_{next(NUMBERS)}"
-        self.engine = sa.create_engine(url)
-        self.outbox = Outbox(sa.MetaData(), self.topic)
-        self.outbox.table.create(self.engine)
-        self.store = self.outbox.store(self.engine)
-        cluster.create_topic(self.topic, queue_count=4)
-
-    def insert(self, body, **options):
-        return self.outbox.insert(Message(self.topic, body), **options)
-
-    def commit(self, *statements):
-        with self.engine.begin() as connection:
-            for statement in statements:
-                connection.execute(statement)
-
-    def relay(self, **options):
-        return Relay(self.store, nameserver=self.cluster.nameserver, poll_s=0.01, **options)
-
-    @contextlib.contextmanager
-    def relaying(self, count=1, **options):
-        with ThreadPoolExecutor(count) as pool, contextlib.ExitStack() as stack:
-            relays = [stack.enter_context(self.relay(**options)) for _ in range(count)]
-            running = [pool.submit(relay.run) for relay in relays]
-            try:
-                yield
-            finally:
-                for relay in relays:
-                    relay.stop()
-            for each in running:
-                each.result()
-
-    def rows(self):
-        with self.engine.connect() as connection:
-            return connection.execute(self.outbox.table.select().order_by("id")).all()
-
-    def bodies(self):
-        return bodies_in(self.cluster, self.topic)
-
-
-@pytest.fixture(params=["postgresql", "sqlite"])
-def shop(cluster, request, tmp_path):
-    is_sqlite = request.param == "sqlite"
-    url = f"sqlite:///{tmp_path}/db" if is_sqlite else request.getfixturevalue("postgres").url
-    shop = Shop(cluster, url)
-    yield shop
-    shop.engine.dispose()
-
-
-on_postgres = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["postgresql", "mariadb"])
+on_sqlite = pytest.mark.parametrize("database", ["sqlite"])
 
 
 def test_a_message_is_sent_if_and_only_if_its_transaction_commits(shop):
@@ -109,7 +40,9 @@ def test_a_statement_adds_a_message_each_time_it_is_executed(shop):
     shop.commit(*[shop.insert(b"tick")] * 3)
     with shop.relay() as relay:
         assert relay.run_once() == 3
-    assert shop.bodies() == [b"tick"] * 3
+    stored = messages_in(shop.cluster, shop.topic)
+    assert [message.body for message in stored] == [b"tick"] * 3
+    assert len({message.message_id for message in stored}) == 3
 
 
 def test_a_relay_that_dies_before_it_deletes_causes_no_duplicate(shop, monkeypatch):
@@ -162,7 +95,7 @@ def test_rows_wait_while_the_topic_refuses_sends(shop):
     assert shop.bodies() == [b"1", b"2"]
 
 
-@on_postgres
+@on_servers
 def test_a_slow_transaction_with_a_lower_id_is_not_skipped(shop):
     with shop.relay() as relay, shop.engine.connect() as slow:
         slow.execute(shop.insert(b"slow"))
@@ -173,84 +106,122 @@ def test_a_slow_transaction_with_a_lower_id_is_not_skipped(shop):
     assert sorted(shop.bodies()) == [b"fast", b"slow"]
 
 
-@on_postgres
-def test_a_relay_outlasts_a_restart_of_the_database(shop, postgres, caplog):
+@on_servers
+@pytest.mark.filterwarnings("ignore:unclosed <socket")  # PyMySQL, after a refused connection
+def test_a_relay_outlasts_a_restart_of_the_database(shop, database, server_of, caplog):
     with shop.relaying():
-        postgres.stop()
+        server_of(database).stop()
         wait_until(lambda: "cannot use the outbox table" in caplog.text)
-        postgres.start()
-        shop.commit(shop.insert(b"x"))
+        server_of(database).start()
+        with sa.create_engine(shop.url, poolclass=sa.NullPool).begin() as connection:
+            connection.execute(shop.insert(b"x"))
         wait_until(shop.bodies)
+    gc.collect()
 
 
-@pytest.mark.parametrize(
-    ("message", "options"),
-    [
-        (Message("no such name!", b""), {}),
-        (Message("t", "text"), {}),
-        (Message("t", bytes(5 << 20)), {}),
-        (Message("t", b"", keys=["a b"]), {}),
-        (Message("t", b""), {"shard_key": 42}),
-        (Message("t", b""), {"shard_key": "k", "priority": 1}),
-        (Message("t", b""), {"delay": 1, "deliver_at": 1}),
-    ],
-    ids=range(7),
-)
-def test_a_message_that_could_never_be_sent_is_rejected_in_the_transaction(message, options):
-    with pytest.raises((InvalidParameterError, MessageRejectedError)):
-        Outbox(sa.MetaData()).insert(message, **options)
+@on_sqlite
+def test_a_relay_outlasts_a_pool_without_a_free_connection(shop, caplog):
+    engine = sa.create_engine(shop.url, pool_size=1, max_overflow=0, pool_timeout=0.01)
+    shop.commit(shop.insert(b"x"))
+    busy = engine.connect()
+    with shop.relaying(store=shop.outbox.store(engine)):
+        wait_until(lambda: "QueuePool limit" in caplog.text)
+        busy.close()
+        wait_until(lambda: not shop.rows())
+    engine.dispose()
 
 
-DJANGO_PROGRAM = """
-import contextlib, json, sys
-import django
-from django.conf import settings
-from django.core.management import call_command
-from django.db import transaction
-
-database, nameserver, topic = json.loads(sys.argv[1])
-settings.configure(
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3"}, "shop": database},
-    INSTALLED_APPS=["dledger.outbox.django"],
-    DLEDGER_RELAY={"count_max": 2},
-)
-django.setup()
-from dledger import Message
-from dledger.outbox import django as outbox
-from dledger.outbox.django.models import OutboxMessage
-
-call_command("migrate", database="shop", verbosity=0)
-with contextlib.suppress(ZeroDivisionError), transaction.atomic("shop"):
-    outbox.add(Message(topic, b"rolled back"), using="shop")
-    1 / 0
-with transaction.atomic("shop"):
-    outbox.add(Message(topic, b"rejected"), shard_key="bad", delay=10**9, using="shop")
-    for body in (b"1", b"2", b"3"):
-        outbox.add(Message(topic, body), shard_key="good", using="shop")
-    outbox.add(Message(topic, b"held back"), shard_key="bad", using="shop")
-    outbox.add(Message(topic, b"no key"), using="shop")
-rows = list(OutboxMessage.objects.using("shop").filter(shard_key="good"))
-call_command("dledger_relay", "--once", database="shop", nameserver=nameserver)
-OutboxMessage.objects.using("shop").bulk_create(rows)  # as if the relay had died
-call_command("dledger_relay", "--once", database="shop", nameserver=nameserver)
-left = OutboxMessage.objects.using("shop").order_by("id")
-assert [bool(row.error) for row in left] == [True, False]
-settings.DATABASES["default"]["NAME"] = ":memory:"
-call_command("makemigrations", "--check", "--dry-run", verbosity=0)
-"""
+@on_sqlite
+def test_outcomes_are_kept_until_the_database_takes_them(shop, monkeypatch):
+    shop.commit(shop.insert(b"x"))
+    with shop.relay(hold_s=600) as relay:
+        with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+            patch.setattr(shop.store, "finish", lambda *_: 1 / 0)
+            relay.run_once()
+        assert (relay.run_once(), shop.rows()) == (1, [])
 
 
-@pytest.mark.parametrize("engine", ["postgresql", "sqlite3"])
-def test_django(cluster, request, tmp_path, engine):
-    database = {"ENGINE": f"django.db.backends.{engine}", "NAME": str(tmp_path / "db")}
-    if engine == "postgresql":
-        host = request.getfixturevalue("postgres").directory
-        database |= {"NAME": "postgres", "USER": "postgres", "HOST": host}
-    cluster.create_topic(topic := f"django-{engine}", queue_count=1)
-    argument = json.dumps([database, cluster.nameserver, topic])
-    command = [sys.executable, "-c", DJANGO_PROGRAM, argument]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == ["sent 4 messages", "sent 3 messages"]
-    found = bodies_in(cluster, topic)
-    assert [body for body in found if body != b"no key"] == [b"1", b"2", b"3"] and len(found) == 4
+@on_sqlite
+def test_a_malformed_row_holds_back_only_the_rest_of_its_key(shop):
+    shop.fill(["k"] * 3 + ["l"])
+    shop.commit(shop.table.update().filter_by(id=2).values(message=b"\xc1"))
+    with shop.relay() as relay:
+        assert relay.drain() == 2
+    assert [(row.id, "malformed" in row.error) for row in shop.rows()] == [(2, True), (3, False)]
+
+
+async def test_a_relay_for_an_async_engine(shop, database, server_of):
+    is_sqlite = database == "sqlite"
+    url = shop.url.replace(":", "+aiosqlite:", 1) if is_sqlite else server_of(database).async_url
+    engine = create_async_engine(url)
+    place, store = {"nameserver": shop.cluster.nameserver}, shop.outbox.store(engine)
+    with pytest.raises(ConfigError, match="use AsyncRelay"):
+        Relay(store, **place)
+    with pytest.raises(ConfigError, match="use Relay"):
+        AsyncRelay(shop.store, **place)
+    registry = CollectorRegistry()
+    async with AsyncRelay(store, count_max=2, registry=registry, **place) as relay:
+        statements = [shop.insert(b"%d" % number, shard_key="k") for number in range(5)]
+        if database == "mariadb":  # aiomysql 0.3 cannot bind bytes with PyMySQL 1.2
+            shop.commit(*statements)
+        else:
+            async with engine.begin() as connection:
+                for statement in statements:
+                    await connection.execute(statement)
+        assert await relay.run_once() == 2
+        assert registry.get_sample_value("dledger_outbox_waiting_rows") == 5
+        running = asyncio.create_task(relay.run())
+        await until(lambda: registry.get_sample_value("dledger_outbox_sent_rows_total") == 5)
+        relay.stop()
+        await running
+    await engine.dispose()
+    assert (shop.rows(), shop.bodies()) == ([], [b"0", b"1", b"2", b"3", b"4"])
+
+
+def test_metrics_show_the_backlog_and_the_failures(shop, monkeypatch):
+    registry, an_hour_ago = CollectorRegistry(), in_ms(-3600)
+    with monkeypatch.context() as patch:
+        patch.setattr("time.time", lambda: an_hour_ago / 1000)
+        shop.commit(shop.insert(b"too late", delay=10**9))
+    shop.commit(shop.insert(b"good"))
+
+    def value(name):
+        return registry.get_sample_value(f"dledger_outbox_{name}")
+
+    with shop.relay(registry=registry) as relay:
+        assert value("waiting_rows") is None
+        relay.drain()
+        assert (value("sent_rows_total"), value("send_failures_total")) == (1, 1)
+        assert value("waiting_rows") == 2  # measured before the round
+        assert 3600 <= value("oldest_row_age_seconds") < 3900
+        with pytest.raises(ConfigError, match="its own registry"):
+            shop.relay(registry=registry).start()
+    assert value("sent_rows_total") is None
+
+
+class ListStore:
+    """A store with only the two methods of `OutboxStore`, which checks the caller's thread."""
+
+    errors = ()
+
+    def __init__(self, rows):
+        self.rows, self._held, self._thread = rows, {}, threading.current_thread()
+
+    def claim(self, count_max, now_ms, until_ms):
+        assert threading.current_thread() is self._thread
+        rows = [row for row in self.rows if self._held.get(row.id, 0) <= now_ms][:count_max]
+        self._held |= {row.id: until_ms for row in rows}
+        return rows
+
+    def finish(self, sent, failures, skipped):
+        assert threading.current_thread() is self._thread
+        self.rows = [row for row in self.rows if row.id not in sent]
+
+
+@on_sqlite
+def test_a_store_of_the_application(shop):
+    columns = [new_row(Message(shop.topic, b"%d" % n), shard_key="k") for n in range(3)]
+    store = ListStore([Row(n, new_dedup_id(), attempts=0, **columns[n]) for n in range(3)])
+    with shop.relay(store, count_max=2, registry=CollectorRegistry()) as relay:
+        assert [relay.run_once() for _ in range(3)] == [2, 1, 0]
+    assert shop.bodies() == [b"0", b"1", b"2"]

@@ -1,0 +1,214 @@
+"""Tests of the rows that a claim takes from a real table, and of the work that it needs."""
+
+import random
+
+import pytest
+import sqlalchemy as sa
+
+from dledger.outbox.budget import BYTES_MAX
+from dledger.outbox.rows import Failure
+from tests.support.outbox import in_ms
+
+on_servers = pytest.mark.parametrize("database", ["postgresql", "mariadb"])
+both_layouts = pytest.mark.parametrize("is_migrated", [True, False], ids=["new", "unmigrated"])
+
+
+@pytest.fixture
+def shop(new_shop):
+    return new_shop()
+
+
+def ids(rows):
+    return [row.id for row in rows]
+
+
+def rows_read(shop, database):
+    """Return the database's own count of the work for one claim."""
+    engine = sa.create_engine(shop.url, poolclass=sa.StaticPool)
+    store, steps = shop.outbox.store(engine), []
+    store.stuck(limit=1)  # inspects the table
+
+    def count():
+        with engine.connect() as connection:
+            if database == "sqlite":
+                raw = connection.connection.driver_connection
+                raw.set_progress_handler(lambda: steps.append(1), 100)
+                return len(steps)
+            if database == "mariadb":
+                found = connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Handler_read%%'")
+                return sum(int(value) for _, value in found)
+            connection.exec_driver_sql("SELECT pg_stat_force_next_flush()")
+            connection.commit()
+            return connection.exec_driver_sql(
+                "SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i "
+                "WHERE i.relid = t.relid) FROM pg_stat_user_tables t WHERE relname = %s",
+                (shop.topic,),
+            ).scalar()
+
+    before = count()
+    store.claim(100, in_ms(), in_ms(60))
+    work = int(count() - before)
+    engine.dispose()
+    return work
+
+
+@pytest.mark.parametrize("state", ["ready", "keys", "held", "due", "blocked", "failing"])
+def test_the_work_of_a_claim_does_not_grow_with_the_table(new_shop, database, state):
+    work = []
+    for size in (300, 3000):
+        shop = new_shop()
+        keys = {"blocked": 1, "keys": size // 3, "failing": size // 3}.get(state)
+        held_ms = {"held": in_ms(300), "due": in_ms(-1)}.get(state, 0)
+        shop.fill([keys and f"k{n % keys}" for n in range(size)], held_until_ms=held_ms)
+        if state in ("blocked", "failing"):
+            shop.fail(range(1, keys + 1))
+        if database == "postgresql":  # remove old row versions, and count the work so far
+            with shop.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as session:
+                session.exec_driver_sql(f"VACUUM {shop.topic}")
+                session.exec_driver_sql("SELECT pg_stat_force_next_flush()")
+        work.append(rows_read(shop, database))
+    assert work[1] <= 1.25 * work[0] + 10, work
+
+
+@both_layouts
+def test_the_first_claim_gets_past_whatever_is_stuck(new_shop, is_migrated):
+    shop = new_shop(is_migrated=is_migrated)
+    shop.fill([f"k{n}" for n in range(200)] * 2 + ["long"] * 1000)
+    shop.fail([*range(1, 201), 401])
+    shop.fill([None] * 200, held_until_ms=in_ms(300))
+    shop.fill([None] * 1000, topic="busy")
+    shop.fill(["z", None], body=b"good")
+    shop.fill([None], topic="quiet", body=b"good")
+    rows = shop.claim(100)
+    assert sum(b"good" in row.message for row in rows) == 3
+    assert all(row.topic == "busy" for row in rows if b"good" not in row.message)
+
+
+@pytest.mark.parametrize("count", [1, 7, 100])
+def test_every_topic_and_key_gets_a_turn(shop, count):
+    lanes = {(topic, key) for topic in "abc" for key in ("x", "y", "z", None)}
+    for topic, key in sorted(lanes, key=str):
+        shop.fill([key] * 100, topic)
+    served = set()
+    for _ in range(2 * len(lanes) // min(count, 4)):
+        rows = shop.claim(count)
+        served |= {(row.topic, row.shard_key) for row in rows}
+        shop.store.finish(ids(rows), [], [])
+    assert served == lanes
+
+
+def test_rows_that_arrive_behind_stuck_ones_leave_the_way(shop):
+    keys = [f"k{n:03}" for n in range(300)]
+    shop.fill(keys)
+    shop.fail(range(1, 301))
+    shop.fill(keys)
+    while (claim := shop.claim(100)).is_partial:
+        assert not claim
+    shop.fill(["k150x"])
+    assert ids(shop.claim(4)) == [601]
+
+
+def test_a_key_goes_on_after_its_stuck_row_is_deleted_by_hand(shop):
+    shop.fill([f"k{n:03}" for n in range(100)] * 2)
+    shop.fail(range(1, 101))
+    shop.commit(shop.table.delete().filter_by(id=100))
+    assert ids([*shop.claim(), *shop.claim()]) == [200]
+
+
+def test_a_claim_of_large_rows_is_bounded_and_fair(shop):
+    size = 3 << 20
+    shop.fill(["a", "b", "c", "d", "e"], body=bytes(size))
+    shop.fill([None], topic="z")
+    first = shop.claim()
+    assert sum(len(row.message) for row in first) < BYTES_MAX // 4 + size
+    assert ids(first) == [1, 2, 3, 4, 6]
+    shop.store.finish([], [], ids(first))
+    assert 5 in ids(shop.claim())
+
+
+@both_layouts
+def test_keys_and_topics_that_differ_in_case_or_spaces_are_distinct(new_shop, is_migrated):
+    shop = new_shop(is_migrated=is_migrated)
+    shop.fill(["a"] * 200, "orders")
+    shop.fail([1], "näme 名 '%s :x")
+    shop.fill(["A", "a ", "á", " ", "🙂" if is_migrated else "ÿ", "'; -- %s :k0"], "orders")
+    shop.fill(["a"], "Orders")
+    assert ids(shop.claim(100)) == list(range(201, 208))
+
+
+@both_layouts
+def test_keys_stay_in_order_through_deaths_failures_and_wrong_clocks(new_shop, is_migrated):
+    shop, chance = new_shop(is_migrated=is_migrated), random.Random(56)
+    keys = [chance.choice("abcde") for _ in range(80)]
+    shop.fill(keys)
+    relays = [(shop.outbox.store(shop.engine), skew_s) for skew_s in (0, 45, -45, 3600)]
+    stored, unfinished, now_s = [], [], 0
+    while shop.rows():
+        now_s += 10
+        assert now_s < 10_000
+        store, skew_s = chance.choice(relays)
+        now_ms = in_ms(now_s + skew_s)
+        sent, failures, skipped, ended = [], [], [], set()
+        for row in store.claim(chance.randint(1, 12), now_ms, now_ms + 30_000):
+            if row.shard_key in ended:
+                skipped.append(row.id)
+            elif chance.random() < 0.2:
+                ended.add(row.shard_key)
+                failures.append(Failure(row.id, "refused", now_ms + 20_000))
+            else:
+                stored += [row.id] * (row.id not in stored)
+                sent.append(row.id)
+        if chance.random() < 0.8:  # or else the relay dies
+            unfinished.append((sent, failures, skipped))
+        while unfinished and chance.random() < 0.7:
+            store.finish(*unfinished.pop(chance.randrange(len(unfinished))))
+    for key in "abcde":
+        expected = [n for n, own in enumerate(keys, 1) if own == key]
+        assert [n for n in stored if keys[n - 1] == key] == expected
+
+
+def impatient_store(shop, database, **options):
+    """Return a store whose statements fail instead of waiting for a lock."""
+    engine = sa.create_engine(shop.url, poolclass=sa.NullPool, **options)
+    setting = "innodb_lock_wait_timeout = 1" if database == "mariadb" else "lock_timeout = 1000"
+
+    @sa.event.listens_for(engine, "connect")
+    def set_timeout(connection, _record):
+        connection.cursor().execute(f"SET {setting}")
+        connection.commit()
+
+    return shop.outbox.store(engine)
+
+
+@on_servers
+@both_layouts
+@pytest.mark.parametrize("count", [1, 3, 50])
+def test_an_open_transaction_delays_nothing(new_shop, database, is_migrated, count):
+    shop = new_shop(is_migrated=is_migrated)
+    store = impatient_store(shop, database, isolation_level="READ UNCOMMITTED")
+    shop.fill([f"k{n}" for n in range(count)])
+    with shop.engine.begin() as slow:
+        slow.execute(shop.insert(b"uncommitted", shard_key="k0"))
+        claimed = ids(store.claim(500, in_ms(), in_ms(60)))
+        assert claimed == list(range(1, count + 1))
+        store.finish([], [Failure(row_id, "refused", 1) for row_id in claimed], [])
+        store.finish(claimed, [], [])
+        assert not shop.rows()
+
+
+@on_servers
+def test_a_row_that_another_session_has_locked_holds_back_only_its_key(shop, database):
+    shop.fill(["a", "a", "a", "b", None])
+    with shop.engine.begin() as frozen:
+        frozen.execute(shop.table.update().filter_by(id=2).values(error="edited"))
+        assert ids(impatient_store(shop, database).claim(500, in_ms(), in_ms(60))) == [1, 4, 5]
+
+
+@pytest.mark.parametrize("database", ["postgresql"])
+def test_a_table_in_a_translated_schema(shop):
+    engine = shop.engine.execution_options(schema_translate_map={None: "Tenant 1"})
+    with engine.begin() as connection:
+        connection.execute(sa.schema.CreateSchema("Tenant 1"))
+        shop.table.create(connection)
+        connection.execute(shop.insert(b"x"))
+    assert ids(shop.outbox.store(engine).claim(1, in_ms(), in_ms(60))) == [1]

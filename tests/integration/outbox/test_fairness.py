@@ -1,0 +1,86 @@
+"""Tests that sends which hang or fail do not hold up a running relay's other rows."""
+
+import pytest
+
+from dledger import Admin, Message, MessageQueue, Producer, ProducerConfig
+from dledger.message import java_hash
+from dledger.outbox import budget, dispatcher
+from dledger.outbox.budget import Budget, Destination, Load
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+# Longer than any wait of these tests, so a relay that waits for such a send fails them.
+PATIENT = ProducerConfig(send_timeout_s=200)
+
+
+@pytest.fixture
+def database():
+    return "sqlite"
+
+
+def limit_backlog(cluster, topic, count):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.retention().set(topic, backlog_messages_max=count)
+
+
+def fill_topic(cluster, topic, group="broker-a"):
+    limit_backlog(cluster, topic, 1)
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        producer.send(Message(topic, b"fills the backlog"), queue=MessageQueue(topic, group, 0))
+
+
+def test_a_full_topic_does_not_delay_another(shop):
+    shop.cluster.create_topic(full := f"{shop.topic}-full")
+    fill_topic(shop.cluster, full)
+    shop.fill([None] * 100 + ["k"] * 100, full)
+    with shop.relaying(count_max=20, config=PATIENT, hold_s=0.05):
+        for _ in range(3):
+            shop.commit(shop.insert(b"payment"))
+            wait_until(lambda: not shop.rows(topic=shop.topic))
+        limit_backlog(shop.cluster, full, 1000)
+        wait_until(lambda: not shop.rows())
+
+
+def test_a_broker_group_that_takes_nothing_does_not_delay_the_keys_of_another(new_shop):
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        shop = new_shop(cluster)
+        fill_topic(cluster, shop.topic)
+        keys = [f"k{n}" for n in range(120)]
+        slow = [key for key in keys if abs(java_hash(key)) % 8 < 4]  # the queues of broker-a
+        [fast, *_] = (key for key in keys if key not in slow)
+        shop.fill(slow)
+        with shop.relaying(count_max=10, config=PATIENT):
+            wait_until(lambda: any("not tried" in row.error for row in shop.rows()))
+            shop.commit(shop.insert(b"payment", shard_key=fast))
+            wait_until(lambda: not shop.rows(shard_key=fast))
+            limit_backlog(cluster, shop.topic, 1000)
+
+
+def test_drain_passes_refused_rows_and_gives_up_on_a_full_topic(shop):
+    shop.cluster.create_topic(full := f"{shop.topic}-full")
+    fill_topic(shop.cluster, full)
+    shop.fill([None] * 500, full)
+    shop.commit(*[shop.insert(b"too late", delay=10**9)] * 12, shop.insert(b"good"))
+    with shop.relay(count_max=5, config=ProducerConfig(send_timeout_s=2)) as relay:
+        assert relay.drain() == 1
+    assert [row.attempts for row in shop.rows(topic=shop.topic)] == [1] * 12
+    assert len(shop.rows(topic=full, attempts=0)) >= 490
+
+
+def test_drain_does_not_give_up_on_a_topic_whose_refusal_was_slow(shop, monkeypatch):
+    monkeypatch.setattr(dispatcher, "STALL_S", 0.0)
+    monkeypatch.setattr(budget, "STALL_S", 0.0)
+    shop.commit(shop.insert(b"too late", delay=10**9), *[shop.insert(b"good")] * 5)
+    with shop.relay(count_max=1) as relay:
+        assert relay.drain() == 5
+
+
+def test_topics_that_hang_leave_room_for_another():
+    loads = {}
+    for number in range(12):
+        room = Budget(900, loads).room(f"t{number}")
+        loads[Destination(f"t{number}", "")] = Load(room.row_count, room.size_bytes, 5.0)
+    left = Budget(900, loads)
+    assert sum(load.size_bytes for load in loads.values()) < budget.BYTES_MAX
+    assert sum(load.row_count for load in loads.values()) < budget.ROWS_MAX
+    assert left.room("t0") is None and left.room("healthy").row_count > 100

@@ -1,0 +1,196 @@
+"""Tests that an insert refuses, orders and records what `send` does."""
+
+import json
+import os
+
+import msgspec
+import pytest
+import sqlalchemy as sa
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+from dledger import Message, Producer, ProducerConfig, opentelemetry
+from dledger.client.hooks import EVERYWHERE
+from dledger.codes import TTL_PROPERTY
+from dledger.errors import DLedgerError, InvalidParameterError, MessageRejectedError
+from dledger.message import Property
+from dledger.outbox import envelope
+from dledger.outbox.rows import new_row
+from dledger.outbox.sqlalchemy import Outbox
+from tests.support.stored import messages_in
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def database():
+    return "sqlite"
+
+
+def having(name, value, topic="t"):
+    return Message(topic, b"", properties={name: value})
+
+
+REFUSED = {
+    "topic": (Message("no such name!", b""), {}),
+    "internal topic": (Message("SCHEDULE_TOPIC_XXXX", b""), {}),
+    "text": (Message("t", "text"), {}),
+    "size": (Message("t", bytes(5 << 20)), {}),
+    "keys": (Message("t", b"", keys=["a b"]), {}),
+    "tag": (Message("t", b"", tags="a||b"), {}),
+    "reserved": (having(Property.REAL_TOPIC, "x"), {}),
+    "properties": (having("p", "x" * 32_710), {}),
+    "message id": (having(Property.UNIQUE_KEY, "x" * 129), {"dedup_id": "d"}),
+    "time to live": (having(TTL_PROPERTY, "soon"), {}),
+    "delay property": (having(Property.TIMER_DELAY_MS, "soon"), {}),
+    "lite name": (having(Property.LITE_TOPIC, "a b", "parent"), {}),
+    "lite with ttl": (Message("parent", b"").with_lite_topic("a").with_ttl(5), {}),
+    "shard key": (Message("t", b""), {"shard_key": 42}),
+    "key and priority": (Message("t", b""), {"shard_key": "k", "priority": 1}),
+    "key and queue": (Message("t", b""), {"shard_key": "k", "queue": 1}),
+    "queue": (Message("t", b""), {"queue": -1}),
+    "two delays": (Message("t", b""), {"delay": 1, "deliver_at": 1}),
+    "id": (Message("t", b""), {"dedup_id": ""}),
+    "two ids": (Message("t", b"").with_dedup_id("a"), {"dedup_id": "b"}),
+}
+
+
+@pytest.fixture(scope="module")
+def producer(cluster):
+    cluster.create_topic("t")
+    cluster.create_topic("parent", lite=True)
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        yield producer
+
+
+@pytest.mark.parametrize(("message", "options"), REFUSED.values(), ids=REFUSED)
+def test_what_send_refuses_is_refused_in_the_transaction(producer, message, options):
+    with pytest.raises(DLedgerError):
+        producer.send(message, **options)
+    with pytest.raises((InvalidParameterError, MessageRejectedError)):
+        Outbox(sa.MetaData()).insert(message, **options)
+
+
+def test_the_size_limit_is_that_of_the_config():
+    outbox = Outbox(sa.MetaData(), config=ProducerConfig(message_bytes_max=10))
+    with pytest.raises(MessageRejectedError, match="limit of 10"):
+        outbox.insert(Message("t", bytes(11)))
+
+
+@pytest.mark.parametrize(
+    ("fields", "options"),
+    [
+        ({"tags": None, "keys": None, "properties": {1: 2}, "flag": True}, {"queue": 1}),
+        ({"keys": "k", "properties": {TTL_PROPERTY: "600000"}}, {"shard_key": "k"}),
+        ({"properties": {Property.SHARDING_KEY: "k", Property.PRIORITY: "1"}}, {}),
+        ({"properties": {"p": "x" * 32_000}}, {"queue": 2}),
+    ],
+    ids=range(4),
+)
+def test_the_stored_message_is_that_of_send(shop, producer, fields, options):
+    message = Message(shop.topic, bytearray(b"x"), **fields)
+    producer.send(message, **options)
+    shop.commit(shop.outbox.insert(message, **options))
+    with shop.relay() as relay:
+        assert relay.run_once() == 1
+    direct, relayed = (
+        (it.queue_id, it.body, it.flag, {**it.properties, Property.UNIQUE_KEY: ""})
+        for it in messages_in(shop.cluster, shop.topic)
+    )
+    assert direct == relayed
+
+
+def test_a_deduplication_id_is_shared_with_send(shop, producer):
+    producer.send(Message(shop.topic, b"first"), dedup_id="d")
+    shop.commit(shop.insert(b"again", dedup_id="d"))
+    with shop.relay() as relay:
+        assert relay.run_once() == 1
+    assert shop.bodies() == [b"first"]
+
+
+@pytest.mark.parametrize("order", ["lite topic", "queue"])
+def test_rows_stay_in_order_when_a_relay_dies_with_the_first(shop, order):
+    shop.cluster.create_topic(topic := f"{shop.topic}-o", lite=order == "lite topic")
+
+    def add(body, shard_key):
+        message = Message(topic, body)
+        if order == "queue":
+            shop.commit(shop.outbox.insert(message, queue=0))
+        else:
+            shop.commit(shop.outbox.insert(message.with_lite_topic("alice"), shard_key=shard_key))
+
+    add(b"first", None)
+    assert len(shop.claim()) == 1
+    add(b"second", "k")
+    with shop.relay() as relay:
+        assert relay.run_once() == 0
+        shop.store.retry([1])  # ends the hold
+        assert relay.run_once() == 2
+    stored = messages_in(shop.cluster, topic)
+    assert [message.body for message in stored] == [b"first", b"second"]
+    groups = [message.properties.get(Property.SHARDING_KEY) for message in stored]
+    assert groups == [None, None if order == "queue" else "k"]
+
+
+def test_a_message_continues_the_trace_of_its_insert(shop, monkeypatch):
+    provider = TracerProvider()
+    telemetry = opentelemetry.OpenTelemetry(tracer_provider=provider)
+    monkeypatch.setattr(EVERYWHERE, "send", (telemetry.sending,))
+    with provider.get_tracer("shop").start_as_current_span("POST") as request:
+        shop.commit(shop.insert(b"1", shard_key="k"), shop.insert(b"2", shard_key="k"))
+    with shop.relay() as relay:
+        assert relay.run_once() == 2
+    spans = [
+        trace.get_current_span(opentelemetry.context_of(message)).get_span_context()
+        for message in messages_in(shop.cluster, shop.topic)
+    ]
+    assert [span.trace_id for span in spans] == [request.get_span_context().trace_id] * 2
+
+
+def replace_bodies(work, change):
+    work.messages = [msgspec.structs.replace(it, body=change(it.body)) for it in work.messages]
+
+
+def serialize(work):
+    replace_bodies(work, lambda body: json.dumps(body).encode())
+
+
+def sign(work):
+    replace_bodies(work, lambda body: body + b" signed")
+
+
+def test_each_hook_runs_once(shop, monkeypatch):
+    monkeypatch.setattr(EVERYWHERE, "send", (serialize,))
+    shop.commit(*[shop.insert([1], shard_key="k")] * 2)
+    monkeypatch.setattr(EVERYWHERE, "send", (serialize, sign))
+    with shop.relay(hooks=[lambda work: replace_bodies(work, bytes.upper)]) as relay:
+        assert relay.run_once() == 2
+    assert shop.bodies() == [b"[1] SIGNED"] * 2
+
+
+def test_a_hook_that_raises_in_the_relay_fails_only_its_row(shop):
+    def refuse(work):
+        if any(message.body == b"bad" for message in work.messages):
+            raise KeyError("refused")
+
+    shop.commit(*(shop.insert(body, shard_key="k") for body in (b"good", b"bad")))
+    with shop.relaying(hooks=[refuse]):
+        wait_until(lambda: [row.error for row in shop.rows()] == ["KeyError: 'refused'"])
+    assert shop.bodies() == [b"good"]
+
+
+def test_a_row_keeps_its_message_id_when_it_is_stored_twice(shop):
+    columns = new_row(Message(shop.topic, b"x"))
+    shop.commit(*[shop.table.insert().values(columns)] * 2)  # as after the window has ended
+    with shop.relay() as relay:
+        assert relay.run_once() == 2
+    assert len({message.message_id for message in messages_in(shop.cluster, shop.topic)}) == 1
+
+
+def test_a_forked_process_has_message_ids_of_its_own(monkeypatch):
+    def prefix():
+        stored = envelope.decode(new_row(Message("t", b""))["message"])
+        return stored.properties[Property.UNIQUE_KEY][:20]
+
+    parent, pid = prefix(), os.getpid()
+    monkeypatch.setattr(os, "getpid", lambda: pid + 1)
+    assert prefix() != parent
