@@ -17,6 +17,7 @@ from celery import chain, chord, group, signals
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
+from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -24,6 +25,7 @@ from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.celery.outbox.sqlalchemy import OutboxCelery
 from dledger.errors import InvalidParameterError, MessageRejectedError
+from dledger.opentelemetry import Instrumentor
 from dledger.outbox import Relay
 from dledger.outbox.sqlalchemy import Outbox
 from dledger.testing import LocalCluster
@@ -245,6 +247,19 @@ def test_signals_fire_and_the_event_waits_for_the_commit(make_shop):
     assert b"by a signal" in stored["celery"][1][0].body
     [(queue_count, _)], [event] = stored["celeryev%exchange"]
     assert (queue_count, event.tags) == (1, "task%2Esent")
+
+
+def test_a_task_stays_in_the_trace_of_its_caller(make_shop):
+    shop, provider, instrumentor = make_shop(), TracerProvider(), Instrumentor()
+    instrumentor.instrument(tracer_provider=provider)
+    try:
+        with provider.get_tracer("test").start_as_current_span("web") as span, shop.transaction():
+            shop.add.delay(1)
+        assert shop.relay() == 1
+    finally:
+        instrumentor.uninstrument()
+    [task] = shop.stored()["celery"][1]
+    assert f"{span.get_span_context().trace_id:032x}" in task.properties["traceparent"]
 
 
 def test_a_commit_needs_no_broker_unless_a_binding_is_undeclared(make_shop, caplog):

@@ -4,10 +4,13 @@ import itertools
 
 import msgspec
 import pytest
+import sqlalchemy as sa
 
 from dledger import Admin, Message, Producer, PushConsumer, ReceivedMessage, SimpleConsumer
 from dledger.client.admin.dead_letters import ReplayTarget
 from dledger.inbox.identity import row_id
+from dledger.outbox import Relay
+from dledger.outbox.sqlalchemy import Outbox
 from dledger.testing import LocalCluster
 from tests.support.stored import messages_in
 from tests.support.waiting import wait_until
@@ -69,6 +72,25 @@ def test_a_message_whose_lease_ends_is_the_same_message(cluster, topic, producer
         copies += wait_until(lambda: consumer.receive(1, invisible_s=60, wait_s=1))
     assert [copy.reconsume_times for copy in copies] == [0, 1]
     assert len(ids(copies + messages_in(cluster, topic))) == 1
+
+
+def test_an_outbox_row_is_the_same_message_after_the_deduplication_window(cluster, topic, tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool)
+    outbox = Outbox(metadata := sa.MetaData())
+    metadata.create_all(engine)
+    insert = outbox.insert(Message(topic, b"tick"))
+    with engine.begin() as connection:
+        connection.execute(insert)
+        connection.execute(insert)
+        rows = [dict(row) for row in connection.execute(outbox.table.select()).mappings()]
+    with Relay(outbox.store(engine), nameserver=cluster.nameserver) as relay:
+        assert relay.run_once() == 2
+        cluster.advance(days=2)
+        with engine.begin() as connection:  # as if the relay had died before it deleted them
+            connection.execute(outbox.table.insert(), rows)
+        assert relay.run_once() == 2
+    copies = messages_in(cluster, topic)
+    assert (len(copies), len(ids(copies))) == (4, 2)
 
 
 def test_equal_messages_of_separate_sends_and_of_a_batch_differ(cluster, topic, producer):

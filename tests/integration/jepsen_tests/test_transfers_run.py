@@ -20,7 +20,7 @@ from jepsen_tests.workloads.transfers import SKIPPED
 
 def short_run(folder: Path, **options) -> RunResult:
     machine = choose_hosts(probe_capabilities(), "proxy")
-    chosen = RunOptions(replicas=1, seed=1, out=folder, **options)
+    chosen = RunOptions(replicas=1, seed=1, rate=300, out=folder, **options)
     try:
         return run(chosen, print, capabilities=machine)
     except NotInstalledError as error:
