@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 from broker.ack_and_send.writer import Locations, OutputWriter
@@ -35,6 +36,7 @@ PENDING_BYTES_MAX: Final = 256 << 20
 BATCH_BYTES_MAX: Final = 1 << 20
 SCAN_S: Final = 1.0
 TIMEOUT_S: Final = 2.0  # below the time after which a consumer repeats its request
+_SHARED_SETS_MAX: Final = 64
 _POLL_S: Final = 0.02
 _NO_HOST: Final = bytes(8)
 
@@ -47,6 +49,15 @@ class OutputRejectedError(RequestError):
     def __init__(self, broker_name: str, result: ForwardResult) -> None:
         super().__init__(f"{broker_name} rejected an output: {result.reason}")
         self.response_code = ResponseCode(result.code)  # type: ignore[misc]
+
+
+@dataclass(slots=True)
+class _SharedCheck:
+    """One request that checks several sets of a lane."""
+
+    sets: list[OutputSet] = field(default_factory=list)
+    has_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    error: DLedgerError | None = None
 
 
 class OutputForwarder:
@@ -66,6 +77,7 @@ class OutputForwarder:
         self._scanning: asyncio.Task[None] | None = None
         self._draining: dict[Lane, asyncio.Task[None]] = {}
         self._failures: dict[Lane, DLedgerError] = {}
+        self._checks: dict[Lane, _SharedCheck] = {}  # not sent yet
         self._waiters: dict[tuple[Lane, bytes], asyncio.Future[Locations]] = {}  # by mark
         context.raft.add_listener(self)
 
@@ -107,11 +119,36 @@ class OutputForwarder:
                 f"the background task {TASK} in `dledger doctor`"
             )
         try:
-            await asyncio.gather(
-                *(self._call(lane.broker_name, Action.CHECK, [sets[lane]]) for lane in sets)
-            )
+            await asyncio.gather(*(self._check(lane, each) for lane, each in sets.items()))
         except TargetUnavailableError as error:
             raise FlowControlError(f"the outputs were not accepted: {error}") from error
+
+    async def _check(self, lane: Lane, outputs: OutputSet) -> None:
+        """Check a set. Small sets of one loop iteration share a request, unless that fails."""
+        size_bytes = sum(len(each.body) + len(each.properties) for each in outputs.outputs)
+        is_small = size_bytes <= BATCH_BYTES_MAX // _SHARED_SETS_MAX
+        shared = self._checks.get(lane)
+        if is_small and shared is None:
+            shared = self._checks[lane] = _SharedCheck()
+            self._context.tasks.spawn(self._run_shared(lane, shared), TASK)
+        if is_small and shared is not None and len(shared.sets) < _SHARED_SETS_MAX:
+            shared.sets.append(outputs)
+            await shared.has_ended.wait()
+            if shared.error is None:
+                return
+            if len(shared.sets) == 1 or not isinstance(shared.error, OutputRejectedError):
+                raise shared.error
+        await self._call(lane.broker_name, Action.CHECK, [outputs])
+
+    async def _run_shared(self, lane: Lane, shared: _SharedCheck) -> None:
+        del self._checks[lane]
+        try:
+            await self._call(lane.broker_name, Action.CHECK, shared.sets)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            shared.error = error
+        shared.has_ended.set()
 
     async def forward(self, sets: Sets) -> dict[Lane, Locations]:
         """Wait until sets that have just become pending are stored, and return their locations.

@@ -214,6 +214,18 @@ def test_an_output_creates_its_topic_in_another_broker_group(stage):
     wait_until(lambda: len(stage.outputs(topic)) == 16)
 
 
+async def test_an_output_that_is_rejected_does_not_fail_concurrent_calls(stage):
+    stage.put(*(b"%d" % n for n in range(10)))
+    async with stage.push(AsyncPushConsumer, manual_ack=True) as consumer:
+        messages = [await consumer.poll(30) for _ in range(10)]
+        outputs = [Message(stage.far, message.body) for message in messages]
+        outputs[5] = outputs[5].with_delay(10**9)
+        calls = map(consumer.ack_and_send, messages, outputs)
+        results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [isinstance(each, DLedgerError) for each in results] == [n == 5 for n in range(10)]
+    assert len(stage.outputs(stage.far)) == 9 and stage.committed() == 5
+
+
 async def test_concurrent_calls_keep_the_order_of_each_input(stage):
     stage.put(*(b"%03d" % n for n in range(300)))
     results = {}
