@@ -36,6 +36,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
         retained_offset: The start of the log that the replica knew it had to keep.
         preallocated_bytes: What the active segment can still take. None from a released version.
         released_bytes: The size of the segments that the replica has yet to delete.
+        segment_bytes: The size of its largest sealed segment. 0 from a released version.
     """
 
     free_bytes: int
@@ -43,6 +44,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
     retained_offset: int
     preallocated_bytes: int | None = None
     released_bytes: int = 0
+    segment_bytes: int = 0
 
     @property
     def allocated_end(self) -> int:

@@ -207,7 +207,11 @@ class DiskBudget:
             retained_offset=max(retained, log.offset_min),
             preallocated_bytes=log.preallocated_bytes,
             released_bytes=max(ends, default=log.offset_min) - log.offset_min,
+            segment_bytes=self._largest_segment_bytes(),
         )
+
+    def _largest_segment_bytes(self) -> int:
+        return max((each.end - each.base for each in self._stores.log.segments()), default=0)
 
     def _free_bytes(self) -> int:
         """Return the free space. Unfinished snapshots and merges count: they use their reserves."""
@@ -223,10 +227,11 @@ class DiskBudget:
 
     def _reserves(self) -> Reserves:
         context, store = self._context, self._stores.store
-        sizes = (segment.end - segment.base for segment in self._stores.log.segments())
+        reports = filter(None, self._peer_reports().values())
+        sizes = [self._largest_segment_bytes(), *(each.segment_bytes for each in reports)]
         # A follower's segments end elsewhere, so it may keep one that the leader has emptied.
         segment_count = 2 if len(context.raft.configuration.voters) > 1 else 1
-        move_bytes = min(self._movable_bytes, segment_count * max(sizes, default=0))
+        move_bytes = min(self._movable_bytes, segment_count * max(sizes))
         if move_bytes:
             move_bytes += context.gate.acknowledgement_bytes + _UNUSABLE_BYTES
         # An inline timer owes nothing more: its delivery frees its share of the snapshot reserve.

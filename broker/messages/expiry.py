@@ -27,7 +27,7 @@ from dledger.model import TopicConfig
 HAS_MESSAGE_TTL: Final = "message.ttl.used"
 # A scan stops after it has collected about this much for the dead-letter queue.
 DEAD_LETTER_BYTES_MAX: Final = 1024 * 1024
-UNITS_PER_CHECK: Final = 8  # between checks of that limit
+UNITS_PER_CHECK: Final = 4  # between checks of that limit; the largest messages must still fit
 
 
 def may_expire(topic: TopicConfig) -> bool:

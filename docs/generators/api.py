@@ -21,6 +21,8 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.outbox": None,
     "dledger.outbox.sqlalchemy": ("Outbox",),
     "dledger.outbox.django": None,
+    "dledger.inbox.sqlalchemy": ("Inbox",),
+    "dledger.inbox.django": None,
     "dledger.taskiq": ("DLedgerBroker",),
     "dledger.opentelemetry": ("instrument", "uninstrument", "context_of", "OpenTelemetry"),
     # Types that the methods of `Admin` take or return.
@@ -36,7 +38,10 @@ PAGES: Final = {
     "api-consumers.md": ("Consumers", r"consumer|application"),
     "api-admin.md": ("Administration", r"admin|retention|lite_reports"),
     "api-testing.md": ("Test clusters", r"testing"),
-    "api-integrations.md": ("Outbox, Taskiq and OpenTelemetry", r"outbox|taskiq|opentelemetry"),
+    "api-integrations.md": (
+        "Outbox, inbox, Taskiq and OpenTelemetry",
+        r"outbox|inbox|taskiq|opentelemetry",
+    ),
     "api-messages.md": ("Messages and other types", r""),
 }
 # Members that only dledger itself uses.

@@ -286,6 +286,19 @@ async def test_short_disks_pass_a_kept_backlog_although_their_segments_end_apart
         assert group.lost("jobs") == [0] and group.leader.log.offset_min > 7_000_000
 
 
+async def test_the_leader_reserves_room_to_empty_the_larger_segments_of_a_follower(running):
+    async with running(3, store={"segment_bytes": 2 * MIB}) as group:
+        follower = group.brokers[group.followers()[0]]
+        for _ in range(8):
+            await group.send("jobs", 10)
+            group.leader.log.roll()
+        await until(lambda: follower.log.offset_end == group.leader.log.offset_end)
+        await group.run_retention(1)
+        before = group.reserves().move_bytes
+        follower.log.roll()
+        await until(lambda: group.reserves().move_bytes > before + 100 * BODY, "it has grown")
+
+
 async def test_a_new_leader_has_its_reserves_before_its_first_pass(running):
     async with running(3) as group:
         await group.send("jobs", 20)
