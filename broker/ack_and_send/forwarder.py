@@ -1,7 +1,7 @@
 """Forwarding of pending outputs to their broker groups. Runs on the serving leader only.
 
-Each lane has one request in flight, so its outputs keep their order, and a lane that fails does not
-hold up the others. Outputs leave a lane only after their broker group has confirmed them.
+Each destination has one request in flight, so its outputs keep their order, and one that fails does
+not hold up the others. Outputs are deleted only after their broker group has confirmed them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated import pending_outputs
 from broker.replicated.commands import encode_entry
-from broker.replicated.pending_outputs import Lane, OutputsForwarded
+from broker.replicated.pending_outputs import Destination, OutputsForwarded
 from broker.task_health import FATAL_ERRORS
 from broker.topics.remote_topics import topic_route
 from dledger.codes import Permission, RequestCode, ResponseCode
@@ -40,7 +40,7 @@ _SHARED_SETS_MAX: Final = 64
 _POLL_S: Final = 0.02
 _NO_HOST: Final = bytes(8)
 
-Sets = Mapping[Lane, OutputSet]
+Sets = Mapping[Destination, OutputSet]
 
 
 class OutputRejectedError(RequestError):
@@ -53,7 +53,7 @@ class OutputRejectedError(RequestError):
 
 @dataclass(slots=True)
 class _SharedCheck:
-    """One request that checks several sets of a lane."""
+    """One request that checks several sets of a destination."""
 
     sets: list[OutputSet] = field(default_factory=list)
     has_ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -75,10 +75,10 @@ class OutputForwarder:
         self._others = others
         self._client = client
         self._scanning: asyncio.Task[None] | None = None
-        self._draining: dict[Lane, asyncio.Task[None]] = {}
-        self._failures: dict[Lane, DLedgerError] = {}
-        self._checks: dict[Lane, _SharedCheck] = {}  # not sent yet
-        self._waiters: dict[tuple[Lane, bytes], asyncio.Future[Locations]] = {}  # by mark
+        self._draining: dict[Destination, asyncio.Task[None]] = {}
+        self._failures: dict[Destination, DLedgerError] = {}
+        self._checks: dict[Destination, _SharedCheck] = {}  # not sent yet
+        self._waiters: dict[tuple[Destination, bytes], asyncio.Future[Locations]] = {}  # by mark
         context.raft.add_listener(self)
 
     # --- leadership -------------------------------------------------------------------------
@@ -107,11 +107,11 @@ class OutputForwarder:
         Raises:
             OlderVersionError: One of them cannot receive forwarded outputs.
         """
-        for lane in sets:
-            if lane in self._failures:
+        for destination in sets:
+            if destination in self._failures:
                 raise FlowControlError(
-                    f"earlier outputs for topic {lane.topic} in {lane.broker_name} are not stored "
-                    f"yet: {self._failures[lane]}"
+                    f"earlier outputs for topic {destination.topic} in {destination.broker_name} "
+                    f"are not stored yet: {self._failures[destination]}"
                 )
         if pending_outputs.counts(self._context.store.rows)[1] >= PENDING_BYTES_MAX:
             raise FlowControlError(
@@ -119,18 +119,20 @@ class OutputForwarder:
                 f"the background task {TASK} in `dledger doctor`"
             )
         try:
-            await asyncio.gather(*(self._check(lane, each) for lane, each in sets.items()))
+            await asyncio.gather(
+                *(self._check(destination, each) for destination, each in sets.items())
+            )
         except TargetUnavailableError as error:
             raise FlowControlError(f"the outputs were not accepted: {error}") from error
 
-    async def _check(self, lane: Lane, outputs: OutputSet) -> None:
+    async def _check(self, destination: Destination, outputs: OutputSet) -> None:
         """Check a set. Small sets of one loop iteration share a request, unless that fails."""
         size_bytes = sum(len(each.body) + len(each.properties) for each in outputs.outputs)
         is_small = size_bytes <= BATCH_BYTES_MAX // _SHARED_SETS_MAX
-        shared = self._checks.get(lane)
+        shared = self._checks.get(destination)
         if is_small and shared is None:
-            shared = self._checks[lane] = _SharedCheck()
-            self._context.tasks.spawn(self._run_shared(lane, shared), TASK)
+            shared = self._checks[destination] = _SharedCheck()
+            self._context.tasks.spawn(self._run_shared(destination, shared), TASK)
         if is_small and shared is not None and len(shared.sets) < _SHARED_SETS_MAX:
             shared.sets.append(outputs)
             await shared.has_ended.wait()
@@ -138,40 +140,42 @@ class OutputForwarder:
                 return
             if len(shared.sets) == 1 or not isinstance(shared.error, OutputRejectedError):
                 raise shared.error
-        await self._call(lane.broker_name, Action.CHECK, [outputs])
+        await self._call(destination.broker_name, Action.CHECK, [outputs])
 
-    async def _run_shared(self, lane: Lane, shared: _SharedCheck) -> None:
-        del self._checks[lane]
+    async def _run_shared(self, destination: Destination, shared: _SharedCheck) -> None:
+        del self._checks[destination]
         try:
-            await self._call(lane.broker_name, Action.CHECK, shared.sets)
+            await self._call(destination.broker_name, Action.CHECK, shared.sets)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
             shared.error = error
         shared.has_ended.set()
 
-    async def forward(self, sets: Sets) -> dict[Lane, Locations]:
+    async def forward(self, sets: Sets) -> dict[Destination, Locations]:
         """Wait until sets that have just become pending are stored, and return their locations.
 
         Raises:
             TargetUnavailableError: They are still pending.
         """
         loop = asyncio.get_running_loop()
-        waiters = {(lane, each.mark): loop.create_future() for lane, each in sets.items()}
+        waiters = {
+            (destination, each.mark): loop.create_future() for destination, each in sets.items()
+        }
         self._waiters.update(waiters)
         try:
-            for lane in sets:
-                self._start(lane)
+            for destination in sets:
+                self._start(destination)
             await asyncio.wait(waiters.values(), timeout=TIMEOUT_S)
         finally:
             for key in waiters:
                 self._waiters.pop(key, None)
-        for (lane, _), waiter in waiters.items():
+        for (destination, _), waiter in waiters.items():
             if not waiter.done():
-                raise self._pending_error(lane)
-        return {lane: waiter.result() for (lane, _), waiter in waiters.items()}
+                raise self._pending_error(destination)
+        return {destination: waiter.result() for (destination, _), waiter in waiters.items()}
 
-    async def find(self, sets: Sets) -> dict[Lane, Locations]:
+    async def find(self, sets: Sets) -> dict[Destination, Locations]:
         """Return where the outputs of a completed input are, once none of them is pending.
 
         Raises:
@@ -179,95 +183,107 @@ class OutputForwarder:
         """
         loop, rows = asyncio.get_running_loop(), self._context.store.rows
         deadline, newest = loop.time() + TIMEOUT_S, pending_outputs.counts(rows)[0]
-        for lane in sets:
-            while (number := pending_outputs.oldest(rows, lane)) is not None and number <= newest:
+        for destination in sets:
+            while (
+                number := pending_outputs.oldest(rows, destination)
+            ) is not None and number <= newest:
                 if loop.time() >= deadline:
-                    raise self._pending_error(lane)
+                    raise self._pending_error(destination)
                 await asyncio.sleep(_POLL_S)
-        found = await asyncio.gather(*(self._find(lane, each) for lane, each in sets.items()))
+        found = await asyncio.gather(
+            *(self._find(destination, each) for destination, each in sets.items())
+        )
         return dict(zip(sets, found, strict=True))
 
-    async def _find(self, lane: Lane, outputs: OutputSet) -> Locations:
+    async def _find(self, destination: Destination, outputs: OutputSet) -> Locations:
         try:
-            return await self._call(lane.broker_name, Action.FIND, [outputs])
+            return await self._call(destination.broker_name, Action.FIND, [outputs])
         except (OlderVersionError, OutputRejectedError) as error:
             if error.response_code == ResponseCode.SYSTEM_BUSY:
                 raise
             return [None] * len(outputs.outputs)  # it cannot have stored these
 
-    def _pending_error(self, lane: Lane) -> TargetUnavailableError:
+    def _pending_error(self, destination: Destination) -> TargetUnavailableError:
+        name, topic = destination
         return TargetUnavailableError(
-            f"the input is completed, and its outputs for topic {lane.topic} will be stored as "
-            f"soon as {lane.broker_name} accepts them: {self._failures.get(lane, 'no response')}"
+            f"the input is completed, and its outputs for topic {topic} will be stored as soon as "
+            f"{name} accepts them: {self._failures.get(destination, 'no response')}"
         )
 
-    # --- lanes ------------------------------------------------------------------------------
+    # --- destinations -------------------------------------------------------------------------
 
     async def _scan(self) -> None:
         """Find the outputs for which no request waits, as after a proposal that timed out."""
         while True:
             with self._context.tasks.health.attempt(TASK):
-                for lane in pending_outputs.lanes(self._context.store.rows):
-                    self._start(lane)
+                for destination in pending_outputs.destinations(self._context.store.rows):
+                    self._start(destination)
             await asyncio.sleep(SCAN_S)
 
-    def _start(self, lane: Lane) -> None:
-        if self._scanning is not None and lane not in self._draining:
-            self._draining[lane] = self._context.tasks.spawn(self._drain(lane), TASK)
+    def _start(self, destination: Destination) -> None:
+        if self._scanning is not None and destination not in self._draining:
+            self._draining[destination] = self._context.tasks.spawn(self._drain(destination), TASK)
 
-    async def _drain(self, lane: Lane) -> None:
-        """Forward a lane's outputs until it is empty."""
-        health, instance = self._context.tasks.health, f"{lane.topic} in {lane.broker_name}"
-        target, failures = lane.broker_name, 0
+    async def _drain(self, destination: Destination) -> None:
+        """Forward a destination's outputs until it is empty."""
+        health, instance = (
+            self._context.tasks.health,
+            f"{destination.topic} in {destination.broker_name}",
+        )
+        target, failures = destination.broker_name, 0
         while True:
             try:
                 # A topic that is too full for a batch may still take a single set.
-                if not await self._forward_some(lane, target, 1 if failures else OUTPUTS_MAX):
+                if not await self._forward_some(
+                    destination, target, 1 if failures else OUTPUTS_MAX
+                ):
                     break
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
                 failures += 1
-                self._failures[lane] = error
+                self._failures[destination] = error
                 health.record_failure(TASK, error, instance)
                 await asyncio.sleep(min(failures * _POLL_S, SCAN_S))
-                target = await self._target(lane)
+                target = await self._target(destination)
             else:
                 failures = 0
-                self._failures.pop(lane, None)
+                self._failures.pop(destination, None)
                 health.record_success(TASK, instance)
-        self._failures.pop(lane, None)
+        self._failures.pop(destination, None)
         health.record_success(TASK, instance)
-        self._draining.pop(lane, None)
+        self._draining.pop(destination, None)
 
-    async def _forward_some(self, lane: Lane, target: str, count_max: int) -> bool:
-        """Forward and delete a lane's oldest sets; return whether there were any."""
+    async def _forward_some(self, destination: Destination, target: str, count_max: int) -> bool:
+        """Forward and delete a destination's oldest sets; return whether there were any."""
         raft = self._context.raft
         raft.apply_deferred()
-        batch = _first(pending_outputs.sets(self._context.store.rows, lane), count_max)
+        batch = _first(pending_outputs.sets(self._context.store.rows, destination), count_max)
         if not batch:
             return False
         stored = iter(await self._call(target, Action.STORE, [*batch.values()]))
         for each in batch.values():
             locations = [next(stored) for _ in each.outputs]
-            if waiter := self._waiters.pop((lane, each.mark), None):
+            if waiter := self._waiters.pop((destination, each.mark), None):
                 waiter.set_result(locations)
-        await raft.submit(encode_entry(OutputsForwarded(lane, max(batch))))
+        await raft.submit(encode_entry(OutputsForwarded(destination, max(batch))))
         return True
 
-    async def _target(self, lane: Lane) -> str:
-        """Return the lane's broker group, or another if only others still accept the topic.
+    async def _target(self, destination: Destination) -> str:
+        """Return the destination's broker group, or another if only others still accept the topic.
 
-        That is safe even if the lane's broker group is merely down: it became a peer of the topic
+        That is safe even if the former is merely down: it became a peer of the topic
         when it was asked about the outputs, so no other stores their ids without its response.
         """
-        route = await topic_route(self._client, self._context.config.nameservers, lane.topic)
+        route = await topic_route(self._client, self._context.config.nameservers, destination.topic)
         names = [
             queues.broker_name
             for queues in ([] if route is None else route.queue_datas)
             if queues.write_queue_count and queues.permission & Permission.WRITE
         ]
-        return lane.broker_name if lane.broker_name in names or not names else min(names)
+        return (
+            destination.broker_name if destination.broker_name in names or not names else min(names)
+        )
 
     async def _call(self, name: str, action: Action, sets: list[OutputSet]) -> Locations:
         request = ForwardOutputs(action, sets)

@@ -20,7 +20,7 @@ from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
 from broker.replicated.feature_levels import Level
-from broker.replicated.pending_outputs import Lane, attached_outputs
+from broker.replicated.pending_outputs import Destination, attached_outputs
 from broker.runtime.message_reader import MessageReader
 from broker.task_health import FATAL_ERRORS
 from dledger.codes import RETRY_PREFIX, ResponseCode
@@ -164,7 +164,7 @@ class AckAndSendProcessor:
             await context.raft.read_barrier()  # a deposed leader would not know the owner
             acknowledgement()
             return AckAndSendResult([], is_acknowledged=False)
-        remote = _by_lane(local, request.outputs)
+        remote = _by_destination(local, request.outputs)
         if remote and not await self._writer.is_completed(local.mark):
             if not can_mark_alone:
                 raise CannotForwardError(f"forwarding needs feature level {Level.FIFTH_RELEASE:d}")
@@ -178,8 +178,8 @@ class AckAndSendProcessor:
             window_ms = policy_of(origin).dedup_window_ms
             mark = attached_ids(IdRow(origin.topic_id, request.queue_id, window_ms, local.mark))
             attached = [mark, *acknowledgement()]
-            for lane, outputs in remote.items():
-                attached += attached_outputs(lane, encode_body(outputs))
+            for destination, outputs in remote.items():
+                attached += attached_outputs(destination, encode_body(outputs))
             return attached
 
         result = await self._writer.complete(local, born_host, commands)
@@ -205,19 +205,28 @@ def _rejection(error: RequestError) -> ForwardResult:
     return ForwardResult(code=error.response_code, reason=str(error))
 
 
-def _by_lane(local: OutputSet, outputs: Iterable[Output]) -> dict[Lane, OutputSet]:
+def _by_destination(local: OutputSet, outputs: Iterable[Output]) -> dict[Destination, OutputSet]:
     """Return the outputs for other broker groups, as sets of the same input as `local`."""
-    lanes: dict[Lane, list[Output]] = defaultdict(list)
+    destinations: dict[Destination, list[Output]] = defaultdict(list)
     for output in outputs:
         if output.broker_name:
-            lanes[Lane(output.broker_name, output.topic)].append(output)
-    return {lane: replace(local, outputs=found) for lane, found in lanes.items()}
+            destinations[Destination(output.broker_name, output.topic)].append(output)
+    return {
+        destination: replace(local, outputs=found) for destination, found in destinations.items()
+    }
 
 
-def _in_order(outputs: list[Output], local: Locations, remote: dict[Lane, Locations]) -> Locations:
+def _in_order(
+    outputs: list[Output], local: Locations, remote: dict[Destination, Locations]
+) -> Locations:
     """Return the location of each output."""
-    here, elsewhere = iter(local), {lane: iter(found) for lane, found in remote.items()}
+    here, elsewhere = (
+        iter(local),
+        {destination: iter(found) for destination, found in remote.items()},
+    )
     return [
-        next(elsewhere[Lane(output.broker_name, output.topic)] if output.broker_name else here)
+        next(
+            elsewhere[Destination(output.broker_name, output.topic)] if output.broker_name else here
+        )
         for output in outputs
     ]

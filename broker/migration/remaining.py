@@ -70,7 +70,7 @@ class RemainingMessagesProcessor:
             unconsumed=[Unconsumed(*key, count) for key, count in (+unconsumed).most_common()],
             unread=dict(+unread),
             is_writing=context.appender.statistics().pending_bytes > 0
-            or any(pending_outputs.lanes(store.rows)),
+            or any(pending_outputs.destinations(store.rows)),
         )
         connection.reply(command, body=encode_body(body))
 

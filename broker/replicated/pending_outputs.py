@@ -1,14 +1,14 @@
 """The outputs of ack-and-send that other broker groups have yet to store. No I/O.
 
-The outputs for one topic of one broker group wait in a *lane*, in log order. Those of one input
+A *destination* is one topic of one broker group. Its outputs wait in log order. Those of one input
 form a set, which is split into pieces that fit an attached command.
 
 Rows in `outputs`:
 
-    "c"                                      -> the newest set number u64, the size of all sets u64
-    "o", lane, set number u64, piece u16     -> a piece of msgpack OutputSet
+    "c"                                          -> the newest set number, the size of all: u64 each
+    "o", destination, set number u64, piece u16  -> a piece of msgpack OutputSet
 
-A lane is the broker group's name, 0x00, the topic and 0x00. Requires `Level.FIFTH_RELEASE`.
+A destination is the broker group's name, 0x00, the topic and 0x00. Requires `Level.FIFTH_RELEASE`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _COUNTS: Final = Struct(">QQ")
 _POSITION: Final = Struct(">QH")
 
 
-class Lane(NamedTuple):
+class Destination(NamedTuple):
     """The destination of pending outputs."""
 
     broker_name: str
@@ -40,7 +40,7 @@ class Lane(NamedTuple):
 
     @property
     def prefix(self) -> bytes:
-        """The start of the keys of this lane's rows."""
+        """The start of the keys of this destination's rows."""
         return f"o{self.broker_name}\0{self.topic}\0".encode()
 
 
@@ -57,14 +57,14 @@ class CompleteInput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OutputsForwarded(msgspec.Struct, frozen=True, array_like=True):
-    """Command that deletes a lane's sets up to and including a number. Result: None."""
+    """Command that deletes a destination's sets up to and including a number. Result: None."""
 
-    lane: Lane
+    destination: Destination
     number: U62
 
 
 class _Piece(msgspec.Struct, frozen=True, array_like=True):
-    lane: Lane
+    destination: Destination
     index: int
     data: bytes
 
@@ -82,34 +82,36 @@ def counts(rows: RowReader | RowChanges) -> tuple[int, int]:
     return (0, 0) if raw is None else _COUNTS.unpack(raw)
 
 
-def lanes(rows: RowReader) -> Iterator[Lane]:
-    """Yield the lanes that have pending outputs."""
+def destinations(rows: RowReader) -> Iterator[Destination]:
+    """Yield the destinations that have pending outputs."""
     start = b""
     while found := rows.scan(OUTPUTS, b"o", start=start, limit=1):
-        lane = Lane(*found[0][0][1 : -_POSITION.size - 1].decode().split("\0"))
-        yield lane
-        start = lane.prefix[:-1] + b"\1"
+        destination = Destination(*found[0][0][1 : -_POSITION.size - 1].decode().split("\0"))
+        yield destination
+        start = destination.prefix[:-1] + b"\1"
 
 
-def oldest(rows: RowReader, lane: Lane) -> int | None:
-    """Return the number of a lane's oldest set, or None if the lane is empty."""
-    found = rows.scan(OUTPUTS, lane.prefix, limit=1)
+def oldest(rows: RowReader, destination: Destination) -> int | None:
+    """Return the number of a destination's oldest set, or None if the destination is empty."""
+    found = rows.scan(OUTPUTS, destination.prefix, limit=1)
     return _number_of(found[0]) if found else None
 
 
-def sets(rows: RowReader, lane: Lane) -> Iterator[tuple[int, bytes]]:
-    """Yield a lane's encoded sets with their numbers, oldest first."""
-    for number, pieces in groupby(_pieces(rows, lane), _number_of):
+def sets(rows: RowReader, destination: Destination) -> Iterator[tuple[int, bytes]]:
+    """Yield a destination's encoded sets with their numbers, oldest first."""
+    for number, pieces in groupby(_pieces(rows, destination), _number_of):
         yield number, b"".join(data for _, data in pieces)
 
 
 # --- changing -------------------------------------------------------------------------------------
 
 
-def attached_outputs(lane: Lane, data: bytes) -> list[AttachedCommand]:
-    """Return the commands that add a set to a lane. They must be consecutive in one log entry."""
+def attached_outputs(destination: Destination, data: bytes) -> list[AttachedCommand]:
+    """Return the commands that add a pending set. They must be consecutive in one log entry."""
     return [
-        AttachedCommand(ATTACHED_PIECE, _encode(_Piece(lane, index, data[at : at + PIECE_BYTES])))
+        AttachedCommand(
+            ATTACHED_PIECE, _encode(_Piece(destination, index, data[at : at + PIECE_BYTES]))
+        )
         for index, at in enumerate(range(0, len(data), PIECE_BYTES))
     ]
 
@@ -120,14 +122,14 @@ def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
     number, size_bytes = counts(rows)
     if piece.index == 0:
         number += 1
-    rows.put(OUTPUTS, piece.lane.prefix + _POSITION.pack(number, piece.index), piece.data)
+    rows.put(OUTPUTS, piece.destination.prefix + _POSITION.pack(number, piece.index), piece.data)
     rows.put(OUTPUTS, _COUNTS_KEY, _COUNTS.pack(number, size_bytes + len(piece.data)))
 
 
 def apply_forwarded(rows: RowChanges, command: OutputsForwarded) -> None:
     """Delete the sets that their broker group has stored."""
     newest, size_bytes = counts(rows)
-    for row in _pieces(rows, command.lane):
+    for row in _pieces(rows, command.destination):
         if _number_of(row) > command.number:
             break
         rows.delete(OUTPUTS, row[0])
@@ -135,9 +137,11 @@ def apply_forwarded(rows: RowChanges, command: OutputsForwarded) -> None:
     rows.put(OUTPUTS, _COUNTS_KEY, _COUNTS.pack(newest, size_bytes))
 
 
-def _pieces(rows: RowReader | RowChanges, lane: Lane) -> Iterator[tuple[bytes, bytes]]:
+def _pieces(
+    rows: RowReader | RowChanges, destination: Destination
+) -> Iterator[tuple[bytes, bytes]]:
     start = b""
-    while found := rows.scan(OUTPUTS, lane.prefix, start=start, limit=_ROWS_PER_SCAN):
+    while found := rows.scan(OUTPUTS, destination.prefix, start=start, limit=_ROWS_PER_SCAN):
         yield from found
         start = found[-1][0] + b"\0"
 
