@@ -40,6 +40,7 @@ def _metrics() -> Iterator[tuple[str, str, str, str]]:
     context: Any = MagicMock()  # an empty broker
     context.statistics.put_times = LatencyHistogram()
     context.store.rows.get.return_value = None
+    context.store.level = context.config.limits.dedup_ids_max = 0
     for family in BrokerMetrics(context).collect():
         name = family.name + {"counter": "_total", "info": "_info"}.get(family.type, "")
         labels = family.samples[0].labels if family.type == "info" else family._labelnames
