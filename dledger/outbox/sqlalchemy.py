@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.mysql import MEDIUMBLOB
 from sqlalchemy.schema import conv
 
 from dledger.client.config import ProducerConfig
@@ -33,7 +34,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_BODY_BYTES_MAX = 8 << 20  # makes MySQL choose a large enough type
+# MySQL needs a type that is large enough, under the name by which Alembic reads it back.
+_MESSAGE_TYPE = sa.LargeBinary(8 << 20).with_variant(MEDIUMBLOB(), "mysql", "mariadb")
 
 
 class Outbox:
@@ -71,7 +73,7 @@ class Outbox:
             sa.Column("dedup_id", sa.String(256), nullable=False, default=new_dedup_id),
             sa.Column("topic", sa.String(255), nullable=False),
             sa.Column("shard_key", sa.String(255)),
-            sa.Column("message", sa.LargeBinary(_BODY_BYTES_MAX), nullable=False),
+            sa.Column("message", _MESSAGE_TYPE, nullable=False),
             sa.Column("attempts", sa.Integer, nullable=False, default=0),
             sa.Column("error", sa.Text, nullable=False, default=""),
             sa.Column("held_until_ms", sa.BigInteger, nullable=False, default=0, index=True),
@@ -111,7 +113,7 @@ class Outbox:
             config=self._config,
         )
         # Each execution of the statement encodes a message with an id of its own.
-        encoded = sa.bindparam("message", callable_=row.encode, type_=self.table.c.message.type)
+        encoded = sa.bindparam("message", callable_=row.encode, type_=_MESSAGE_TYPE)
         return self.table.insert().values(**row.columns, message=encoded)
 
     def migrate(self, connection: sa.Connection) -> None:
