@@ -41,7 +41,7 @@ def main() -> None:
         letters = admin.dead_letters()
         for queue in letters.queues(GROUP):
             for letter in letters.read(queue):
-                print("dead letter:", letter.message.body.decode(), "-", letter.reason)
+                print("dead letter:", letter.body.decode(), "-", letter.reason)
                 letters.replay(letter, ReplayTarget.GROUP)
                 letters.note_replayed(queue, letter.message.queue_offset + 1)
 

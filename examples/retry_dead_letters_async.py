@@ -35,7 +35,7 @@ async def main() -> None:
         letters = admin.dead_letters()
         for queue in await letters.queues(GROUP):
             async for letter in letters.read(queue):
-                print("dead letter:", letter.message.body.decode(), "-", letter.reason)
+                print("dead letter:", letter.body.decode(), "-", letter.reason)
                 await letters.replay(letter, ReplayTarget.GROUP)
                 await letters.note_replayed(queue, letter.message.queue_offset + 1)
     print("processed:", *await consume(1, repaired=True))

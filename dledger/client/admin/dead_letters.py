@@ -22,7 +22,13 @@ from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, RequestCode
 from dledger.errors import NotFoundError, RouteNotFoundError
-from dledger.message import Property, ReceivedMessage, encode_properties, validate_group
+from dledger.message import (
+    Property,
+    ReceivedMessage,
+    decompress_body,
+    encode_properties,
+    validate_group,
+)
 from dledger.model import MessageQueue, PullStatus
 from dledger.remoting.admin_headers import DeleteDeadLettersHeader
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
@@ -99,7 +105,7 @@ class DeadLetter(msgspec.Struct, frozen=True):
     """A message that a consumer group failed to process.
 
     Attributes:
-        message: The message as stored in the dead-letter topic.
+        message: The message as stored in the dead-letter topic, so its body may be compressed.
         group: The consumer group.
         original_topic: The topic to which the message was first sent.
         original_message_id: Offset message id of the original, or empty if unknown.
@@ -113,6 +119,11 @@ class DeadLetter(msgspec.Struct, frozen=True):
     original_message_id: str
     reason: str
     failed_at_ms: tuple[int, ...]
+
+    @property
+    def body(self) -> bytes:
+        """The body as the producer sent it."""
+        return bytes(decompress_body(self.message.body, self.message.sys_flag))
 
 
 class DeadLetters:

@@ -56,6 +56,7 @@ def test_retries_dead_letters_and_replays_are_the_same_message(cluster, topic, p
         consumer.nack(first := next(deliveries), delay=0, reason="not yet")
         consumer.nack(retry := next(deliveries), dead_letter=True)
         [letter] = wait_until(lambda: [x for q in letters.queues(topic) for x in letters.read(q)])
+        assert letter.body == first.body
         letters.replay(letter, target)
         copies = [first, retry, letter.message, next(deliveries)]
     copies += messages_in(cluster, f"%RETRY%{topic}")
