@@ -147,7 +147,9 @@ class DedupProcessor:
             await self._peers.join(topic)
             for row in rows:
                 _check_row(row)
-                if not self._table.find([row.digests[:DIGEST_BYTES]]):
+            known = self._table.find([row.digests[:DIGEST_BYTES] for row in rows])
+            for row in rows:
+                if row.digests[:DIGEST_BYTES] not in known:
                     expires_ms = context.group_clock.now_ms() + row.expires_ms
                     new.append(replace(row, topic_id=topic.topic_id, expires_ms=expires_ms))
         if new:

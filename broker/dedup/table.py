@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from hashlib import blake2b
 from typing import Final
 
@@ -21,6 +21,7 @@ from dledger.remoting.bodies.dedup import StoredSend
 from store.state.id_file import DamagedIdFileError
 
 CHECK_S: Final = 1.0
+ENTRIES_CACHED: Final = 2
 _LOADING: Final = "the deduplication ids are still being loaded; try again"
 
 
@@ -43,6 +44,8 @@ class IdTable:
         self._rows = context.store.rows
         self._index = StateRowIndex(self._rows)
         self._rows.on_replaced(self._index.reset)
+        # A producer that repeats its messages one by one hits the same large entry each time.
+        self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
 
     @property
     def count(self) -> int:
@@ -101,7 +104,7 @@ class IdTable:
         candidates = context.store.ids.candidates(digests)
         if not candidates or (first := id_ranges.first_index(self._rows)) is None:
             return found
-        read = cache(partial(rows_at, context))
+        read = cache(self._rows_at)
         for digest, indexes in candidates.items():
             entries = (read(index) for index in indexes if index >= first)
             for row, is_copy in (each[digest] for each in entries if digest in each):

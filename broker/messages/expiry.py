@@ -23,11 +23,12 @@ from dledger.message.send_rules import TTL_NAME as TTL_NAME
 from dledger.message.send_rules import has_ttl as has_ttl
 from dledger.message.send_rules import parse_ttl_ms
 from dledger.model import TopicConfig
+from store.state.keys import UNIT
 
 HAS_MESSAGE_TTL: Final = "message.ttl.used"
 # A scan stops after it has collected about this much for the dead-letter queue.
 DEAD_LETTER_BYTES_MAX: Final = 1024 * 1024
-UNITS_PER_CHECK: Final = 4  # between checks of that limit; the largest messages must still fit
+UNITS_PER_CHECK: Final = 8  # between checks of that limit
 
 
 def may_expire(topic: TopicConfig) -> bool:
@@ -79,6 +80,16 @@ class ExpiryFilter:
     def is_full(self) -> bool:
         """Whether the scan must stop, so that its dead letters can be stored quickly."""
         return self.dead_letters and self._expired_bytes >= self._bytes_max
+
+    def next_units(self, units: bytes) -> bytes:
+        """Return the first of some ConsumeQueue units, up to one that could make the scan full."""
+        size_bytes = self._expired_bytes
+        for count, (_, size, _) in enumerate(
+            UNIT.iter_unpack(units) if self.dead_letters else (), 1
+        ):
+            if (size_bytes := size_bytes + size) >= self._bytes_max:
+                return units[: count * UNIT.size]
+        return units
 
     def passes(self, physical_offset: int, size_bytes: int) -> bool:
         """Return whether a message is still to be delivered. If not, record it as expired."""

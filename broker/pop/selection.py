@@ -325,7 +325,7 @@ class QueueView:
         while offset < stop and builder.count_left and not (expiry and expiry.is_full):
             count = min(stop - offset, step if filtered else builder.count_left)
             units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, offset, count)
-            for at, size, code in _UNIT.iter_unpack(units):
+            for at, size, code in _UNIT.iter_unpack(expiry.next_units(units) if expiry else units):
                 if (
                     self._passes(at, size, code)
                     and (expiry is None or expiry.passes(at, size))

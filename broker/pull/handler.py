@@ -502,7 +502,7 @@ class PullProcessor:
             units = store.read_unit_bytes(
                 pull.topic_id, pull.queue_id, selection.next_offset, wanted
             )
-            selection.add(units, pull.codes, test)
+            selection.add(expiry.next_units(units) if expiry else units, pull.codes, test)
         if selection.count:
             code, status = ResponseCode.SUCCESS, "FOUND"
         else:

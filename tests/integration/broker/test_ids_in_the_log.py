@@ -1,17 +1,19 @@
 """Deduplication ids in the log: compaction, catch-up, backups, damage, upgrades and limits."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from broker.append.appender import Attached
-from broker.dedup import limit
+from broker.dedup import limit, log_rows
 from broker.dedup.table import digests_of
 from broker.disk import compaction, id_indexer, state_repair
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import (
     encode_delete_topic,
+    encode_entry,
     encode_put_topic,
     encode_raise_level,
 )
@@ -269,6 +271,20 @@ async def test_an_id_is_void_if_its_entry_stored_nothing(tmp_path):
         await restart(group, leader)
         await group.connect()
         assert await send(group.client, ["x"]) == [2]
+
+
+async def test_duplicates_in_one_entry_decode_it_once(tmp_path, monkeypatch):
+    async with running(tmp_path, count=1) as group:
+        await send(group.client, ["first"])
+        leader, digests = group.leader, digests_of("t", [b"%d" % number for number in range(50)])
+        now_ms = leader._services.context.group_clock.now_ms()
+        row = dedup_table.IdRow(leader.store.topic("t").topic_id, 0, now_ms + 60_000, b"", 7)
+        rows = [replace(row, digests=digest, unique_keys=b"key") for digest in digests]
+        await leader.raft.submit(encode_entry(dedup_table.PutIds(now_ms, rows)))
+        decoded = mock.Mock(wraps=log_rows.decode_entry)
+        monkeypatch.setattr(log_rows, "decode_entry", decoded)
+        assert await send(group.client, range(50)) == [7] * 50
+        assert decoded.call_count == 1
 
 
 async def test_ids_take_at_most_their_share_of_the_disk(tmp_path, monkeypatch):

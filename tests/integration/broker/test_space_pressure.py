@@ -399,7 +399,7 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
         await group.send("jobs", 90)
         await group.skip(HOUR)
         group.leave_free(1 << 30)
-        group.leave_free(group.reserves().for_copies + 500 * KIB)  # room for half of them
+        group.leave_free(group.reserves().for_copies + 500 * KIB)  # room for a few of them
         await group.run_retention(1)
         for _ in range(3):
             assert "disk" in (await group.client.pull("jobs")).remark

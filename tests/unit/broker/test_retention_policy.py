@@ -10,6 +10,7 @@ from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import encode_properties, encode_stored
 from dledger.model import TopicConfig
 from dledger.retention import ATTRIBUTES, DEAD_LETTERS_MAX, FOREVER_MS
+from store.state.keys import UNIT
 
 HOUR = 3_600_000
 NO_OPTIONS = dict.fromkeys(
@@ -126,3 +127,12 @@ def test_an_invalid_ttl_is_refused(text):
     with pytest.raises(MessageRejectedError, match="DL_TTL_MS"):
         has_ttl(encode_properties({"DL_TTL_MS": text}))
     assert not has_ttl(encode_properties({"MY_DL_TTL_MS": text}))
+
+
+def test_a_scan_for_dead_letters_ends_with_the_message_that_could_fill_it():
+    units = b"".join(UNIT.pack(0, size, 0) for size in (400, 400, 400, 400))
+    for dead_letters, count in ((True, 3), (False, 4)):
+        expiry = ExpiryFilter(
+            None, None, default_ttl_ms=1, dead_letters=dead_letters, bytes_max=1000
+        )
+        assert expiry.next_units(units) == units[: count * UNIT.size]
