@@ -294,6 +294,14 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         self.rejection = Rejection(delay_ms=delay_ms, reason=reason, dead_letter=dead_letter)
 
     @property
+    def is_nacked(self) -> bool:
+        """Whether the message's or the consumer's `nack` was called for this delivery.
+
+        It stays true. A redelivery is a new object, for which it is false.
+        """
+        return self.rejection is not None
+
+    @property
     def lite_topic(self) -> str:
         """The lite topic to which the message was sent, or an empty string."""
         return self.properties.get(Property.LITE_TOPIC, "")

@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import msgspec
+
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.errors import ConfigError
 from dledger.message import ReceivedMessage
@@ -194,7 +196,8 @@ class OrderedBatchCollector:
 
     def requeue(self, batch: Batch) -> None:
         """Requeue the messages, in order, for immediate redelivery."""
-        for delivery in batch.deliveries:
-            delivery.message.rejection = None  # a `nack` counts only if the handler returns
-        self._deliveries.requeue_following(batch.deliveries[1:])
-        self._deliveries.requeue(batch.deliveries[0])
+        first, *following = batch.deliveries
+        # A `nack` counts only if the handler returns.
+        first.message = msgspec.structs.replace(first.message, rejection=None)
+        self._deliveries.requeue_following(following)
+        self._deliveries.requeue(first)

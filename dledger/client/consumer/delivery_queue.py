@@ -86,14 +86,11 @@ class Delivery:
         return message
 
     def again(self) -> Delivery:
-        """Return a new `Delivery` of the same message, which the previous receiver cannot ack."""
-        message = self.message
+        """Return a new `Delivery`, with a copy of the message that has no outcome yet."""
+        message = msgspec.structs.replace(self.message, rejection=None, output_state=None)
         if self.packed is not None:
-            body, sys_flag = self.packed
-            message = msgspec.structs.replace(message, body=body, sys_flag=sys_flag)
-        if message.output_state is not None or self.awaits_outputs:
-            self.window.unsent.discard(message.queue_offset)
-            message = msgspec.structs.replace(message, output_state=None)
+            message.body, message.sys_flag = self.packed
+        self.window.unsent.discard(message.queue_offset)
         return Delivery(self.window, message, self.ended)
 
 
@@ -399,13 +396,8 @@ class DeliveryQueue:
         rejection = delivery.message.rejection
         if rejection is not None:
             self._call_soon(self._reject, delivery, rejection)
-            return
-        self._trace_outcome(delivery, success=False)
-        if self._ordered_buffer is not None:
-            self._ordered_buffer.fail(delivery)
-        if not delivery.is_skipped:
-            self._ready.appendleft(delivery.again())
-            self._call_soon(self._something_ready.set)
+        else:
+            self._offer_now(delivery)
 
     def apply_finished(self) -> None:
         """Record the acknowledged messages in their `ProcessQueue`s. Call on the event loop."""
@@ -464,7 +456,6 @@ class DeliveryQueue:
             self._reject(delivery, rejection or reason)
 
     def _reject(self, delivery: Delivery, rejection: Rejection) -> None:
-        delivery.message.rejection = None
         self._trace_outcome(delivery, success=False)
         if delivery.ended is not None:
             delivery.ended(rejection.reason or "rejected")
@@ -482,6 +473,15 @@ class DeliveryQueue:
             taken=lambda: self._settle(delivery),
             kept=lambda: self._offer_later(delivery, rejection),
         )
+
+    def _offer_now(self, delivery: Delivery) -> None:
+        delivery.is_open = False
+        self._trace_outcome(delivery, success=False)
+        if self._ordered_buffer is not None:
+            self._ordered_buffer.fail(delivery)
+        if not delivery.is_skipped:
+            self._ready.appendleft(delivery.again())
+            self._call_soon(self._something_ready.set)
 
     def _offer_later(self, delivery: Delivery, rejection: Rejection) -> None:
         if self._ordered_buffer is not None:

@@ -65,7 +65,7 @@ class ManualAckQueue(DeliveryQueue):
         is_acknowledged = False
         for delivery in self._forget_all(message):
             super().finish(delivery)
-            is_acknowledged |= self.counts(delivery)
+            is_acknowledged |= self.counts(delivery) and not delivery.message.is_nacked
         return is_acknowledged
 
     def outputs_stored(self, message: ReceivedMessage) -> None:
@@ -90,15 +90,14 @@ class ManualAckQueue(DeliveryQueue):
         dead_letter: bool,
     ) -> bool:
         """Reject an unacknowledged delivery of a message; return whether that counts."""
-        scratch = ReceivedMessage(message.topic, b"")
-        scratch.nack(delay, reason=reason, dead_letter=dead_letter)  # validates the delay
+        message.nack(delay, reason=reason, dead_letter=dead_letter)
         delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
         if delivery is None:
             return False
+        delivery.message.rejection = message.rejection  # `message` may be a copy
         if delivery.window.released and delivery.ended is None:
-            super().requeue(delivery)  # the new owner has it, so a retry would be a second copy
+            self._offer_now(delivery)  # the new owner has it, so a retry would be a second copy
             return False
-        delivery.message.rejection = scratch.rejection
         super().finish(delivery)
         return True
 
