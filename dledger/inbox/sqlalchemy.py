@@ -186,7 +186,7 @@ class _CommitGuard:
     def _check(self, connection: sa.Connection, *_: object) -> None:
         recorded, self.recorded = self.recorded, {}
         for identity, message in recorded.items():
-            if message.rejection is not None and self._has_row(connection, identity):
+            if message.is_nacked and self._has_row(connection, identity):
                 connection.connection.rollback()  # SQLAlchemy takes a failed commit for one
                 raise InvalidParameterError(
                     f"cannot commit the inbox record of message {message.message_id} after nack(), "

@@ -1,7 +1,8 @@
 """How a relay shares its memory among topics, and which rows it does not wait for. No I/O.
 
 A relay keeps claiming while earlier rows are in flight. A topic may use a quarter of what is still
-free, so topics whose sends hang leave room for the others.
+free, and a smaller part as the relay fills. Even a hundred topics whose sends hang thus leave room
+for the others.
 
 A *destination* is a topic in one broker group. It is *jammed* if it has stored nothing for
 `STALL_S` while its topic uses half of its allowance. It then gets no more rows, and those in flight
@@ -70,7 +71,7 @@ class Budget:
         """
         loads = loads or {}
         rows, size = _sum(loads.values())
-        self.total = Room(min(count_max, _share(ROWS_MAX - rows)), _share(BYTES_MAX - size))
+        self.total = Room(min(count_max, _share(rows, ROWS_MAX)), _share(size, BYTES_MAX))
         self.jammed = set(given_up)
         self._rooms: dict[str, Room] = {}
         by_topic: dict[str, dict[Destination, Load]] = defaultdict(dict)
@@ -99,5 +100,6 @@ def _sum(loads: Collection[Load]) -> tuple[int, int]:
     return sum(load.row_count for load in loads), sum(load.size_bytes for load in loads)
 
 
-def _share(free: int) -> int:
-    return max(0, -(-free // _SHARES))
+def _share(used: int, limit: int) -> int:
+    free = max(0, limit - used)
+    return -(-free * free // (_SHARES * limit))

@@ -5,6 +5,9 @@ the previous claim stopped. It jumps from one key to the next, so a long key cos
 short one. Held rows are in another part of the index, and so are the rows that were found waiting
 behind them and marked as blocked.
 
+Among the rows without a key, two kinds take turns: those that no claim has reached yet, and the
+older ones that are ready again, in rotation. So neither failing rows nor new ones starve the rest.
+
 Order never depends on these marks, on holds or on clocks. The rows that a claim takes from a key
 are always the front of that key, as one query saw it.
 
@@ -34,11 +37,27 @@ _LONG_KEY_ROWS: Final = 64
 _CURSORS_MAX: Final = 10_000
 
 
+class _IdCursor(NamedTuple):
+    """Where a topic's rows without a key continue: after the newest id, and after an older one."""
+
+    newest: int = 0
+    older: int = 0
+    older_first: bool = False
+
+    def after(self, served: Sequence[int]) -> _IdCursor:
+        """Return the cursor that follows a claim of these ids, in the order of their choice."""
+        if not served:
+            return self
+        older = [self.older, *(row_id for row_id in served if row_id <= self.newest)]
+        return _IdCursor(max(self.newest, *served), older[-1], not self.older_first)
+
+
 class _Cursor(NamedTuple):
     """Where a topic's next turn starts: after a key, and with or without a key first."""
 
     key: str | None = None
     unordered_first: bool = False
+    ids: _IdCursor = _IdCursor()
 
 
 class _Candidate(NamedTuple):
@@ -73,14 +92,18 @@ class Claimer:
         self._topic: str | None = None
         self._cursors: dict[str, _Cursor] = {}
         self._swept: tuple[str | None, str | None] = (None, None)
+        self._expired_after_ms = READY
 
     def claim(self, queries: Queries, budget: Budget, now_ms: int, until_ms: int) -> Claim:
         """Hold and return the next rows."""
         count_max = budget.total.row_count
         with queries.reading():
-            expired = queries.expired(now_ms, count_max)
+            expired = queries.expired(self._expired_after_ms, now_ms, count_max)
             orphans, has_swept = self._sweep(queries)
         woken = _move(queries, [*expired, *orphans], READY, lambda held: not is_held(held, now_ms))
+        # Rows that another session has locked stay in the window, so the next claim looks past it.
+        is_clogged = len(expired) >= count_max > woken
+        self._expired_after_ms = sorted(expired.values())[count_max - 1] if is_clogged else READY
         with queries.reading():
             turns = self._take_turns(queries, budget, now_ms)
             chosen = _within_bytes(queries, turns, budget.total.size_bytes)
@@ -135,7 +158,10 @@ class Claimer:
         for turn in turns:
             passed_over = {key for key in turn.waiting if (turn.topic, key) not in served}
             key = _last_before(turn.keys, passed_over, turn.cursor.key)
-            self._cursors[turn.topic] = _Cursor(key, None in passed_over)
+            ids = [each.id for each in chosen if each.key is None and each.topic == turn.topic]
+            self._cursors[turn.topic] = _Cursor(
+                key, None in passed_over, turn.cursor.ids.after(ids)
+            )
         waiting = {turn.topic for turn in turns if turn.candidates} - {each[0] for each in served}
         self._topic = _last_before([turn.topic for turn in turns], waiting, self._topic)
 
@@ -190,6 +216,16 @@ def _ready_keys(
     return found, count < share
 
 
+def _ready_unordered(queries: Queries, topic: str, cursor: _IdCursor, share: int) -> list[int]:
+    """Return ready rows without a key, new and older ones in turn, up to `share` of each."""
+    older: list[int] = []
+    for after, until in ((cursor.older, cursor.newest), (0, cursor.older)):
+        if after < until and len(older) < share:
+            older += queries.unordered(topic, after, until, share - len(older))
+    new = queries.unordered(topic, cursor.newest, None, share)
+    return list(_interleaved((older, new) if cursor.older_first else (new, older)))
+
+
 def _fill(queries: Queries, turn: _Turn, share: int, now_ms: int, *, sees_all_topics: bool) -> None:
     """Find up to `share` rows of a topic that may be sent."""
     ready, sees_all_keys = _ready_keys(queries, turn.topic, turn.cursor.key, share)
@@ -202,7 +238,9 @@ def _fill(queries: Queries, turn: _Turn, share: int, now_ms: int, *, sees_all_to
         elif not (sees_all_topics and sees_all_keys and len(ready[key]) >= _LONG_KEY_ROWS):
             # A long key that is in nobody's way is cheaper to jump over than to mark.
             turn.blocked += ready[key]
-    ids = queries.unordered(turn.topic, share) if turn.room.takes_unordered else []
+    ids = []
+    if turn.room.takes_unordered:
+        ids = _ready_unordered(queries, turn.topic, turn.cursor.ids, share)
     kinds = [_interleaved(chains), (_Candidate(row_id, turn.topic, None) for row_id in ids)]
     found = list(_interleaved(reversed(kinds) if turn.cursor.unordered_first else kinds))
     turn.waiting = {each.key for each in found}
@@ -245,6 +283,7 @@ def _hold(queries: Queries, chosen: Sequence[_Candidate], now_ms: int, until_ms:
             elif each.key is None or (each.topic, each.key) not in ended:
                 ids.append(each.id)
         queries.set_state(ids, until_ms)
+    with queries.reading():  # without locks, since the server may wait to send large rows
         return Claim(queries.rows(ids))
 
 

@@ -26,7 +26,6 @@ _BUSY_POLL_S: Final = 0.1  # the longest pause while rows are in flight
 class _Flight:
     chain: Chain
     destination: Destination
-    size_bytes: int
     stored_at: float  # when it started or last stored a row
 
     def has_timed_out(self) -> bool:
@@ -78,7 +77,7 @@ class Dispatcher:
         loads = {
             destination: Load(
                 sum(len(flight.chain.rows) for flight in own),
-                sum(flight.size_bytes for flight in own),
+                sum(len(row.message) for flight in own for row in flight.chain.rows),
                 now - max(self._stored_at[destination], min(flight.stored_at for flight in own)),
             )
             for destination, own in flights.items()
@@ -93,20 +92,18 @@ class Dispatcher:
         """Start to send claimed rows. Those for a jammed destination fail at once."""
         # A claim returns rows that are still in flight if their hold has ended.
         known = {row.id for flight in self._flights for row in flight.chain.rows}
-        known.update(self._ended.stored, self._ended.skipped)
-        known.update(row.id for row, _ in self._ended.failed)
+        known.update(self._ended.origins)
         self._newest = set()
         for chain in chains_of(rows):
             destination = self._destination(chain)
             if any(row.id in known for row in chain.rows):
-                self._ended.skipped += [row.id for row in chain.rows if row.id not in known]
+                self._ended.add(skipped=[row for row in chain.rows if row.id not in known])
             elif destination in budget.jammed:
                 text = "not tried, because earlier sends to its topic and broker group still wait"
                 chain.error = FlowControlError(text)
-                chain.report(self._ended)
+                chain.report_rest(self._ended)
             else:
-                size_bytes = sum(len(row.message) for row in chain.rows)
-                flight = _Flight(chain, destination, size_bytes, time.monotonic())
+                flight = _Flight(chain, destination, time.monotonic())
                 self._flights.add(flight)
                 self._newest.add(flight)
                 self._tasks.spawn(self._fly(flight), f"relay {destination.topic}")
@@ -132,7 +129,8 @@ class Dispatcher:
         self._news.set()
 
     async def _fly(self, flight: _Flight) -> None:
-        def on_stored() -> None:
+        def on_stored(rows: list[Row]) -> None:
+            self._ended.add(stored=rows)
             flight.stored_at = self._stored_at[flight.destination] = time.monotonic()
 
         try:
@@ -140,7 +138,7 @@ class Dispatcher:
         finally:
             self._flights.remove(flight)
             self._newest.discard(flight)
-            flight.chain.report(self._ended)
+            flight.chain.report_rest(self._ended)
             if self._timed_out is not None and flight.has_timed_out():
                 self._timed_out.add(self._destination(flight.chain))
             if self._ended.stored and not self._newest:
@@ -151,7 +149,7 @@ class Dispatcher:
         return set() if route is None else {queue.broker_name for queue in route.publish_queues}
 
     def _destination(self, chain: Chain) -> Destination:
-        topic, way = chain.rows[0].topic, chain.way
+        topic, way = chain.topic, chain.way
         route = self._producer.session.routes.route(topic)
         queues = () if route is None else route.publish_queues
         if isinstance(way.queue, MessageQueue):

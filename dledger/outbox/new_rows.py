@@ -102,7 +102,7 @@ def prepare_row(
         message, dedup_id = split_dedup_id(message, dedup_id)
         _, shard_key = placement((message,), queue, shard_key, _ignored)
         envelope = _checked(message, queue, shard_key, config or _DEFAULT_CONFIG)
-        own_id = {} if dedup_id is None else {"dedup_id": check_dedup_id(dedup_id)}
+        own_id = {} if dedup_id is None else {"dedup_id": _plain(check_dedup_id(dedup_id))}
     except BaseException as error:
         outcome.set_exception(error)
         raise
@@ -112,10 +112,10 @@ def prepare_row(
     # An older relay ignores the queue, passes the key as the shard key, and runs all hooks again.
     needs_new_relay = (
         queue is not None
-        or shard_key not in (None, key)
+        or envelope.shard_key not in (None, key)
         or (bool(everywhere) and message.body is not body)
     )
-    return NewRow({"topic": message.topic, "shard_key": key, **own_id}, envelope, needs_new_relay)
+    return NewRow({"topic": envelope.topic, "shard_key": key, **own_id}, envelope, needs_new_relay)
 
 
 def _key(envelope: Envelope) -> str | None:
@@ -139,17 +139,24 @@ def _checked(
     encoder = MessageEncoder(config, _unique_keys(os.getpid()))
     keys = message.keys or ()
     envelope = Envelope(
-        message.topic,
+        _plain(message.topic),
         encoder.check(message, shard_key or ""),
-        message.tags or "",
-        [keys] if isinstance(keys, str) else list(keys),
-        {f"{name}": f"{value}" for name, value in message.properties.items()},
+        _plain(f"{message.tags or ''}"),
+        [_plain(key) for key in ([keys] if isinstance(keys, str) else keys)],
+        {_plain(f"{name}"): _plain(f"{value}") for name, value in message.properties.items()},
         int(message.flag),
         queue=queue,
-        shard_key=shard_key,
+        shard_key=shard_key and _plain(shard_key),
     )
+    if isinstance(queue, MessageQueue):
+        envelope.queue = MessageQueue(envelope.topic, _plain(queue.broker_name), queue.queue_id)
     _check_as_broker(envelope)
     return envelope
+
+
+def _plain(text: str) -> str:
+    """Return the characters of a string, which may be of a subclass with its own `__str__`."""
+    return str.__str__(text)
 
 
 def _check_target(topic: str, queue: object, shard_key: object) -> None:

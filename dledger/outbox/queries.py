@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final, NamedTuple, Protocol
 
-from dledger.outbox.rows import HOLD_MAX_MS, READY, Failure, Row, StuckRow
+from dledger.outbox.rows import HOLD_MAX_MS, READY, Failure, Origin, Row, StuckRow
 
 BY_STATE: Final = ("held_until_ms", "topic", "shard_key", "id")
 BY_KEY: Final = ("topic", "shard_key", "id")
@@ -32,6 +32,8 @@ _INDEX_SCANS_ONLY: Final = (
     "('enable_sort'), ('enable_incremental_sort'), ('jit')) AS settings (name) "
     "WHERE current_setting(name, true) IS NOT NULL"
 )
+# The server ends a session that is silent for this long while it locks rows.
+SILENCE_MAX_S: Final = 10
 
 
 class Connection(Protocol):
@@ -40,10 +42,12 @@ class Connection(Protocol):
     Attributes:
         vendor: `POSTGRESQL`, `MYSQL` (also for MariaDB), `SQLITE`, or another name.
         table: The table's quoted name.
+        is_nested: Whether the application has a transaction open on the connection.
     """
 
     vendor: str
     table: str
+    is_nested: bool
 
     def execute(self, sql: str, parameters: Mapping[str, object]) -> Sequence[Sequence[Any]]:
         """Execute a statement with parameters of the form `:name`, and return its rows."""
@@ -129,26 +133,42 @@ class Queries:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Return a block that is one transaction."""
-        with self._connection.transaction():
+        """Return a block that is one transaction. Its locks end if the process freezes."""
+        with self._limited_silence(), self._connection.transaction():
             if self._vendor == SQLITE:  # it cannot wait for the lock once a transaction has read
                 self._execute(f"UPDATE {self._table} SET attempts = 0 WHERE 0")
             elif self._vendor == POSTGRESQL:
                 self._execute(_INDEX_SCANS_ONLY)
+                if not self._connection.is_nested:
+                    setting = "idle_in_transaction_session_timeout"
+                    self._execute(f"SET LOCAL {setting} = {1000 * SILENCE_MAX_S:d}")
             yield
+
+    @contextmanager
+    def _limited_silence(self) -> Iterator[None]:
+        """Set MySQL's timeout, which applies to the whole session, for the time of a block."""
+        if self._vendor != MYSQL or self._connection.is_nested:
+            yield
+            return
+        [[usual_s]] = self._execute("SELECT @@session.wait_timeout")
+        self._execute(f"SET SESSION wait_timeout = {SILENCE_MAX_S:d}")
+        try:
+            yield
+        finally:
+            self._execute(f"SET SESSION wait_timeout = {usual_s:d}")
 
     # --- ranges of an index ---------------------------------------------------------------------
 
-    def expired(self, now_ms: int, limit: int) -> list[int]:
-        """Return the ids of rows whose hold has ended, or was set by a clock that is far ahead."""
-        ended = f"held_until_ms > {READY} AND held_until_ms <= {now_ms:d}"
-        ahead = f"held_until_ms > {now_ms + HOLD_MAX_MS:d}"
+    def expired(self, after_ms: int, now_ms: int, limit: int) -> dict[int, int]:
+        """Return `held_until_ms` by id, for holds that ended after `after_ms` or are far ahead."""
+        ended = f"held_until_ms > {after_ms:d} AND held_until_ms <= {now_ms:d}"
+        ahead = f"held_until_ms > {max(after_ms, now_ms + HOLD_MAX_MS):d}"
         parts = [
-            f"SELECT id FROM {self._indexed(BY_STATE)} WHERE {condition} "
+            f"SELECT id, held_until_ms FROM {self._indexed(BY_STATE)} WHERE {condition} "
             f"ORDER BY {', '.join(BY_STATE)} {self._limit(limit)}"
             for condition in (ended, ahead)
         ]
-        return [row[0] for row in self._execute(_union(parts))]
+        return {row[0]: row[1] for row in self._execute(_union(parts))}
 
     def topics(self, state: int, after: str | None, limit: int) -> list[str]:
         """Return the topic of each of the first rows in a state, from the topic after `after`."""
@@ -156,9 +176,10 @@ class Queries:
         sql = self._in_state("topic", state, where, [self._topic], limit)
         return [row[0] for row in self._execute(sql, after=after)]
 
-    def unordered(self, topic: str, limit: int) -> list[int]:
-        """Return the ids of a topic's oldest ready rows that have no key."""
-        where = [self._is_topic(), "shard_key IS NULL"]
+    def unordered(self, topic: str, after: int, until: int | None, limit: int) -> list[int]:
+        """Return the ids of a topic's ready rows that have no key, with `after < id <= until`."""
+        where = [self._is_topic(), "shard_key IS NULL", f"id > {after:d}"]
+        where += [] if until is None else [f"id <= {until:d}"]
         sql = self._in_state("id", READY, where, ["id"], limit)
         return [row[0] for row in self._execute(sql, topic=topic)]
 
@@ -237,6 +258,10 @@ class Queries:
         """Return rows with their messages, in order."""
         found = self._select(", ".join(Row._fields), ids)
         return sorted(_with_bytes(Row._make(columns)) for columns in found)
+
+    def origins(self, ids: Collection[int]) -> dict[int, Origin]:
+        """Return the origin of each row."""
+        return {row[0]: Origin(*row[1:]) for row in self._select("id, topic, dedup_id", ids)}
 
     def keys_of(self, ids: Collection[int]) -> dict[str, set[str]]:
         """Return the keys of some rows, by topic."""

@@ -127,7 +127,7 @@ class Rounds:
         if not (budget.total.row_count and budget.total.size_bytes):
             return Claim()
         claim = self._store.claim
-        extra = {"budget": budget} if "budget" in inspect.signature(claim).parameters else {}
+        extra = _accepted(claim, budget=budget)
         rows = await _call(claim, budget.total.row_count, now_ms, _in_ms(self._hold_s), **extra)
         await self._on_loop(self._dispatcher.send(rows, budget))
         return rows if isinstance(rows, Claim) else Claim(rows)
@@ -139,12 +139,16 @@ class Rounds:
         sent.stored += ended.stored
         sent.failed += ended.failed
         sent.skipped += ended.skipped
+        sent.origins |= ended.origins
         self.metrics.send_failures += len(ended.failed)
         self._log(ended)
         if sent != Sent():
             now_ms = _in_ms(0)
             failures = [_failure(row, error, now_ms) for row, error in sent.failed]
-            await _call(self._store.finish, sent.stored, failures, sent.skipped)
+            extra = _accepted(self._store.finish, origins=sent.origins)
+            if not extra:  # after an error, bare ids may name the rows of a restored database
+                self._unreported = Sent()
+            await _call(self._store.finish, sent.stored, failures, sent.skipped, **extra)
             self._unreported = Sent()
             self.metrics.sent += len(sent.stored)
         if self._is_measured and time.monotonic() >= self._measure_at:
@@ -178,6 +182,12 @@ class Rounds:
                 "cannot send rows of the outbox, will retry: rows=%d first_id=%d topic=%s error=%s",
                 *(len(ended.failed), row.id, escape_line(row.topic), _text(error)),
             )
+
+
+def _accepted(method: Callable[..., Any], **optional: object) -> dict[str, object]:
+    """Return those of the optional arguments that a store's method names."""
+    names = inspect.signature(method).parameters
+    return {name: value for name, value in optional.items() if name in names}
 
 
 async def _call(method: Callable[..., Any], *arguments: object, **named: object) -> Any:

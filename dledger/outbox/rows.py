@@ -31,7 +31,7 @@ class Row(NamedTuple):
     """A message that waits in the outbox.
 
     Attributes:
-        id: Orders the rows. It is never reused.
+        id: Orders the rows. A database never reuses it, unless it loses commits.
         dedup_id: Identifies the row in all databases.
         shard_key: The row's key: its lite topic, its shard key or its queue. None if the row has no
             order.
@@ -53,6 +53,13 @@ class Row(NamedTuple):
             MessageRejectedError: The row is malformed.
         """
         return envelope.decode(self.message).with_dedup_id(self.dedup_id)
+
+
+class Origin(NamedTuple):
+    """What tells a row from another with its id. A restored database gives ids out again."""
+
+    topic: str
+    dedup_id: str
 
 
 class Failure(NamedTuple):
@@ -97,6 +104,9 @@ class OutboxStore(Protocol):
 
     A row is *held* while its column `held_until_ms` is in the future, by at most `HOLD_MAX_MS`. A
     relay may claim again before it has finished a claim, and may finish a claim in parts.
+
+    If `finish` has a keyword parameter `origins`, it gets the `Origin` of each id. It must then
+    leave a row with another origin alone.
 
     Attributes:
         errors: The exceptions after which a call may succeed later.

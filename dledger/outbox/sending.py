@@ -3,28 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
-from typing import Any, NamedTuple
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
 
 from dledger.client.hooks import EVERYWHERE, SendHook, SendHookRunner
 from dledger.client.producer.producer import AsyncProducer
-from dledger.errors import BrokerResponseError, DLedgerError, MessageRejectedError
+from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue
 from dledger.outbox.envelope import Envelope, hook_name
-from dledger.outbox.rows import Row
+from dledger.outbox.rows import Origin, Row
+
+_TIMERS_FULL: Final = re.compile(r"timers\.pending(_bytes)?_max")
 
 
 class RelayProducer(AsyncProducer):
-    """A producer that leaves out the global hooks that ran when a message's row was inserted."""
+    """The producer of a relay.
+
+    It leaves out the global hooks that ran when a message's row was inserted. It does not wait out
+    a refusal while the messages behind the refused ones could be stored.
+    """
 
     def __init__(self, group: str, *, hooks: Sequence[SendHook] = (), **arguments: Any) -> None:
         super().__init__(group, hooks=hooks, **arguments)
         self._own_hooks = hooks
         self._global_hooks = EVERYWHERE.send
+        self._sender.is_final = _spares_other_sends
 
     def _hooked(
         self, messages: Sequence[Message], future: asyncio.Future[Any], *, is_half: bool = False
@@ -39,11 +47,30 @@ class RelayProducer(AsyncProducer):
 
 @dataclass
 class Sent:
-    """The outcome of sending rows. A row is skipped if an earlier row of its key has failed."""
+    """The outcome of sending rows. A row is skipped if an earlier row of its key has failed.
+
+    Attributes:
+        origins: Which row each of the ids stands for.
+    """
 
     stored: list[int] = field(default_factory=list)
     failed: list[tuple[Row, Exception]] = field(default_factory=list)
     skipped: list[int] = field(default_factory=list)
+    origins: dict[int, Origin] = field(default_factory=dict, compare=False)
+
+    def add(
+        self,
+        *,
+        stored: Sequence[Row] = (),
+        failed: Sequence[tuple[Row, Exception]] = (),
+        skipped: Sequence[Row] = (),
+    ) -> None:
+        """Add the outcomes of rows."""
+        self.stored += [row.id for row in stored]
+        self.failed += failed
+        self.skipped += [row.id for row in skipped]
+        rows = (*stored, *(row for row, _ in failed), *skipped)
+        self.origins.update((row.id, Origin(row.topic, row.dedup_id)) for row in rows)
 
 
 class Way(NamedTuple):
@@ -58,13 +85,14 @@ class Chain:
     """Rows that must be stored in order: those of one key, or a single row without a key.
 
     Attributes:
+        rows: The rows that are not stored yet.
         way: How the first row is sent.
-        error: Why the first row that is not stored has failed.
+        error: Why the first of `rows` has failed.
     """
 
     def __init__(self, rows: list[Row]) -> None:
         self.rows = rows
-        self._stored = 0
+        self.topic = rows[0].topic
         self.error: Exception | None = None
         self._messages: list[tuple[Way, Message]] = []
         try:
@@ -75,29 +103,33 @@ class Chain:
             self.error = error  # of the row that follows the decoded ones
         self.way = self._messages[0][0] if self._messages else Way(None, None, ())
 
-    async def send(self, producer: AsyncProducer, on_stored: Callable[[], None]) -> None:
+    async def send(self, producer: AsyncProducer, on_stored: Callable[[list[Row]], None]) -> None:
         """Send the rows until one fails, as atomic batches where they allow it."""
         try:
-            for way, pairs in groupby(self._messages, key=lambda pair: pair[0]):
-                messages = [message for _, message in pairs]
-                if len(messages) > 1 and await _is_stored_as_batch(producer, messages, way):
-                    self._stored += len(messages)
-                    on_stored()
+            while self._messages:
+                way, batch = self._next_batch()
+                if len(batch) > 1 and await _is_stored_as_batch(producer, batch, way):
+                    on_stored(self._take(len(batch)))
                     continue
-                for message in messages:
-                    await producer.send(message, queue=way.queue, shard_key=way.shard_key)
-                    self._stored += 1
-                    on_stored()
+                while batch:
+                    await producer.send(batch.pop(0), queue=way.queue, shard_key=way.shard_key)
+                    on_stored(self._take(1))
         except Exception as error:  # a hook may raise anything
             self.error = error
 
-    def report(self, sent: Sent) -> None:
-        """Add the outcome of each row to `sent`."""
-        unsent = self.rows[self._stored :]
-        sent.stored += [row.id for row in self.rows[: self._stored]]
-        if self.error is not None:
-            sent.failed.append((unsent.pop(0), self.error))
-        sent.skipped += [row.id for row in unsent]
+    def report_rest(self, sent: Sent) -> None:
+        """Add the outcomes of the rows that are not stored to `sent`."""
+        failed = [] if self.error is None else [(self.rows[0], self.error)]
+        sent.add(failed=failed, skipped=self.rows[len(failed) :])
+
+    def _next_batch(self) -> tuple[Way, list[Message]]:
+        way = self._messages[0][0]
+        return way, [pair[1] for pair in takewhile(lambda pair: pair[0] == way, self._messages)]
+
+    def _take(self, count: int) -> list[Row]:
+        taken, self.rows = self.rows[:count], self.rows[count:]
+        del self._messages[:count]
+        return taken
 
 
 def chains_of(rows: Iterable[Row]) -> list[Chain]:
@@ -111,22 +143,30 @@ def chains_of(rows: Iterable[Row]) -> list[Chain]:
 async def send_rows(producer: AsyncProducer, rows: Sequence[Row]) -> Sent:
     """Send rows, those of one key in order and the rest concurrently."""
     chains, sent = chains_of(rows), Sent()
-    await asyncio.gather(*(chain.send(producer, lambda: None) for chain in chains))
+    sends = (chain.send(producer, lambda stored: sent.add(stored=stored)) for chain in chains)
+    await asyncio.gather(*sends)
     for chain in chains:
-        chain.report(sent)
+        chain.report_rest(sent)
     return sent
 
 
 async def _is_stored_as_batch(producer: AsyncProducer, messages: list[Message], way: Way) -> bool:
+    """Return False if single sends should find out which of the messages can be stored."""
+    now = asyncio.get_running_loop().time
+    began = now()
     try:
         await producer.send_batch(messages, queue=way.queue, shard_key=way.shard_key)
-    except (MessageRejectedError, BrokerResponseError):
-        return False  # too large, a delayed message, or a row that the broker rejects
-    except DLedgerError:
-        raise
-    except Exception:
-        return False  # a hook refused one of the messages
+    except Exception as error:  # a hook may raise anything
+        is_passing = isinstance(error, DLedgerError) and error.retryable
+        if is_passing and now() - began >= producer.config.send_timeout_s / 2:
+            raise  # the first message alone would wait as long
+        return False
     return True
+
+
+def _spares_other_sends(remark: str, count: int) -> bool:
+    """Return whether a refusal would not hit a single message, or one without a delay."""
+    return (count > 1 and remark.startswith("[BACKLOG]")) or bool(_TIMERS_FULL.search(remark))
 
 
 def _way(row: Row, message: Message) -> Way:

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
 from dledger.errors import MessageRejectedError
@@ -15,7 +15,7 @@ from dledger.outbox import envelope
 from dledger.outbox.budget import Budget
 from dledger.outbox.claims import Claimer, settle
 from dledger.outbox.queries import Connection, Layout, Queries, inspect_table
-from dledger.outbox.rows import BLOCKED, READY, Backlog, Claim, Failure, StuckRow
+from dledger.outbox.rows import BLOCKED, READY, Backlog, Claim, Failure, Origin, StuckRow
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +53,7 @@ class Table:
         sent: Sequence[int],
         failures: Sequence[Failure],
         skipped: Sequence[int],
+        origins: Mapping[int, Origin] | None,
     ) -> None:
         """Delete the rows that were sent, hold those that failed, and release the skipped ones."""
         with self._queries(connection) as queries:
@@ -60,6 +61,11 @@ class Table:
                 left = sent if sent and queries.topics(BLOCKED, None, 1) else ()
                 keys = queries.keys_of([*left, *(failure.id for failure in failures)])
             with queries.writing():
+                if origins is not None:
+                    own = dict(queries.origins(origins).items() & origins.items())
+                    sent = [row_id for row_id in sent if row_id in own]
+                    failures = [failure for failure in failures if failure.id in own]
+                    skipped = [row_id for row_id in skipped if row_id in own]
                 queries.delete(sent)
                 queries.record(failures)
                 queries.set_state(skipped, READY)
@@ -133,10 +139,18 @@ class SqlStore(ABC):
         return self._run(self._state.claim, budget or Budget(count_max), now_ms, until_ms)
 
     def finish(
-        self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
+        self,
+        sent: Sequence[int],
+        failures: Sequence[Failure],
+        skipped: Sequence[int],
+        *,
+        origins: Mapping[int, Origin] | None = None,
     ) -> None:
-        """Delete the rows that were sent, hold those that failed, and release the skipped ones."""
-        self._run(self._state.finish, sent, failures, skipped)
+        """Delete the rows that were sent, hold those that failed, and release the skipped ones.
+
+        With `origins`, a row that has only the id in common with the claimed one is left alone.
+        """
+        self._run(self._state.finish, sent, failures, skipped, origins)
 
     def backlog(self) -> Backlog:
         """Return the number of rows, up to 100,000, and the insertion time of the oldest."""

@@ -26,7 +26,7 @@ from dledger.outbox import queries
 from dledger.outbox.budget import Budget
 from dledger.outbox.new_rows import prepare_row
 from dledger.outbox.queries import BY_KEY, BY_STATE, MYSQL, POSTGRESQL
-from dledger.outbox.rows import TABLE_NAME, Backlog, Claim, Failure, new_dedup_id
+from dledger.outbox.rows import TABLE_NAME, Backlog, Claim, Failure, Origin, new_dedup_id
 from dledger.outbox.sql_store import SqlStore, Table
 
 if TYPE_CHECKING:
@@ -173,10 +173,15 @@ class AsyncEngineStore:
         return await self._run(self._state.claim, budget or Budget(count_max), now_ms, until_ms)
 
     async def finish(
-        self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
+        self,
+        sent: Sequence[int],
+        failures: Sequence[Failure],
+        skipped: Sequence[int],
+        *,
+        origins: Mapping[int, Origin] | None = None,
     ) -> None:
         """See `SqlStore.finish`."""
-        await self._run(self._state.finish, sent, failures, skipped)
+        await self._run(self._state.finish, sent, failures, skipped, origins)
 
     async def backlog(self) -> Backlog:
         """See `SqlStore.backlog`."""
@@ -189,6 +194,8 @@ class AsyncEngineStore:
 
 class _Connection:
     """Implements `queries.Connection`."""
+
+    is_nested = False
 
     def __init__(self, table: sa.Table, connection: sa.Connection) -> None:
         self._connection = connection

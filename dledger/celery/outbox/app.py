@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from celery import Celery
+from kombu.exceptions import OperationalError
 
 from dledger.celery.options import read_options
 from dledger.celery.outbox.declarations import Declarations
-from dledger.celery.outbox.rendering import render
+from dledger.celery.outbox.rendering import Publication, render
 from dledger.celery.routing import Names
-from dledger.errors import InvalidParameterError
+from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import Message
 
 
@@ -71,10 +72,18 @@ class BaseOutboxCelery(Celery):
         writer = None if self._is_continuation(name, args, task_id, options) else self._writer()
         if writer is None:
             return super().send_task(*task, producer, connection, *others, **options)
+        rendered: list[Publication] = []
         with self.producer_or_acquire(producer or options.get("publisher")) as direct:
             names = self._names_on(connection or direct.connection)
-            producer = _OutboxProducer(direct, names, self._declarations, writer)
-            return super().send_task(*task, producer, None, *others, **options)
+            producer = _OutboxProducer(direct, names, self._declarations, rendered)
+            result = super().send_task(*task, producer, None, *others, **options)
+        # The insert may wait for a transaction that needs a producer from the same pool.
+        for each in rendered:
+            try:
+                writer(each.message, deliver_at=each.deliver_at)
+            except MessageRejectedError as error:
+                raise OperationalError(str(error)) from error  # as kombu reports it
+        return result
 
     def _default_writer(self) -> Writer | None:
         """Return the writer that applies outside all blocks."""
@@ -137,13 +146,13 @@ class _OutboxProducer:
     """The part of `kombu.Producer` that Celery uses to send a task and its `task-sent` event."""
 
     def __init__(
-        self, direct: Any, names: Names, declarations: Declarations, writer: Writer
+        self, direct: Any, names: Names, declarations: Declarations, rendered: list[Publication]
     ) -> None:
         self.connection = direct.connection
         self._direct = direct
         self._names = names
         self._declarations = declarations
-        self._writer = writer
+        self._rendered = rendered
 
     @property
     def channel(self) -> Any:
@@ -153,7 +162,7 @@ class _OutboxProducer:
     def publish(self, body: object, **options: Any) -> None:
         publication = render(self._names, body, options)
         self._declarations.ensure(publication, options.get("declare") or ())
-        self._writer(publication.message, deliver_at=publication.deliver_at)
+        self._rendered.append(publication)
 
 
 def _place(connection: Any) -> tuple[object, ...]:

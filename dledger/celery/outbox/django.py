@@ -9,9 +9,12 @@ with transaction.atomic():
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import Any
 
+from celery.app.registry import TaskRegistry
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from dledger.celery.outbox.app import BaseOutboxCelery, Writer
@@ -19,24 +22,59 @@ from dledger.errors import InvalidParameterError
 from dledger.outbox.django import add
 
 
+class _Registry(TaskRegistry):
+    """A registry that routes the `…_on_commit` methods of its tasks through the outbox.
+
+    Celery's own methods send after the commit, when a failure loses the task. A base class could
+    not replace them in tasks that name their own.
+    """
+
+    def __setitem__(self, name: str, task: Any) -> None:
+        for method in ("delay", "apply_async"):
+            if later := getattr(task, f"{method}_on_commit", None):
+                setattr(task, f"{method}_on_commit", partial(_on_commit, task, method, later))
+        super().__setitem__(name, task)
+
+
 class OutboxCelery(BaseOutboxCelery):
     """A Celery application whose tasks are part of the default database's `transaction.atomic`.
 
-    Outside transactions, tasks are sent at once.
+    Outside transactions, tasks are sent at once. With autocommit off, a task outside all blocks is
+    refused.
     """
+
+    registry_cls = _Registry
 
     def outbox(self, using: str = DEFAULT_DB_ALIAS) -> AbstractContextManager[None]:
         """Return a block in which all tasks go through the outbox of the database `using`."""
-        return self._writing_with(partial(add, using=using))
+        return self._writing_with(add if using == DEFAULT_DB_ALIAS else partial(add, using=using))
 
     def _default_writer(self) -> Writer | None:
-        opened = connections.all(initialized_only=True)
-        aliases = [each.alias for each in opened if each.in_atomic_block]
-        if DEFAULT_DB_ALIAS in aliases:
+        default = connections[DEFAULT_DB_ALIAS]
+        if default.in_atomic_block:
             return add
-        if aliases:
+        for each in (default, *connections.all(initialized_only=True)):
+            if each.in_atomic_block:
+                cause = f"in a transaction of database {each.alias!r}, not of the default one"
+            elif not (each.autocommit if each.connection else each.settings_dict["AUTOCOMMIT"]):
+                # No commit may follow, as when a worker sends the next task of a chain.
+                cause = f"while autocommit is off for database {each.alias!r}"
+            else:
+                continue
             raise InvalidParameterError(
-                f"a task is sent in a transaction of database {aliases[0]!r}, not of the default "
-                f"one: send it inside app.outbox({aliases[0]!r}) or app.without_outbox()"
+                f"a task is sent {cause}: send it inside app.outbox({each.alias!r}) or "
+                "app.without_outbox()"
             )
         return None
+
+    def _waits_for_commit(self) -> bool:
+        """Return whether a task that is sent now depends on the default database's commit."""
+        is_atomic = connections[DEFAULT_DB_ALIAS].in_atomic_block
+        return is_atomic and not self.conf.task_always_eager and self._writer() is add
+
+
+def _on_commit(
+    task: Any, method: str, later: Callable[..., None], /, *args: Any, **kwargs: Any
+) -> None:
+    is_held = isinstance(task.app, OutboxCelery) and task.app._waits_for_commit()
+    (getattr(task, method) if is_held else later)(*args, **kwargs)

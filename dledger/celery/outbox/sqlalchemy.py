@@ -56,15 +56,27 @@ class OutboxCelery(BaseOutboxCelery):
         """Return `signature.apply_async(**options)`, in a transaction of the asyncio classes.
 
         Raises:
-            InvalidParameterError: The signature belongs to another application.
+            InvalidParameterError: The signature belongs to another application, or `transaction`
+                is not of an asyncio class.
         """
+        if not hasattr(transaction, "run_sync"):
+            raise InvalidParameterError(
+                f"cannot await a {type(transaction).__name__}: pass an AsyncConnection or an "
+                "AsyncSession, or use app.outbox"
+            )
         if signature.app is not self:
             raise InvalidParameterError(
                 f"task {signature.name} belongs to another application: define it on this one"
             )
 
-        def apply(blocking: sa.Connection | Session) -> Any:
-            with self.outbox(outbox, blocking):
-                return signature.apply_async(**options)
+        inserts: list[sa.Insert] = []
 
-        return await transaction.run_sync(apply)
+        def collect(message: Message, *, deliver_at: float | None) -> None:
+            inserts.append(outbox.insert(message, deliver_at=deliver_at))
+
+        # A group keeps a producer of the pool, for which other calls would block the event loop.
+        with self._writing_with(collect):
+            result = signature.apply_async(**options)
+        for insert in inserts:
+            await transaction.execute(insert)
+        return result

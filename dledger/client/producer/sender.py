@@ -319,6 +319,8 @@ class BatchSender:
         self.requests = 0
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
+        # Chooses further refusals, by their remark and message count, that are not retried.
+        self.is_final: Callable[[str, int], bool] | None = None
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
         """Start the first attempt without a task, if the leader is known and connected.
@@ -481,7 +483,8 @@ class BatchSender:
                 self._session.refresh_soon(queue.topic)
                 await self._pause(batch[0].attempts, deadline)
                 return Outcome(again=batch, moves=True)
-            if decision.step is Step.GIVE_UP:
+            is_final = self.is_final is not None and self.is_final(remark, total_messages(batch))
+            if is_final or decision.step is Step.GIVE_UP:
                 if len(batch) > 1 and not bound:
                     return await self._one_by_one(queue, batch, may_leave=may_leave)
                 return self._fail(batch, error)

@@ -44,7 +44,7 @@ def atomic(
     """Open a `transaction.atomic` block, record a message in it, and yield whether it is new.
 
     If an open transaction has recorded a copy, this waits for that transaction to end. The block
-    is rolled back, with the record, if it raises or if it calls `message.nack()`.
+    is rolled back, with the record, if it raises or if it nacks the message.
 
     Args:
         message: The received message.
@@ -67,7 +67,7 @@ def atomic(
             cursor.execute(insert, [identity])
             affected_rows = cursor.rowcount
         yield is_new(affected_rows)
-        if message.rejection is not None:
+        if message.is_nacked:
             transaction.set_rollback(True, using)
 
 

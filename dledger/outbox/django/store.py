@@ -39,6 +39,7 @@ class _Connection:
     def __init__(self, database: Any) -> None:
         self._database = database
         self.vendor: str = database.vendor
+        self.is_nested: bool = not database.get_autocommit()
         self.table: str = database.ops.quote_name(TABLE_NAME)
 
     def execute(self, sql: str, parameters: Mapping[str, object]) -> Sequence[Sequence[Any]]:

@@ -6,6 +6,7 @@ import sys
 import django
 import pytest
 from celery import shared_task
+from celery.contrib.django.task import DjangoTask
 from celery.contrib.testing.worker import start_worker
 from django.conf import settings
 from django.core.management import call_command
@@ -69,3 +70,30 @@ with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=6
         call_command("dledger_relay", once=True, nameserver=nameserver, database=database)
     wait(*held)
 assert sorted(ran) == ["committed", "direct", "other", "retried"]
+
+
+@app.task(base=DjangoTask)
+def confirm(task=None):
+    """Do nothing."""
+
+
+# Celery's own way to wait for the commit writes a row too.
+with transaction.atomic():
+    confirm.delay_on_commit(task="an argument")
+    confirm.apply_async_on_commit(countdown=1)
+    with app.without_outbox():
+        confirm.delay_on_commit()
+    assert rows.count() == 2
+confirm.delay_on_commit()
+assert rows.count() == 2
+
+# With autocommit off, a task is never sent before the commit.
+transaction.set_autocommit(False)
+with pytest.raises(InvalidParameterError, match="autocommit is off"):
+    confirm.delay()
+for block in (app.outbox(), transaction.atomic()):
+    with block:
+        confirm.delay()
+assert rows.count() == 4
+transaction.rollback()
+assert rows.count() == 2

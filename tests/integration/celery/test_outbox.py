@@ -359,3 +359,26 @@ def test_the_rpc_backend_needs_the_broker_unless_the_result_is_ignored(make_shop
         with pytest.raises(OperationalError):
             shop.add.delay(2)
     assert shop.relay() == 1
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_no_producer_of_the_pool_is_kept_while_a_row_is_inserted(make_shop, is_group):
+    shop = make_shop(result_backend="cache+memory://")
+    engine = create_async_engine(f"sqlite+aiosqlite:///{shop.path}", poolclass=sa.NullPool)
+    pool, inserts = shop.app.producer_pool, []
+
+    def take_all_producers(*_):
+        with contextlib.ExitStack() as stack:
+            inserts.append([stack.enter_context(pool.acquire()) for _ in range(pool.limit)])
+
+    async def main():
+        async with engine.begin() as connection:
+            signature = group(shop.add.s(1)) if is_group else shop.add.s(1)
+            await shop.app.apply_in_outbox(shop.outbox, connection, signature)
+
+    for each in (engine.sync_engine, shop.engine):
+        sa.event.listen(each, "before_execute", take_all_producers)
+    asyncio.run(main())
+    with shop.transaction():
+        shop.add.delay(2)
+    assert len(inserts) == 2

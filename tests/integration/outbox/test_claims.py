@@ -1,13 +1,16 @@
 """Tests of the rows that a claim takes from a real table, and of the work that it needs."""
 
 import random
+from collections import Counter
 
 import pytest
 import sqlalchemy as sa
 
+from dledger.outbox import queries
 from dledger.outbox.budget import BYTES_MAX
 from dledger.outbox.rows import Failure
 from tests.support.outbox import in_ms
+from tests.support.waiting import wait_until
 
 on_servers = pytest.mark.parametrize("database", ["postgresql", "mariadb"])
 both_layouts = pytest.mark.parametrize("is_migrated", [True, False], ids=["new", "unmigrated"])
@@ -212,3 +215,53 @@ def test_a_table_in_a_translated_schema(shop):
         shop.table.create(connection)
         connection.execute(shop.insert(b"x"))
     assert ids(shop.outbox.store(engine).claim(1, in_ms(), in_ms(60))) == [1]
+
+
+@pytest.mark.parametrize("count", [1, 10])
+def test_rows_without_a_key_all_get_a_turn_however_many_fail_or_arrive(shop, count):
+    shop.fill([None] * 3 * count)
+    attempts = Counter()
+    for _ in range(24):
+        claimed = ids(shop.claim(count))
+        attempts.update(claimed)
+        failures = [Failure(n, "refused", 1) for n in claimed if n <= 3 * count]  # due at once
+        shop.store.finish([n for n in claimed if n > 3 * count], failures, [])
+        shop.fill([None] * count)
+    assert all(attempts[n] >= 2 for n in range(1, 3 * count + 1))
+    assert all(attempts[n] == 1 for n in range(3 * count + 1, 8 * count))
+
+
+@on_servers
+@pytest.mark.parametrize("held_until_ms", [0, 1], ids=["ready", "due"])
+def test_a_window_of_locked_rows_hides_no_other_row(shop, held_until_ms):
+    shop.fill([None] * 5, held_until_ms=held_until_ms)
+    shop.fill([None], held_until_ms=2 * held_until_ms)
+    with shop.engine.begin() as frozen:
+        for row_id in range(1, 6):
+            frozen.execute(shop.table.update().filter_by(id=row_id).values(error="edited"))
+        assert ids([*shop.claim(5), *shop.claim(5)]) == [6]
+
+
+@on_servers
+def test_the_locks_of_a_frozen_relay_end(shop, monkeypatch):
+    monkeypatch.setattr(queries, "SILENCE_MAX_S", 1)
+    shop.fill(["k"])
+    engine, taken = sa.create_engine(shop.url, poolclass=sa.NullPool), []
+
+    @sa.event.listens_for(engine, "after_cursor_execute")
+    def freeze(_connection, _cursor, sql, *_):
+        if sql.startswith("DELETE"):
+            taken.extend(wait_until(shop.claim))
+
+    with pytest.raises(sa.exc.DBAPIError):
+        shop.outbox.store(engine).finish([1], [], [])
+    assert ids(taken) == [1]
+
+
+@pytest.mark.parametrize("database", ["mariadb"])
+def test_a_pooled_connection_keeps_its_timeout(shop):
+    with shop.engine.connect() as connection:
+        connection.exec_driver_sql("SET SESSION wait_timeout = 1234")
+    shop.store.finish([1], [], [])
+    with shop.engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT @@session.wait_timeout").scalar() == 1234

@@ -75,12 +75,52 @@ def test_drain_does_not_give_up_on_a_topic_whose_refusal_was_slow(shop, monkeypa
         assert relay.drain() == 5
 
 
-def test_topics_that_hang_leave_room_for_another():
+@pytest.mark.parametrize(("count", "rows_min"), [(12, 100), (45, 10), (200, 0)])
+def test_topics_that_hang_leave_room_for_another(count, rows_min):
     loads = {}
-    for number in range(12):
+    for number in range(count):
         room = Budget(900, loads).room(f"t{number}")
         loads[Destination(f"t{number}", "")] = Load(room.row_count, room.size_bytes, 5.0)
     left = Budget(900, loads)
     assert sum(load.size_bytes for load in loads.values()) < budget.BYTES_MAX
     assert sum(load.row_count for load in loads.values()) < budget.ROWS_MAX
-    assert left.room("t0") is None and left.room("healthy").row_count > 100
+    assert left.room("t0") is None and left.room("healthy").row_count > rows_min
+
+
+@pytest.mark.parametrize("key", ["k", None])
+def test_rows_that_do_not_fit_the_backlog_together_are_sent_singly(shop, key):
+    fill_topic(shop.cluster, shop.topic)
+    limit_backlog(shop.cluster, shop.topic, 10)
+    shop.fill([key] * 100)
+    with shop.relaying(config=PATIENT):
+        try:
+            wait_until(lambda: len(shop.rows()) == 91)  # deleted while their key is in flight
+        finally:
+            limit_backlog(shop.cluster, shop.topic, 1000)
+
+
+def test_delayed_rows_beyond_the_limit_on_timers_do_not_delay_the_others(new_shop):
+    with LocalCluster(replicas=1, settings={"timers": {"pending_max": 0}}) as cluster:
+        shop = new_shop(cluster)
+        shop.commit(*[shop.insert(b"reminder", delay=3600)] * 20, shop.insert(b"now"))
+        with shop.relaying(count_max=5, config=PATIENT):
+            wait_until(lambda: shop.bodies() == [b"now"])
+        assert "timers.pending_max" in shop.rows()[0].error
+
+
+def test_the_stored_rows_of_a_slow_key_make_room_for_another_key(shop):
+    tried = set()
+
+    def note(work):
+        tried.add(work.messages[0].body)
+
+    fill_topic(shop.cluster, shop.topic)
+    limit_backlog(shop.cluster, shop.topic, 16)
+    shop.fill(["long"] * 20)
+    with shop.relaying(count_max=20, config=PATIENT, hooks=[note]):
+        try:
+            wait_until(lambda: len(shop.bodies()) == 16)
+            shop.commit(shop.insert(b"other", shard_key="other"))
+            wait_until(lambda: b"other" in tried)
+        finally:
+            limit_backlog(shop.cluster, shop.topic, 1000)

@@ -6,13 +6,19 @@ import os
 import msgspec
 import pytest
 import sqlalchemy as sa
+from django.utils.safestring import SafeString
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from dledger import Message, Producer, ProducerConfig, opentelemetry
+from dledger import Message, MessageQueue, Producer, ProducerConfig, opentelemetry
 from dledger.client.hooks import EVERYWHERE
 from dledger.codes import TTL_PROPERTY
-from dledger.errors import DLedgerError, InvalidParameterError, MessageRejectedError
+from dledger.errors import (
+    DLedgerError,
+    FlowControlError,
+    InvalidParameterError,
+    MessageRejectedError,
+)
 from dledger.message import Property
 from dledger.outbox import envelope
 from dledger.outbox.rows import new_row
@@ -194,3 +200,29 @@ def test_a_forked_process_has_message_ids_of_its_own(monkeypatch):
     parent, pid = prefix(), os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: pid + 1)
     assert prefix() != parent
+
+
+def test_strings_of_a_subclass_are_accepted(shop):
+    text = SafeString
+    properties = {text("name"): text("value")}
+    message = Message(text(shop.topic), b"", text("tag"), [text("key")], properties)
+    shop.commit(
+        shop.outbox.insert(message, shard_key=text("k"), dedup_id=text("d")),
+        shop.outbox.insert(message, queue=MessageQueue(message.topic, text("broker-a"), 0)),
+    )
+    with shop.relay() as relay:
+        assert relay.drain() == 2
+    for stored in messages_in(shop.cluster, shop.topic):
+        assert (stored.tags, stored.keys, stored.properties["name"]) == ("tag", ["key"], "value")
+
+
+@pytest.mark.parametrize("error", [InvalidParameterError, FlowControlError])
+def test_the_row_that_a_relay_hook_refuses_is_the_one_that_fails(shop, error):
+    def check(work):
+        if any(message.body == b"bad" for message in work.messages):
+            raise error("the body breaks the schema")
+
+    shop.commit(*(shop.insert(body, shard_key="k") for body in (b"good", b"good", b"bad")))
+    with shop.relay(hooks=[check]) as relay:
+        assert relay.drain() == 2
+    assert [row.id for row in shop.store.stuck()] == [3]

@@ -136,7 +136,7 @@ def test_outcomes_are_kept_until_the_database_takes_them(shop, monkeypatch):
     shop.commit(shop.insert(b"x"))
     with shop.relay(hold_s=600) as relay:
         with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
-            patch.setattr(shop.store, "finish", lambda *_: 1 / 0)
+            patch.setattr(shop.store, "finish", lambda *_, origins: 1 / 0)
             relay.run_once()
         assert (relay.run_once(), shop.rows()) == (1, [])
 
@@ -225,3 +225,32 @@ def test_a_store_of_the_application(shop):
     with shop.relay(store, count_max=2, registry=CollectorRegistry()) as relay:
         assert [relay.run_once() for _ in range(3)] == [2, 1, 0]
     assert shop.bodies() == [b"0", b"1", b"2"]
+
+
+@pytest.mark.parametrize("outcome", ["stored", "failed"])
+def test_an_outcome_spares_the_row_that_a_restored_database_has_under_its_id(shop, outcome):
+    options = {"delay": 10**9} if outcome == "failed" else {}
+    shop.commit(shop.insert(b"old", **options))
+
+    def restore(_work):  # while the row is in flight
+        shop.commit(shop.table.delete(), shop.insert(b"new").values(id=1))
+
+    with shop.relay(hooks=[restore]) as relay:
+        relay.run_once()
+    assert [(row.attempts, row.held_until_ms) for row in shop.rows()] == [(0, 0)]
+
+
+@on_sqlite
+def test_a_store_that_knows_only_ids_gets_no_outcome_from_before_an_error(shop):
+    def row(body):
+        return Row(1, new_dedup_id(), attempts=0, **new_row(Message(shop.topic, body)))
+
+    store = ListStore([row(b"old")])
+    with shop.relay(store) as relay:
+        store.finish = lambda *_: 1 / 0
+        with pytest.raises(ZeroDivisionError):
+            relay.run_once()
+        del store.finish
+        store.__init__([row(b"new")])  # restored
+        assert relay.run_once() == 1
+    assert sorted(shop.bodies()) == [b"new", b"old"]
