@@ -2,6 +2,9 @@
 
 Each destination has one request in flight, so its outputs keep their order, and one that fails does
 not hold up the others. Outputs are deleted only after their broker group has confirmed them.
+
+A limit or a quota may refuse many outputs and still take few. After a failure a request therefore
+has one output, and each success doubles that number. The ids make it safe to split a set.
 """
 
 from __future__ import annotations
@@ -9,7 +12,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
+
+from msgspec.structs import replace
 
 from broker.ack_and_send.writer import Locations, OutputWriter
 from broker.context import BrokerContext
@@ -127,7 +133,7 @@ class OutputForwarder:
 
     async def _check(self, destination: Destination, outputs: OutputSet) -> None:
         """Check a set. Small sets of one loop iteration share a request, unless that fails."""
-        size_bytes = sum(len(each.body) + len(each.properties) for each in outputs.outputs)
+        size_bytes = sum(each.size_bytes for each in outputs.outputs)
         is_small = size_bytes <= BATCH_BYTES_MAX // _SHARED_SETS_MAX
         shared = self._checks.get(destination)
         if is_small and shared is None:
@@ -230,40 +236,51 @@ class OutputForwarder:
             self._context.tasks.health,
             f"{destination.topic} in {destination.broker_name}",
         )
-        target, failures = destination.broker_name, 0
+        target, failures, count_max = destination.broker_name, 0, OUTPUTS_MAX
+        stored: dict[int, Locations] = {}
         while True:
             try:
-                # A topic that is too full for a batch may still take a single set.
-                if not await self._forward_some(
-                    destination, target, 1 if failures else OUTPUTS_MAX
-                ):
+                if not await self._forward_some(destination, target, count_max, stored):
                     break
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                failures += 1
+                failures, count_max = failures + 1, 1
                 self._failures[destination] = error
                 health.record_failure(TASK, error, instance)
                 await asyncio.sleep(min(failures * _POLL_S, SCAN_S))
                 target = await self._target(destination)
             else:
-                failures = 0
+                failures, count_max = 0, min(2 * count_max, OUTPUTS_MAX)
                 self._failures.pop(destination, None)
                 health.record_success(TASK, instance)
         self._failures.pop(destination, None)
         health.record_success(TASK, instance)
         self._draining.pop(destination, None)
 
-    async def _forward_some(self, destination: Destination, target: str, count_max: int) -> bool:
-        """Forward and delete a destination's oldest sets; return whether there were any."""
+    async def _forward_some(
+        self, destination: Destination, target: str, count_max: int, stored: dict[int, Locations]
+    ) -> bool:
+        """Forward a destination's oldest outputs; return whether there were any.
+
+        `stored` keeps the progress of a set that takes several requests, by its number.
+        """
         raft = self._context.raft
         raft.apply_deferred()
         batch = _first(pending_outputs.sets(self._context.store.rows, destination), count_max)
         if not batch:
             return False
-        stored = iter(await self._call(target, Action.STORE, [*batch.values()]))
-        for each in batch.values():
-            locations = [next(stored) for _ in each.outputs]
+        parts = {
+            number: replace(each, outputs=each.outputs[len(stored.get(number, ())) :][:count_max])
+            for number, each in batch.items()
+        }
+        located = iter(await self._call(target, Action.STORE, [*parts.values()]))
+        for number, each in batch.items():
+            locations = [*stored.get(number, ()), *islice(located, len(parts[number].outputs))]
+            stored.clear()
+            if len(locations) < len(each.outputs):  # such a set is alone in its batch
+                stored[number] = locations
+                return True
             if waiter := self._waiters.pop((destination, each.mark), None):
                 waiter.set_result(locations)
         await raft.submit(encode_entry(OutputsForwarded(destination, max(batch))))

@@ -178,6 +178,8 @@ class AckAndSendProcessor:
             window_ms = policy_of(origin).dedup_window_ms
             mark = attached_ids(IdRow(origin.topic_id, request.queue_id, window_ms, local.mark))
             attached = [mark, *acknowledgement()]
+            if request.outputs:
+                self._check_disk(request.outputs)
             for destination, outputs in remote.items():
                 attached += attached_outputs(destination, encode_body(outputs))
             return attached
@@ -190,6 +192,17 @@ class AckAndSendProcessor:
         locate = self._forwarder.forward if result.is_acknowledged else self._forwarder.find
         merged = _in_order(request.outputs, result.outputs, await locate(remote))
         return replace(result, outputs=merged)
+
+    def _check_disk(self, outputs: list[Output]) -> None:
+        """Raise `DiskFullError` if the outputs would take the room that consumers need.
+
+        They count as copies, not as new data: a backlog that has filled the disk may have no other
+        way out. A pending output is written twice, to the log and to the state.
+        """
+        context = self._context
+        size_bytes = sum(each.size_bytes * (2 if each.broker_name else 1) for each in outputs)
+        unwritten_bytes = max(context.appender.pending_bytes, context.raft.pending_bytes)
+        context.gate.check_later_copies(unwritten_bytes + size_bytes)
 
     def _origin(self, topic: TopicConfig, request: AckAndSend) -> TopicConfig:
         """Return the topic whose window applies to an input: for a retry, its original topic."""

@@ -111,10 +111,12 @@ class OutputWriter:
 
         def proceed(known: Found, done: _Callback) -> None:
             found.update(known)
-            if action is Action.CHECK:
+            if action is not Action.FIND and None in _locations(sends, found):
                 self._context.gate.check_new_data()
-                writer.check(sends, found, born_host)
-            if action is not Action.STORE or not writer.append(sends, found, born_host, done):
+            is_trial = action is Action.CHECK
+            if action is Action.FIND or not writer.append(
+                sends, found, born_host, done, is_trial=is_trial
+            ):
                 done(None)
 
         await self._look_up(sends, [], proceed)
@@ -145,6 +147,7 @@ class OutputWriter:
         if context.store.level < Level.FIFTH_RELEASE:
             return False
         context.gate.check()
+        self._admission.check_capacity(len(marks))
         entry = encode_entry(CompleteInput(context.group_clock.now_ms(), commands))
         if len(entry) > (limit := context.config.raft.entry_bytes_max):
             raise MessageRejectedError(

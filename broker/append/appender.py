@@ -358,12 +358,7 @@ class Appender:
 
         Errors and durability are as in `append`.
         """
-        if self._serving_term is None:
-            raise NotLeaderError(self._raft.leader_id, self._raft.term)
-        parts = [Part(item.topic.topic_id, item.messages) for item in items]
-        size = attached_commands.prefix_bytes([]) + sum(part.command_bytes for part in parts)
-        size += sum(command.size_bytes for item in items for command in item.commands)
-        self._check_capacity(sum(len(item.messages) for item in items), size)
+        parts, size = self.check_together(items)
         batch = self._pending_batch(size, items[0].commands[0])
         before = batch.size_bytes
         for item, part in zip(items, parts, strict=True):
@@ -373,6 +368,16 @@ class Appender:
             batch.add(request, item.commands)
         self._pending_bytes += batch.size_bytes - before
         self._schedule_flush()
+
+    def check_together(self, items: Sequence[Attached]) -> tuple[list[Part], int]:
+        """Raise the errors of `append_together`, or return the parts of the entry and its size."""
+        if self._serving_term is None:
+            raise NotLeaderError(self._raft.leader_id, self._raft.term)
+        parts = [Part(item.topic.topic_id, item.messages) for item in items]
+        size = attached_commands.prefix_bytes([]) + sum(part.command_bytes for part in parts)
+        size += sum(command.size_bytes for item in items for command in item.commands)
+        self._check_capacity(sum(len(item.messages) for item in items), size)
+        return parts, size
 
     def has_seen(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
         """Return whether the producer has sent this message, or a later one, to the queue."""

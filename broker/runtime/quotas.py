@@ -113,8 +113,12 @@ class Quotas:
             QuotaExceededError: The quota named in the message is exhausted. Nothing was charged.
             MessageRejectedError: The batch is too large for the quota. Nothing was charged.
         """
-        if not topic.attributes:
-            return
+        if topic.attributes:
+            self.check_send(topic, count, size_bytes, now_s)
+            self.charge_send(topic, count, size_bytes, now_s)
+
+    def check_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
+        """Raise the errors of `send`, but charge nothing."""
         pair = self._pair("topic", topic, now_s)
         for name, bucket, cost in pair.costs(count, size_bytes):
             if count > 1 and cost > bucket.rate * BATCH_MAX_S:
@@ -129,7 +133,10 @@ class Quotas:
         if exceeded is not None:
             self.refused += 1
             raise QuotaExceededError(f"[QUOTA] topic {topic.name}: {exceeded} is used up")
-        pair.take(count, size_bytes)
+
+    def charge_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
+        """Charge a send that has passed `check_send`."""
+        self._pair("topic", topic, now_s).take(count, size_bytes)
 
     def check_pull(self, group: GroupConfig | None, now_s: float) -> None:
         """Check that a consumer group has quota left.

@@ -178,6 +178,7 @@ class DeduplicatedSends:
         attached: Sequence[AttachedCommand] = (),
         others: Sequence[bytes] = (),
         flush_response: Callable[[], None] | None = None,
+        is_trial: bool = False,
     ) -> bool:
         """Append the new messages in one log entry. Call from the `proceed` of `look_up`.
 
@@ -189,9 +190,11 @@ class DeduplicatedSends:
             attached: Further commands for the entry.
             others: The digests that `attached` records.
             flush_response: As for `Appender.append`.
+            is_trial: Apply every rule, but append nothing.
 
         Returns:
-            Whether any message is new. If not, nothing was appended and `callback` is not called.
+            Whether anything was appended, which takes a new message. If not, `callback` is not
+            called.
 
         Raises:
             DLedgerError: The request was rejected and nothing was appended.
@@ -199,13 +202,13 @@ class DeduplicatedSends:
         context, seen = self._context, set(found)
         prepared = [each for send in sends if (each := self._prepare(send, seen, born_host))]
         digests = [digest for each in prepared for digest in each.digests]
-        duplicates = sum(len(send.digests) for send in sends) - len(digests)
-        context.counters.deduplicated += duplicates
+        if not is_trial:
+            context.counters.deduplicated += sum(len(send.digests) for send in sends) - len(digests)
         if not prepared:
             return False
         context.gate.check()
         self._admission.check_capacity(len(digests) + len(others))
-        backlogs = self._check_limits(prepared)
+        backlogs, costs = self._check_limits(prepared)
         errors: list[DLedgerError | None] = []
         began_s = context.clock.monotonic()
 
@@ -225,32 +228,30 @@ class DeduplicatedSends:
                 self._admission.end(append, outcome)
                 callback(outcome)
 
-        context.appender.append_together(
-            [
-                Attached(
-                    each.target,
-                    each.target_queue_id,
-                    each.encoded.messages,
-                    partial(appended, each),
-                    [*map(attached_ids, each.send.rows), *(attached if not number else ())],
-                    flush_response if each.target is each.send.topic else None,
-                )
-                for number, each in enumerate(prepared)
-            ]
-        )
+        items = [
+            Attached(
+                each.target,
+                each.target_queue_id,
+                each.encoded.messages,
+                partial(appended, each),
+                [*map(attached_ids, each.send.rows), *(attached if not number else ())],
+                flush_response if each.target is each.send.topic else None,
+            )
+            for number, each in enumerate(prepared)
+        ]
+        if is_trial:
+            context.appender.check_together(items)
+            return False
+        for each in prepared:
+            if each.encoded.has_ttl:
+                self._ttl_topics.mark(each.send.topic)
+        context.appender.append_together(items)
         append = self._admission.begin([*digests, *others])
         for backlog, count, size_bytes in backlogs:
             backlog.begin_send(count, size_bytes)
+        for topic, count, size_bytes in costs:
+            context.quotas.charge_send(topic, count, size_bytes, context.clock.monotonic())
         return True
-
-    def check(self, sends: Sequence[Send], found: Found, born_host: bytes) -> None:
-        """Raise the error with which `append` would reject the messages, except for quotas."""
-        seen = set(found)
-        prepared = [each for send in sends if (each := self._prepare(send, seen, born_host))]
-        for topic in {each.send.topic.topic_id: each.send.topic for each in prepared}.values():
-            self._context.gate.check()
-            parts = [each for each in prepared if each.send.topic.topic_id == topic.topic_id]
-            self._backlogs.check(topic, *_size(parts))
 
     def results(self, sends: Sequence[Send], found: Found) -> list[StoredSend]:
         """Return the location of every message, after `append` has succeeded."""
@@ -344,26 +345,26 @@ class DeduplicatedSends:
             position += sum(row.sizes)
         return rows
 
-    def _check_limits(self, prepared: list[_Prepared]) -> list[tuple[Backlog, int, int]]:
-        """Apply backlog limits and quotas. Return the backlogs that grow, with count and size."""
+    def _check_limits(
+        self, prepared: list[_Prepared]
+    ) -> tuple[list[tuple[Backlog, int, int]], list[tuple[TopicConfig, int, int]]]:
+        """Check backlog limits and quotas. Return the count and size that each is to be charged."""
         by_topic: dict[int, list[_Prepared]] = defaultdict(list)
         for each in prepared:
-            if each.encoded.has_ttl:
-                self._ttl_topics.mark(each.send.topic)
             if each.send.topic.attributes:
                 by_topic[each.send.topic.topic_id].append(each)
-        backlogs = []
+        backlogs, costs = [], []
         for parts in by_topic.values():
             topic = parts[0].send.topic
             backlog = self._backlogs.check(topic, *_size(parts))
             body_bytes = sum(
                 len(each.send.body) * len(each.digests) // len(each.send.digests) for each in parts
             )
-            now_s = self._context.clock.monotonic()
-            self._context.quotas.send(topic, _size(parts)[0], body_bytes, now_s)
+            costs.append((topic, _size(parts)[0], body_bytes))
+            self._context.quotas.check_send(*costs[-1], self._context.clock.monotonic())
             if backlog is not None:  # a delayed message counts when it is due
                 backlogs.append((backlog, *_size([p for p in parts if p.target is p.send.topic])))
-        return backlogs
+        return backlogs, costs
 
 
 def _size(parts: list[_Prepared]) -> tuple[int, int]:

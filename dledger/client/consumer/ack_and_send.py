@@ -14,13 +14,16 @@ import asyncio
 import datetime
 import functools
 import hashlib
+import inspect
 import logging
+import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from dledger.client.cluster.routes import RouteCache, TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig
 from dledger.client.hooks import SendHookRunner
@@ -35,11 +38,13 @@ from dledger.clock import Clock
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
+    ConnectFailedError,
     DLedgerError,
     InvalidParameterError,
     LocalProtocolError,
     MessageRejectedError,
     QueueLostError,
+    RouteNotFoundError,
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
 from dledger.message.records import OutputPhase, OutputState
@@ -56,6 +61,7 @@ _RUNNING: Final = OutputState(OutputPhase.RUNNING)
 
 Outputs = Message | Sequence[Message]
 Delay = float | datetime.timedelta | None
+_F = TypeVar("_F", bound=Callable[..., object])
 
 
 class Input(NamedTuple):
@@ -97,6 +103,15 @@ def is_sending(message: ReceivedMessage) -> bool:
     return message.output_state == _RUNNING
 
 
+def returns_coroutine(function: _F) -> _F:
+    """Mark a plain function as a coroutine function, for `mock.create_autospec` and the like."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
 class Call:
     """One call of `ack_and_send`. Creating it keeps the message from being acknowledged.
 
@@ -111,8 +126,10 @@ class Call:
         delay: Delay,
         priority: int | None,
     ) -> None:
+        self._is_repeated = awaits_outputs(message)
         if message.output_state is None:
             message.output_state = _INTERRUPTED
+        self.has_started = False
         self.message = message
         self.shard_key = shard_key
         self._outputs = outputs
@@ -128,6 +145,7 @@ class Call:
             LocalProtocolError: Another call for this delivery is running, or has stored others.
             InvalidParameterError, MessageRejectedError: An argument is invalid.
         """
+        self.has_started = True
         message, before = self.message, self.message.output_state
         if before == _RUNNING:
             raise _second_call_error(message, "is still running")
@@ -152,6 +170,11 @@ class Call:
     def _messages(self) -> list[Message]:
         """Return the outputs as a list, with the delay and priority of the call."""
         outputs = self._outputs
+        if self._is_repeated and isinstance(outputs, Iterator):
+            raise InvalidParameterError(
+                f"the outputs of a repeated call are a {type(outputs).__name__}, which the earlier "
+                "call may have used up: pass a list"
+            )
         messages = [outputs] if isinstance(outputs, Message) else list(outputs)
         if len(messages) > OUTPUTS_MAX:
             raise InvalidParameterError(
@@ -211,7 +234,7 @@ class OutputSender:
         self._sender = BatchSender(session, self._config, group, clock)
         self._hooks = SendHookRunner((), group)
         self._ignored = IgnoredOptions(group)
-        self._turn = 0
+        self._turns: Counter[str] = Counter()  # by topic
         self._has_warned = False
 
     async def send(
@@ -315,18 +338,35 @@ class OutputSender:
         self, topic: str, priority: Priority | None, shard_key: str | None, preferred: str
     ) -> MessageQueue:
         """Select a queue as a producer would, in the broker group `preferred` if possible."""
-        route = await self._session.route(
-            topic, guess_queues=self._config.default_topic_queue_count
-        )
+        route = await self._route(topic)
         self._session.routes.record_use(topic)
-        self._turn += 1
+        if len(self._turns) > RouteCache.TOPICS_MAX:
+            self._turns.clear()
+        turn = self._turns[topic] = self._turns[topic] + 1
         nearby = [queue for queue in route.publish_queues if queue.broker_name == preferred]
         if nearby and priority is None and shard_key is None and not route.has_priorities:
-            return nearby[self._turn % len(nearby)]
+            return nearby[turn % len(nearby)]
         is_preferred = functools.partial(str.__eq__, preferred)
-        chooser = TopicAccumulator(topic, self._turn, (is_preferred,), self._ignored)
+        chooser = TopicAccumulator(topic, turn, (is_preferred,), self._ignored)
         chooser.use(route)
         return chooser.choose(priority, shard_key)
+
+    async def _route(self, topic: str) -> TopicRoute:
+        """Return a topic's route, or the one that it will have once an output has created it.
+
+        Raises:
+            ConnectFailedError: The topic may be in a broker group that is down.
+        """
+        session = self._session
+        try:
+            return await session.route(topic)
+        except RouteNotFoundError as error:
+            if down := await session.missing_groups(await session.broker_names()):
+                raise ConnectFailedError(
+                    f"no running broker group has topic {topic}, but {', '.join(down)} may: start "
+                    "it, or run `dledger broker-group forget` if it is gone for good"
+                ) from error
+        return await session.route(topic, guess_queues=self._config.default_topic_queue_count)
 
     async def _send_directly(self, queue: MessageQueue, item: Pending) -> None:
         item.pinned = True

@@ -188,6 +188,12 @@ class AssignedQueues:
             return queues[0], None
         return window.queue, window if self.owns(window) else None
 
+    def ordered_window(self, queue: MessageQueue) -> ProcessQueue | None:
+        """Return an ordered consumer's window of a queue, even while the queue is handed over."""
+        if self._ordered_buffer is None:
+            return None
+        return self._ordered_buffer.unacked_window(queue) or self.windows.get(queue)
+
     def owns(self, window: ProcessQueue) -> bool:
         """Return whether a window's queue is still assigned and, if necessary, locked."""
         return not window.dropped and (self._locks is None or self._locks.is_held(window.queue))

@@ -42,6 +42,7 @@ class Delivery:
         ended: A callback that receives the outcome instead of `window`. Set only for a delivery
             that an admin tool requested (CONSUME_MESSAGE_DIRECTLY).
         handed: The trace record of an unacknowledged delivery, if tracing is on.
+        waits: How often the message came again because of a passing obstacle to its outputs.
     """
 
     window: ProcessQueue
@@ -50,12 +51,14 @@ class Delivery:
     handed: DeliveryTrace | None = None
     is_open: bool = False  # delivered, and without an outcome yet
     packed: tuple[bytes, int] | None = None  # the stored body and flags, if they may change
+    waits: int = 0
 
     @property
     def is_retry(self) -> bool:
         """Whether the message has failed before. Such a message is not batched with others."""
         message = self.message
-        return message.reconsume_times > 0 or message.queue_offset < self.window.singles_end
+        has_failed = message.reconsume_times > 0 or self.waits > 0
+        return has_failed or message.queue_offset < self.window.singles_end
 
     @property
     def is_skipped(self) -> bool:
@@ -91,7 +94,7 @@ class Delivery:
         if self.packed is not None:
             message.body, message.sys_flag = self.packed
         self.window.unsent.discard(message.queue_offset)
-        return Delivery(self.window, message, self.ended)
+        return Delivery(self.window, message, self.ended, waits=self.waits)
 
 
 _COMPRESSED = int(MessageFlag.COMPRESSED)
@@ -164,12 +167,12 @@ class DeliveryQueue:
         """Resume delivery, after discarding prefetched messages that an offset reset skipped."""
         if self._paused and self._loop is not None:
             self._reset_checks.append(None)
-            self._call_soon(self._check_resets, self._reset_check_done)
+            self.call_soon(self._check_resets, self._reset_check_done)
         self._paused = False
         self._is_blocked = False
         if self._stopping:  # another thread may have just set it
             self._is_blocked = True
-        self._call_soon(self._something_ready.set)
+        self.call_soon(self._something_ready.set)
 
     def _reset_check_done(self) -> None:
         self._reset_checks.pop()
@@ -264,7 +267,7 @@ class DeliveryQueue:
                 if delivery.message.sys_flag & _COMPRESSED:
                     delivery.unpack()
                 return delivery
-            self._call_soon(self._lost, delivery.window)
+            self.call_soon(self._lost, delivery.window)
         return None
 
     def take_following(self, delivery: Delivery, count_max: int) -> list[Delivery]:
@@ -325,15 +328,15 @@ class DeliveryQueue:
         delivery.is_open = False
         rejection = delivery.message.rejection
         if rejection is not None:
-            self._call_soon(self._reject, delivery, rejection)
+            self.call_soon(self._reject, delivery, rejection)
             return
         has_call = delivery.message.output_state is not None or delivery.window.unsent
         if has_call and delivery.awaits_outputs:
-            self._call_soon(self._retry_unsent, delivery)
+            self.call_soon(self._retry_unsent, delivery)
             return
         self._trace_outcome(delivery, success=True)
         if delivery.ended is not None:
-            self._call_soon(delivery.ended, None)
+            self.call_soon(delivery.ended, None)
         else:
             self._settle(delivery)
 
@@ -371,7 +374,7 @@ class DeliveryQueue:
         if delivery.is_open:
             delivery.is_open = False
             reason = Rejection(reason=_text(error))
-            self._call_soon(self._reject, delivery, delivery.message.rejection or reason)
+            self.call_soon(self._reject, delivery, delivery.message.rejection or reason)
 
     def fail_silently(self, delivery: Delivery) -> None:
         """Fail a delivery whose `for` loop ended with an exception that the client cannot see.
@@ -395,7 +398,7 @@ class DeliveryQueue:
         delivery.is_open = False
         rejection = delivery.message.rejection
         if rejection is not None:
-            self._call_soon(self._reject, delivery, rejection)
+            self.call_soon(self._reject, delivery, rejection)
         else:
             self._offer_now(delivery)
 
@@ -407,6 +410,14 @@ class DeliveryQueue:
             delivery = finished.popleft()
             delivery.window.finished_ms = now_ms
             delivery.window.finish(delivery.message.queue_offset)
+
+    def call_soon(self, callback: Callable[..., object], *args: object) -> None:
+        """Schedule a callback on the event loop."""
+        try:
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(callback, *args)
+        except RuntimeError:  # the loop is closed
+            return
 
     # --- internals ----------------------------------------------------------------------------
 
@@ -422,18 +433,18 @@ class DeliveryQueue:
             following = self._ordered_buffer.finish(delivery)
             if following is not None:
                 self._ready.append(following)
-                self._call_soon(self._something_ready.set)
+                self.call_soon(self._something_ready.set)
 
     def _retry(self, delivery: Delivery, cause: str) -> None:
         if delivery.is_open:
             delivery.is_open = False
-            self._call_soon(self._schedule_retry, delivery, cause)
+            self.call_soon(self._schedule_retry, delivery, cause)
 
     def _retry_unsent(self, delivery: Delivery) -> None:
         """Redeliver a message whose `ack_and_send` did not succeed.
 
         A passing obstacle, such as a full topic, is no fault of the message. The message then stays
-        in this consumer and never becomes a dead letter.
+        in this consumer and uses up no retry.
         """
         state = delivery.message.output_state
         if delivery.ended is None and delivery.window.has_finished(delivery.message.queue_offset):
@@ -444,7 +455,7 @@ class DeliveryQueue:
         else:
             self._trace_outcome(delivery, success=False)
             self.last_error = UNSENT_REASON
-            self._offer_later(delivery, Rejection(reason=UNSENT_REASON))
+            self._offer_later(delivery, Rejection(reason=UNSENT_REASON), is_failure=False)
 
     def _schedule_retry(self, delivery: Delivery, cause: str) -> None:
         rejection = delivery.message.rejection
@@ -481,12 +492,18 @@ class DeliveryQueue:
             self._ordered_buffer.fail(delivery)
         if not delivery.is_skipped:
             self._ready.appendleft(delivery.again())
-            self._call_soon(self._something_ready.set)
+            self.call_soon(self._something_ready.set)
 
-    def _offer_later(self, delivery: Delivery, rejection: Rejection) -> None:
+    def _offer_later(
+        self, delivery: Delivery, rejection: Rejection, *, is_failure: bool = True
+    ) -> None:
         if self._ordered_buffer is not None:
             self._ordered_buffer.fail(delivery)
-        delay_s = self._local.failed(delivery.message, rejection)
+        if is_failure:
+            delay_s = self._local.failed(delivery.message, rejection)
+        else:
+            delivery.waits += 1
+            delay_s = self._local.delay_s(delivery.waits)
         logger.warning(
             "message will be delivered again: topic=%s queue=%s offset=%s delay_s=%.1f reason=%s",
             delivery.message.topic,
@@ -497,7 +514,8 @@ class DeliveryQueue:
         )
         if not self._stopping:
             loop, message = asyncio.get_running_loop(), delivery.message
-            failure = LocalFailure(message.reconsume_times, rejection.reason, loop.time() + delay_s)
+            times = message.reconsume_times + delivery.waits
+            failure = LocalFailure(times, rejection.reason, loop.time() + delay_s)
             delivery.window.failed(message.queue_offset, failure)
             self._call_later(delay_s, self._offer_again, delivery.again())
 
@@ -512,17 +530,13 @@ class DeliveryQueue:
 
     def _call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback that `close` cancels. Call on the event loop."""
-        loop = asyncio.get_running_loop()
-        self._timers = {timer for timer in self._timers if timer.when() > loop.time()}
-        self._timers.add(loop.call_later(delay_s, callback, *args))
 
-    def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
-        """Schedule a callback on the event loop."""
-        try:
-            if self._loop is not None:
-                self._loop.call_soon_threadsafe(callback, *args)
-        except RuntimeError:  # the loop is closed
-            return
+        def fire() -> None:
+            self._timers.discard(timer)
+            callback(*args)
+
+        timer = asyncio.get_running_loop().call_later(delay_s, fire)
+        self._timers.add(timer)
 
 
 def _text(error: BaseException) -> str:

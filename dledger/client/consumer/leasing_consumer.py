@@ -17,6 +17,7 @@ from dledger.client.consumer.ack_and_send import (
     OutputSender,
     awaits_outputs,
     input_id,
+    returns_coroutine,
 )
 from dledger.client.consumer.pop_requests import (
     Popper,
@@ -134,6 +135,7 @@ class LeasingConsumer(AsyncLifetime):
         outcomes = iter(await self._popper.ack_all(allowed, patience_s))
         return [refusal or next(outcomes) for refusal in refusals]
 
+    @returns_coroutine
     def ack_and_send(
         self,
         message: ReceivedMessage,

@@ -114,7 +114,7 @@ class ManualAckQueue(DeliveryQueue):
             if key not in self._open:  # another thread has just acknowledged it
                 self._forget(key)
             elif delivery.awaits_outputs:
-                self._call_soon(self._expire_soon, delivery)
+                self.call_soon(self._expire_soon, delivery)
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
         """Fail a delivery, so that the message is redelivered later."""
@@ -138,7 +138,8 @@ class ManualAckQueue(DeliveryQueue):
     # --- internals ----------------------------------------------------------------------------
 
     def _expire_soon(self, delivery: Delivery) -> None:
-        self._call_later(self._local.first_s, self._expire, delivery)
+        if _key(delivery.message, delivery.ended is not None) in self._awaiting_ack:
+            self._call_later(self._local.first_s, self._expire, delivery)
 
     def _expire(self, delivery: Delivery) -> None:
         """Redeliver a message whose `ack_and_send` has failed, since `ack` would not end it."""
@@ -156,7 +157,7 @@ class ManualAckQueue(DeliveryQueue):
         delivery = self._open.pop(key, None)
         self._awaiting_ack.pop(key, None)
         if self.is_stopping and not self._awaiting_ack:
-            self._call_soon(self._changed.set)
+            self.call_soon(self._changed.set)
         return delivery
 
     def _forget_this(self, delivery: Delivery) -> None:

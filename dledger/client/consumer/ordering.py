@@ -257,6 +257,11 @@ class OrderedBuffer(dict[ProcessQueue, deque[D]]):
         """Return whether a message of `queue` is being processed, even after a rebalance."""
         return queue in self._unacked
 
+    def unacked_window(self, queue: MessageQueue) -> ProcessQueue | None:
+        """Return the window of the message of `queue` that is being processed, if there is one."""
+        delivery = self._unacked.get(queue)
+        return None if delivery is None else delivery.window
+
     def _clear_unacked(self, delivery: D) -> None:
         queue = delivery.window.queue
         if self._unacked.get(queue) is delivery:

@@ -15,7 +15,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from typing import Final
+from collections.abc import Coroutine
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.ack_and_send import (
@@ -26,6 +28,7 @@ from dledger.client.consumer.ack_and_send import (
     input_id,
     is_sending,
 )
+from dledger.client.consumer.call_order import CallOrder
 from dledger.client.consumer.coordinator import ConsumerCoordinator
 from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.consumer.process_queue import ProcessQueue
@@ -57,13 +60,35 @@ class PulledInputs:
         self._deliveries = member.deliveries
         self._is_ordered = ordered
         self._is_manual = isinstance(member.deliveries, ManualAckQueue)
+        self._orders: WeakKeyDictionary[ProcessQueue, CallOrder] = WeakKeyDictionary()
 
-    async def complete(self, call: Call, sender: OutputSender) -> list[SendResult]:
-        """Store an input's outputs and acknowledge it. See `AsyncPushConsumer.ack_and_send`."""
+    def complete(self, call: Call, sender: OutputSender) -> Coroutine[Any, Any, list[SendResult]]:
+        """Store an input's outputs and acknowledge it. See `AsyncPushConsumer.ack_and_send`.
+
+        Any thread may call this method, but the result must run on the consumer's event loop.
+        """
+        self._deliveries.call_soon(self._announce, call)
+        return self._complete(call, sender)
+
+    def _announce(self, call: Call) -> None:
+        """Treat a call as failed until it starts, since its task may be cancelled before that."""
+        message = call.message
+        if not call.has_started and awaits_outputs(message) and not is_sending(message):
+            queue, window = self._queues.source_of(message)
+            if ordered := self._queues.ordered_window(queue):
+                self._order_of(ordered).add(message.queue_offset)
+            self._failed(message, window)
+
+    def _failed(self, message: ReceivedMessage, window: ProcessQueue | None) -> None:
+        if window is not None and window.is_unfinished(message):
+            window.unsent.add(message.queue_offset)
+        self._deliveries.outputs_failed(message)
+
+    async def _complete(self, call: Call, sender: OutputSender) -> list[SendResult]:
         message = call.message
         queue, window = self._queues.source_of(message)
         try:
-            return await call.run(functools.partial(self._send, call, sender, queue, window))
+            return await call.run(functools.partial(self._in_turn, call, sender, queue, window))
         except _TakenOverError as error:
             if self._is_manual:
                 raise
@@ -77,9 +102,38 @@ class PulledInputs:
             if not awaits_outputs(message):
                 self._deliveries.outputs_stored(message)
             elif not is_sending(message):
-                if window is not None and window.is_unfinished(message):
-                    window.unsent.add(message.queue_offset)
-                self._deliveries.outputs_failed(message)
+                self._failed(message, window)
+
+    async def _in_turn(
+        self,
+        call: Call,
+        sender: OutputSender,
+        queue: MessageQueue,
+        window: ProcessQueue | None,
+        outputs: list[Message],
+    ) -> list[SendResult]:
+        """Send the outputs; in an ordered queue, only after those of the earlier messages."""
+        ordered, offset = self._queues.ordered_window(queue), call.message.queue_offset
+        if ordered is None:
+            return await self._send(call, sender, queue, window, outputs)
+        order = self._order_of(ordered)
+        order.add(offset)
+        async with order.turn:
+            if (blocker := order.blocker(offset)) is not None:
+                kind = LocalProtocolError if self._queues.owns(ordered) else _TakenOverError
+                raise kind(
+                    f"ack_and_send has failed for offset {blocker} of this ordered queue: "
+                    f"offset {offset} is delivered again after it"
+                )
+            results = await self._send(call, sender, queue, window, outputs)
+            if ordered.is_unfinished(call.message):  # the queue is being handed over
+                ordered.finish(offset)
+            return results
+
+    def _order_of(self, window: ProcessQueue) -> CallOrder:
+        if window not in self._orders:
+            self._orders[window] = CallOrder(window.unfinished)
+        return self._orders[window]
 
     async def _send(
         self,
@@ -113,16 +167,10 @@ class PulledInputs:
             raise LocalProtocolError(
                 "a broadcasting consumer has no acknowledgement in the broker: send with dedup_id"
             )
-        if window is None:
-            if self._is_manual:
-                raise _TakenOverError(
-                    f"queue {message.queue_id} of {message.topic} in {message.broker_name} is no "
-                    "longer assigned to this consumer"
-                )
-        elif self._is_ordered and any(each < message.queue_offset for each in window.unsent):
-            raise LocalProtocolError(
-                f"ack_and_send has failed for offset {min(window.unsent)} of this ordered queue: "
-                f"offset {message.queue_offset} is delivered again after it"
+        if window is None and self._is_manual:
+            raise _TakenOverError(
+                f"queue {message.queue_id} of {message.topic} in {message.broker_name} is no "
+                "longer assigned to this consumer"
             )
 
     async def _attempt(

@@ -13,7 +13,13 @@ from typing import Any
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses, one_of
-from dledger.client.consumer.ack_and_send import Call, Delay, Outputs, OutputSender
+from dledger.client.consumer.ack_and_send import (
+    Call,
+    Delay,
+    Outputs,
+    OutputSender,
+    returns_coroutine,
+)
 from dledger.client.consumer.auto_ack import AsyncMessageIterator, TaskAcks
 from dledger.client.consumer.batch_collector import BatchCollector, OrderedBatchCollector
 from dledger.client.consumer.coordinator import ConsumerCoordinator
@@ -341,6 +347,7 @@ class AsyncPushConsumer(AsyncLifetime):
         deliveries = self._acknowledged()
         return deliveries.reject(message, delay, reason=reason, dead_letter=dead_letter)
 
+    @returns_coroutine
     def ack_and_send(
         self,
         message: ReceivedMessage,

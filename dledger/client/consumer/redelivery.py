@@ -50,7 +50,11 @@ class LocalRedelivery:
         message.reconsume_times += 1
         if rejection.delay_ms is not None:
             return rejection.delay_ms / 1000
-        return backoff_s(message.reconsume_times, self.first_s, self._most_s)
+        return self.delay_s(message.reconsume_times)
+
+    def delay_s(self, attempts: int) -> float:
+        """Return the redelivery delay after a number of attempts."""
+        return backoff_s(attempts, self.first_s, self._most_s)
 
 
 class BrokerRedelivery:

@@ -34,7 +34,7 @@ def blocking(
 ) -> Callable[Concatenate[HasAsyncClient[A], P], T]:
     """Return a method that runs `method` on the background loop and waits for its result."""
 
-    @functools.wraps(method)
+    @functools.wraps(method, updated=())  # without the mark of a coroutine function
     def call(self: HasAsyncClient[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._loop.run(method(self._inner, *args, **kwargs))
 

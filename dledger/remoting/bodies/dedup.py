@@ -73,6 +73,11 @@ class Output(Struct, frozen=True, array_like=True):
     body: bytes
     broker_name: Annotated[str, Meta(max_length=127, pattern=r"^[^\x00]*$")] = ""
 
+    @property
+    def size_bytes(self) -> int:
+        """The approximate size."""
+        return len(self.body) + len(self.properties)
+
 
 class AckAndSend(Struct, frozen=True, kw_only=True):
     """Request of ACK_AND_SEND and ACK_AND_FORWARD.

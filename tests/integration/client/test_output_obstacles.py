@@ -1,0 +1,235 @@
+"""What stands in the way of an output neither blocks its topic, nor reorders or loses anything."""
+
+import asyncio
+import dataclasses
+import os
+from collections import Counter
+from contextlib import suppress
+from importlib import import_module
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from cli.main import run
+from dledger import (
+    Admin,
+    AsyncPushConsumer,
+    AsyncSimpleConsumer,
+    Message,
+    Producer,
+    PushConsumer,
+    SessionConfig,
+    SimpleConsumerConfig,
+)
+from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.testing import LocalCluster
+from tests.integration.client.test_output_forwarding import SERVERS, leave_pending, losing
+from tests.support.stages import Stage, configured
+from tests.support.waiting import until, wait_until
+
+IMPATIENT = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=0.3))
+IMPATIENT_PUSH = configured(operation_timeout_s=0.3)
+INVALID = Message("no such topic", b"")
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    settings = {"raft": {"entry_bytes_max": 5 << 20}}
+    with LocalCluster(replicas=1, groups=2, settings=settings) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def stage(cluster):
+    yield Stage(cluster)
+    cluster.mend()
+
+
+def command(cluster, *words):
+    return run([*words, "--nameserver", cluster.nameserver])
+
+
+def assert_refused(stage, outputs, reason):
+    """Assert that a call fails, and leaves its input unacknowledged."""
+    stage.put(b"in")
+    with stage.simple(config=IMPATIENT) as consumer:
+        [message] = consumer.receive()
+        with pytest.raises(DLedgerError, match=reason):
+            consumer.ack_and_send(message, outputs)
+    assert stage.committed() == 0
+
+
+# --- the rules of the brokers -----------------------------------------------------------------
+
+
+def test_a_set_that_exceeds_a_remote_quota_is_refused(cluster, stage):
+    assert command(cluster, "topic", "quota", stage.far, "--messages", "50") == 0
+    assert_refused(stage, [Message(stage.far, b"")] * 101, "QUOTA")
+
+
+def test_a_set_that_exceeds_a_remote_log_entry_is_refused(stage):
+    outputs = [Message(stage.far, os.urandom((5 << 20) // 256 - 250)) for _ in range(256)]
+    stage.put(b"in")
+    with stage.simple() as consumer, pytest.raises(DLedgerError, match="index records") as caught:
+        consumer.ack_and_send(consumer.receive()[0], outputs)
+    assert caught.value.definite and stage.committed() == 0
+
+
+@pytest.mark.parametrize("full", ["near", "far"])
+def test_the_limit_on_ids_applies_in_both_broker_groups(full):
+    with LocalCluster(1, 2, settings={"limits": {"dedup_ids_max": 2}}) as cluster:
+        stage = Stage(cluster)
+        with Producer(**stage.place) as producer:
+            for number in "12":
+                producer.send(Message(getattr(stage, full), b""), dedup_id=number)
+        assert_refused(stage, Message(stage.far, b""), "dedup_ids_max")
+
+
+def test_a_pending_set_that_is_refused_goes_in_parts(cluster, stage):
+    bodies = [b"%d" % number for number in range(45)]
+    with losing("request", stage.far):
+        leave_pending(stage, [Message(stage.far, body) for body in bodies])
+        assert command(cluster, "topic", "quota", stage.far, "--messages", "20") == 0
+    wait_until(lambda: len(stage.outputs(stage.far)) >= len(bodies))
+    assert stage.outputs(stage.far) == bodies
+
+
+@pytest.mark.parametrize("target", ["near", "far"])
+def test_outputs_leave_the_last_room_of_a_disk_to_consumers(cluster, stage, target):
+    gate = import_module(f"{SERVERS}.broker.append.write_gate").WriteGate
+    full = import_module(f"{SERVERS}.broker.append.write_gate").DiskFullError("no room for copies")
+    stage.put(b"1", b"2")
+    with stage.simple(config=IMPATIENT) as consumer:
+        first, second = consumer.receive()
+        with mock.patch.object(gate, "check_later_copies", side_effect=full):
+            assert consumer.ack_and_send(first, []) == []
+            with pytest.raises(DLedgerError, match="no room for copies"):
+                consumer.ack_and_send(second, Message(getattr(stage, target), b""))
+    assert stage.committed() == 1
+
+
+# --- redelivery -------------------------------------------------------------------------------
+
+
+def test_a_topic_whose_broker_group_is_down_is_neither_missing_nor_created(cluster, stage):
+    stage.put(b"in")
+    config = dataclasses.replace(IMPATIENT_PUSH, reconsume_max=0)
+    with Admin(**stage.place) as admin:
+        cluster.kill(cluster.replicas("broker-b")[0])
+        wait_until(lambda: "broker-b" not in admin.cluster().brokers)
+        with stage.push(config=config, ordered=True) as consumer:
+            for _ in range(3):
+                with pytest.raises(DLedgerError, match="but broker-b may"):
+                    consumer.ack_and_send(consumer.poll(30), Message(stage.far, b"out"))
+        cluster.mend()
+        wait_until(lambda: "broker-b" in admin.cluster().brokers)
+        assert list(admin.topic(stage.far)) == ["broker-b"] and stage.committed() == 0
+
+
+def test_waiting_for_a_full_topic_uses_up_no_retry(stage):
+    stage.fill(stage.near)
+    stage.put(b"in")
+    with stage.push(config=IMPATIENT_PUSH, ordered=True) as consumer:
+        for _ in range(2):
+            with pytest.raises(DLedgerError, match="BACKLOG"):
+                consumer.ack_and_send(consumer.poll(30), Message(stage.near, b""))
+        assert consumer.poll(30).reconsume_times == 0
+
+
+async def test_a_copy_whose_call_never_starts_is_not_acknowledged(stage):
+    stage.put(b"in")
+    async with stage.push(AsyncPushConsumer) as consumer:
+        call = asyncio.create_task(consumer.ack_and_send(replace(await consumer.poll(30)), []))
+        call.cancel()
+        await asyncio.wait([call])
+        assert (await consumer.poll(10)).body == b"in"
+
+
+async def test_a_call_that_is_cancelled_before_it_starts_comes_again(stage):
+    stage.put(b"1", b"2")
+    async with stage.push(AsyncPushConsumer, manual_ack=True) as consumer:
+        first, _ = await consumer.poll(30), await consumer.poll(30)
+        asyncio.create_task(consumer.ack_and_send(first, [])).cancel()
+        assert (await consumer.poll(10)).body == b"1"
+
+
+def test_a_repeated_call_does_not_store_what_is_left_of_an_iterator(stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        message, outputs = consumer.poll(30), iter([INVALID])
+        with pytest.raises(DLedgerError):
+            consumer.ack_and_send(message, outputs)
+        with pytest.raises(InvalidParameterError, match="pass a list"):
+            consumer.ack_and_send(message, outputs)
+    assert stage.committed() == 0
+
+
+# --- order ------------------------------------------------------------------------------------
+
+BODIES = [b"%d" % number for number in range(20)]
+
+
+@pytest.mark.parametrize("way", ["caught", "raised", "cancelled"])
+async def test_concurrent_calls_of_an_ordered_batch_do_not_pass_a_failed_one(stage, way):
+    stage.fill(stage.second)
+    stage.put(*BODIES)
+    sizes = []
+    async with stage.push(AsyncPushConsumer, ordered=True, config=IMPATIENT_PUSH) as consumer:
+
+        async def handle(messages):
+            sizes.append(len(messages))
+            outputs = [Message(stage.near, message.body) for message in messages]
+            if len(sizes) == 1:
+                outputs[0] = Message(stage.second, b"")
+            calls = [*map(asyncio.create_task, map(consumer.ack_and_send, messages, outputs))]
+            if len(sizes) == 1 and way == "cancelled":
+                calls[0].cancel()
+            await asyncio.gather(*calls, return_exceptions=way != "raised")
+            if messages[-1].body == BODIES[-1] and len(sizes) > 1:
+                consumer.stop()
+
+        await asyncio.wait_for(consumer.run_batches(handle), 30)
+    assert sizes[0] > 1 and stage.outputs(stage.near) == BODIES
+
+
+async def test_an_ordered_batch_keeps_its_order_while_its_queue_is_handed_over(stage):
+    stage.put(b"0", b"1", b"2", b"3")
+    config = dataclasses.replace(configured(client_id="z"), drain_timeout_s=30)
+    results = []
+    successor = stage.member("a", AsyncPushConsumer, ordered=True)
+    async with stage.push(AsyncPushConsumer, ordered=True, config=config) as consumer:
+
+        async def handle(messages):
+            await successor.start()
+            await until(lambda: stage.queue not in consumer.assignment)
+            for message in messages:
+                output = INVALID if message.body == b"2" else Message(stage.near, message.body)
+                with suppress(DLedgerError):
+                    results.append(len(await consumer.ack_and_send(message, output)))
+            consumer.stop()
+
+        await asyncio.wait_for(consumer.run_batches(handle), 30)
+    await successor.close()
+    assert results == [1, 1, 0] and stage.outputs(stage.near) == [b"0", b"1"]
+
+
+# --- the client's interface -------------------------------------------------------------------
+
+
+def test_each_topic_gets_outputs_in_all_its_queues(cluster, stage):
+    topics = [f"{stage.name}-wide-{number}" for number in range(2)]
+    for topic in topics:
+        cluster.create_topic(topic, queue_count=2, groups=["broker-a"])
+    stage.put(b"1", b"2")
+    with stage.push() as consumer:
+        outputs = [Message(topic, b"") for topic in topics]
+        results = [*consumer.ack_and_send(consumer.poll(30), outputs)]
+        results += consumer.ack_and_send(consumer.poll(30), outputs)
+    assert set(Counter(result.queue for result in results).values()) == {1}
+
+
+@pytest.mark.parametrize("kind", [AsyncPushConsumer, AsyncSimpleConsumer, PushConsumer])
+def test_a_mock_of_the_method_can_be_awaited_if_the_method_can(kind):
+    method = mock.create_autospec(kind, instance=True).ack_and_send
+    assert isinstance(method, mock.AsyncMock) == (kind is not PushConsumer)
