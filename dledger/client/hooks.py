@@ -176,6 +176,9 @@ class SendHookRunner:
 @contextmanager
 def around(hooks: Sequence[HandleHook], work: Incoming) -> Iterator[None]:
     """Run the `with` block inside the given hooks."""
+    for message in work.messages:
+        if message.original_body is None:
+            message.original_body = message.body
     with ExitStack() as stack:
         for hook in hooks:
             stack.enter_context(_manager(hook(work)))

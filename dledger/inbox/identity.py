@@ -58,6 +58,13 @@ def _content(message: ReceivedMessage) -> list[str | bytes]:
             f"the message from topic {message.topic} has no unique key: pass a key of your own"
         )
     message = copy.copy(message)
+    if message.original_body is not None:
+        message.body = message.original_body
+    if not isinstance(message.body, bytes | bytearray | memoryview):
+        raise InvalidParameterError(
+            f"the message's body was replaced by a {type(message.body).__name__}: record the "
+            "message first, replace the body in a hook, or pass a key of your own"
+        )
     inflate(message)  # an administrator reads dead letters as they are stored
     own = sorted(message.user_properties.items())
     return [

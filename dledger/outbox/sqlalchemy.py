@@ -230,9 +230,19 @@ def _run(
     connection: sa.Connection, table: sa.Table, operation: Callable[..., T], *arguments: object
 ) -> T:
     if _vendor(connection) in (POSTGRESQL, MYSQL):
-        # Whatever the engine's level: see no uncommitted row, and lock no gap between rows.
-        connection.execution_options(isolation_level="READ COMMITTED")
+        # Whatever the engine's level: see no uncommitted row and, if possible, lock no gap.
+        level = "REPEATABLE READ" if _logs_statements(connection) else "READ COMMITTED"
+        connection.execution_options(isolation_level=level)
     return operation(_Connection(table, connection), *arguments)
+
+
+def _logs_statements(connection: sa.Connection) -> bool:
+    """Return whether MySQL's binary log has the format that forbids writes at READ COMMITTED."""
+    if _vendor(connection) != MYSQL:
+        return False
+    with connection.begin():
+        query = sa.text("SELECT @@log_bin AND @@binlog_format = 'STATEMENT'")
+        return bool(connection.scalar(query))
 
 
 def _vendor(connection: sa.Connection) -> str:

@@ -8,6 +8,7 @@ import sqlalchemy as sa
 
 from dledger import Admin, Message, Producer, PushConsumer, ReceivedMessage, SimpleConsumer
 from dledger.client.admin.dead_letters import ReplayTarget
+from dledger.errors import InvalidParameterError
 from dledger.inbox.identity import row_id
 from dledger.outbox import Relay
 from dledger.outbox.sqlalchemy import Outbox
@@ -134,3 +135,26 @@ def test_the_ids_in_existing_tables_stay_valid():
         "3d2f8cafd892c72ee8ab8f2b62bed1ae",
         "613792cbb5f104cff751875a0ccf78e0",
     )
+
+
+@pytest.mark.parametrize("decode", [bytes.upper, list])
+def test_a_hook_that_replaces_the_body_does_not_change_the_identity(
+    cluster, topic, producer, decode
+):
+    def hook(work):
+        for message in work.messages:
+            message.body = decode(message.body)
+
+    producer.send(rich(topic))
+    options = {"subscriptions": {topic: "*"}, "nameserver": cluster.nameserver, "hooks": [hook]}
+    with PushConsumer(topic, consume_from="earliest", **options) as consumer:
+        copies = [consumer.poll(60)]
+    with SimpleConsumer(f"{topic}_pop", **options) as consumer:
+        copies += wait_until(lambda: consumer.receive(1, wait_s=1))
+    assert [copy.body for copy in copies] == [decode(rich(topic).body)] * 2
+    assert len(ids(copies + messages_in(cluster, topic))) == 1
+
+
+def test_a_body_that_the_handler_has_replaced_is_refused():
+    with pytest.raises(InvalidParameterError, match="replaced by a dict"):
+        ids([ReceivedMessage(topic="t", body={}, properties={"UNIQ_KEY": "A"})])

@@ -9,7 +9,9 @@ import sqlalchemy as sa
 from dledger.outbox import queries
 from dledger.outbox.budget import BYTES_MAX
 from dledger.outbox.rows import Failure
-from tests.support.outbox import in_ms
+from jepsen_tests.databases import SERVERS, MariaDB
+from tests.support.databases import database_server
+from tests.support.outbox import Shop, in_ms
 from tests.support.waiting import wait_until
 
 on_servers = pytest.mark.parametrize("database", ["postgresql", "mariadb"])
@@ -265,3 +267,19 @@ def test_a_pooled_connection_keeps_its_timeout(shop):
     shop.store.finish([1], [], [])
     with shop.engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT @@session.wait_timeout").scalar() == 1234
+
+
+def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
+    class Logging(MariaDB):
+        def _serve_command(self):
+            return [*super()._serve_command(), "--log-bin=log", "--binlog-format=STATEMENT"]
+
+    monkeypatch.setitem(SERVERS, "mariadb", Logging)
+    with database_server("mariadb") as server:
+        shop = Shop(server.url)
+        shop.fill(["k", None])
+        with shop.engine.begin() as slow:
+            slow.execute(shop.insert(b"uncommitted", shard_key="k"))
+            shop.store.finish(ids(shop.claim()), [], [])
+            assert not shop.rows()
+        shop.engine.dispose()
