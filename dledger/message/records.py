@@ -243,6 +243,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         broker_name: The broker group that stores the message.
         rejection: The instructions given to `nack`, or None if it was not called.
         output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
+        original_body: The body before hooks could replace it, or None if no hook has run.
     """
 
     topic: str
@@ -264,6 +265,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     broker_name: str = ""
     rejection: Rejection | None = None
     output_state: OutputState | None = None
+    original_body: bytes | None = None
 
     def nack(
         self,
