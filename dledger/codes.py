@@ -169,6 +169,8 @@ class RequestCode(IntEnum):
     IMPORT_DEDUP_IDS = 30_172
     ACK_AND_FORWARD = 30_180
     FORWARD_OUTPUTS = 30_181
+    GET_BLOCKED_OUTPUTS = 30_182
+    DROP_BLOCKED_OUTPUTS = 30_183
 
 
 class ResponseCode(IntEnum):

@@ -1,7 +1,8 @@
 """Forwarding of pending outputs to their broker groups. Runs on the serving leader only.
 
 Each destination has one request in flight, so its outputs keep their order, and one that fails does
-not hold up the others. Outputs are deleted only after their broker group has confirmed them.
+not hold up the others. Outputs are deleted only after their broker group has confirmed them, or
+by an operator.
 
 A limit or a quota may refuse many outputs and still take few. After a failure a request therefore
 has one output, and each success doubles that number. The ids make it safe to split a set.
@@ -10,6 +11,7 @@ has one output, and each success doubles that number. The ids make it safe to sp
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
@@ -27,15 +29,19 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.remote_topics import topic_route
 from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, RequestError
+from dledger.message import Property, decode_properties
 from dledger.remoting.bodies.dedup import (
     OUTPUTS_MAX,
     Action,
+    BlockedOutputs,
     ForwardOutputs,
     ForwardResult,
     OutputSet,
 )
 from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.client import RemotingClient
+
+logger = logging.getLogger(__name__)
 
 TASK: Final = "output-forwarding"
 PENDING_BYTES_MAX: Final = 256 << 20
@@ -117,7 +123,8 @@ class OutputForwarder:
             if destination in self._failures:
                 raise FlowControlError(
                     f"earlier outputs for topic {destination.topic} in {destination.broker_name} "
-                    f"are not stored yet: {self._failures[destination]}"
+                    f"are not stored yet: {self._failures[destination]}; see "
+                    f"`dledger broker-group blocked-outputs {self._context.config.broker_name}`"
                 )
         if pending_outputs.counts(self._context.store.rows)[1] >= PENDING_BYTES_MAX:
             raise FlowControlError(
@@ -215,6 +222,40 @@ class OutputForwarder:
             f"the input is completed, and its outputs for topic {topic} will be stored as soon as "
             f"{name} accepts them: {self._failures.get(destination, 'no response')}"
         )
+
+    # --- requests of operators --------------------------------------------------------------
+
+    def blocked(self) -> list[BlockedOutputs]:
+        """Return the oldest set of each destination whose latest request has failed."""
+        found = []
+        for destination, error in sorted(self._failures.items()):
+            waiting = pending_outputs.sets(self._context.store.rows, destination)
+            for number, each in _first(waiting, 1).items():
+                named = (decode_properties(output.properties.encode()) for output in each.outputs)
+                found.append(
+                    BlockedOutputs(
+                        number=number,
+                        broker_name=destination.broker_name,
+                        topic=destination.topic,
+                        group=each.group,
+                        unique_keys=[one.get(Property.UNIQUE_KEY, "") for one in named],
+                        reason=str(error),
+                    )
+                )
+        return found
+
+    async def drop(self, number: int) -> None:
+        """Delete a set without forwarding it, if it is the oldest of its destination."""
+        rows = self._context.store.rows
+        for destination in [*pending_outputs.destinations(rows)]:
+            if pending_outputs.oldest(rows, destination) == number:
+                await self._context.raft.submit(encode_entry(OutputsForwarded(destination, number)))
+                logger.warning(
+                    "an operator dropped pending outputs: number=%s topic=%s broker=%s",
+                    number,
+                    destination.topic,
+                    destination.broker_name,
+                )
 
     # --- destinations -------------------------------------------------------------------------
 

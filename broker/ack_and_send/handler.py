@@ -1,4 +1,4 @@
-"""Handlers for ACK_AND_SEND, ACK_AND_FORWARD and FORWARD_OUTPUTS."""
+"""Handlers for ack-and-send, and for the outputs that it leaves to other broker groups."""
 
 from __future__ import annotations
 
@@ -8,7 +8,17 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from broker.access.permissions import SERVERS, SUB, checks, needs_to_send, on_group, on_topic
+from broker.access.permissions import (
+    GET,
+    SERVERS,
+    SUB,
+    UPDATE,
+    checks,
+    needs_to_send,
+    on_cluster,
+    on_group,
+    on_topic,
+)
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.ownership import Ownership
 from broker.ack_and_send.writer import Locations, OutputWriter
@@ -132,6 +142,23 @@ class AckAndSendProcessor:
             self._writer.with_topics(connection, command, request.sets[0], start)
         except RequestError as error:
             connection.reply(command, body=encode_body(_rejection(error)))
+
+    @handles(Code.GET_BLOCKED_OUTPUTS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
+    async def blocked_outputs(self, connection: Connection, command: Command) -> None:
+        """Respond with the pending outputs that other broker groups have not accepted."""
+        await self._context.raft.read_barrier()
+        connection.reply(command, body=encode_body(self._forwarder.blocked()))
+
+    @handles(Code.DROP_BLOCKED_OUTPUTS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def drop_blocked_outputs(self, connection: Connection, command: Command) -> None:
+        """Delete a set of pending outputs, so that those behind it can be forwarded.
+
+        Durability: committed on a majority before the response.
+        """
+        number = decode_body(command.body, int)
+        await self._context.raft.read_barrier()
+        await self._forwarder.drop(number)
+        connection.reply(command, body=encode_body(None))
 
     def _start(
         self, connection: Connection, command: Command, work: Callable[[], Awaitable[object]]

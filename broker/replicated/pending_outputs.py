@@ -127,7 +127,7 @@ def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
 
 
 def apply_forwarded(rows: RowChanges, command: OutputsForwarded) -> None:
-    """Delete the sets that their broker group has stored."""
+    """Delete the sets that their broker group has stored, or that an operator has dropped."""
     newest, size_bytes = counts(rows)
     for row in _pieces(rows, command.destination):
         if _number_of(row) > command.number:

@@ -155,6 +155,7 @@ class Retirement:
             if succession.open_topics():
                 self._report(f"{self._name}: waiting {grace_s:g} s for producers to stop sending")
                 await asyncio.sleep(grace_s)
+            await self._copy_ids(succession, marks_only=True)  # ahead of the retries
             await self._drain(timeout_s)
             succession = await self._succession()
             await self._hand_over(succession)
@@ -227,15 +228,20 @@ class Retirement:
 
     async def _pass_on_ids(self, succession: Succession) -> None:
         """Copy the deduplication ids. Until all are copied, the others still find them here."""
-        moves = succession.move_request()
-        request, total = CopyIds(target=moves.target, topic_targets=moves.topic_targets), 0
+        await self._copy_ids(succession, marks_only=False)
+        for name in (*(await self._admin.cluster()).brokers.keys() - {self._name}, self._name):
+            await self._migration.remove_dedup_peer(name, self._name)
+
+    async def _copy_ids(self, succession: Succession, *, marks_only: bool) -> None:
+        moves, total = succession.move_request(), 0
+        request = CopyIds(
+            target=moves.target, topic_targets=moves.topic_targets, marks_only=marks_only
+        )
         while (copied := await self._migration.copy_dedup_ids(self._name, request)).position:
             request, total = replace(request, after=copied.position), total + copied.count
             self._progress(f"copied {total:,} deduplication ids so far")
-        if total:
+        if total and not marks_only:
             self._report(f"{self._name}: copied {total:,} deduplication ids")
-        for name in (*(await self._admin.cluster()).brokers.keys() - {self._name}, self._name):
-            await self._migration.remove_dedup_peer(name, self._name)
 
     async def _copy_sole_topics(self, succession: Succession) -> None:
         if topics := succession.sole_topics():

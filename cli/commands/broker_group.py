@@ -1,4 +1,4 @@
-"""`dledger broker-group add|retire|forget|add-replica|remove-replica|transfer-leader`."""
+"""The subcommands of `dledger broker-group`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
 from cli.cluster import START_TIMEOUT_S, LocalCluster
@@ -25,12 +26,13 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
+    YesOption,
     check_data,
     nameserver_list,
     nameservers,
     selected_layout,
 )
-from cli.output import print_json, print_line, print_notice
+from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from cli.shell_quoting import command_line
 from dledger.config import expand_path
@@ -269,6 +271,60 @@ def forget(
         print_json({"group": group, "forgotten": True})
     else:
         print_line(f"{group} was forgotten")
+
+
+@app.command("blocked-outputs")
+def blocked_outputs(
+    group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False
+) -> None:
+    """List the outputs of ack-and-send that a broker group fails to forward, with the reason.
+
+    Each line stands for the outputs of one input. They hold up all later outputs for their topic
+    and broker group. Remove the cause, or give them up with `drop-outputs`.
+    """
+    found = run_admin(nameserver, lambda admin: admin.migration().blocked_outputs(group), needs=())
+    if json_output:
+        print_json(msgspec.to_builtins(found))
+    elif found:
+        print_table(
+            ["number", "topic", "broker group", "consumer group", "outputs", "reason"],
+            [
+                (b.number, b.topic, b.broker_name, b.group, len(b.unique_keys), b.reason)
+                for b in found
+            ],
+        )
+    else:
+        print_line(f"{group} has no blocked outputs")
+
+
+@app.command("drop-outputs")
+def drop_outputs(
+    group: Group,
+    number: Annotated[int, typer.Argument(help="A number from `blocked-outputs`.")],
+    yes: YesOption = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Delete blocked outputs of ack-and-send for good. Their input stays acknowledged."""
+    found = run_admin(nameserver, lambda admin: admin.migration().blocked_outputs(group), needs=())
+    blocked = next((each for each in found if each.number == number), None)
+    if blocked is None:
+        listing = command_line("broker-group blocked-outputs", group)
+        raise CommandError(f"{group} has no blocked outputs with number {number}: see `{listing}`")
+    what = f"{len(blocked.unique_keys)} outputs of {blocked.group} for topic {blocked.topic}"
+    if not yes and not confirm(f"Delete {what}?"):
+        print_notice("no output was deleted")
+        raise typer.Abort
+    run_admin(
+        nameserver,
+        lambda admin: admin.migration().drop_blocked_outputs(group, number),
+        changes=True,
+        needs=(),
+    )
+    if json_output:
+        print_json(msgspec.to_builtins(blocked))
+    else:
+        print_line(f"dropped {what}")
 
 
 @app.command("transfer-leader")

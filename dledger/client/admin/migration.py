@@ -11,7 +11,7 @@ from dledger.codes import ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, Response
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies import decode_kv_table
-from dledger.remoting.bodies.dedup import CopiedIds, CopyIds
+from dledger.remoting.bodies.dedup import BlockedOutputs, CopiedIds, CopyIds
 from dledger.remoting.bodies.migration import (
     CopyUsers,
     Metadata,
@@ -97,6 +97,14 @@ class Migration:
         except BrokerResponseError as error:
             if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise
+
+    async def blocked_outputs(self, broker_name: str) -> list[BlockedOutputs]:
+        """Return the outputs of ack-and-send that a broker group fails to forward to others."""
+        return await self._call(broker_name, Code.GET_BLOCKED_OUTPUTS, None, list[BlockedOutputs])
+
+    async def drop_blocked_outputs(self, broker_name: str, number: int) -> None:
+        """Delete one entry of `blocked_outputs` for good, unless it is gone already."""
+        await self._call(broker_name, Code.DROP_BLOCKED_OUTPUTS, number, type(None))
 
     async def set_routed(self, broker_name: str, is_routed: bool) -> None:
         """Make all nameservers include a broker group in producers' routes, or leave it out."""

@@ -163,6 +163,26 @@ class ForwardResult(Struct, frozen=True):
     reason: str = ""
 
 
+class BlockedOutputs(Struct, frozen=True, kw_only=True):
+    """The oldest pending outputs for a topic of another broker group, which it has not accepted.
+
+    The response of GET_BLOCKED_OUTPUTS is a list of these. They are the outputs of one input.
+
+    Attributes:
+        number: Identifies them in DROP_BLOCKED_OUTPUTS, whose request is this number.
+        group: The consumer group of the input.
+        unique_keys: The message id of each output. Some may be stored already.
+        reason: The latest error.
+    """
+
+    number: int
+    broker_name: str
+    topic: str
+    group: str
+    unique_keys: list[str]
+    reason: str
+
+
 class JoinTopic(Struct, frozen=True):
     """Request of JOIN_DEDUP_PEERS. The response says whether the receiver stores such ids too."""
 
@@ -188,11 +208,13 @@ class CopyIds(Struct, frozen=True, kw_only=True):
     Attributes:
         target, topic_targets: As in `MoveMessages`.
         after: The `position` of the previous response, or 0.
+        marks_only: Copy only the ids that mark inputs of ack-and-send as completed.
     """
 
     target: str
     topic_targets: dict[str, str] = {}
     after: Annotated[int, Meta(ge=0, lt=1 << 39)] = 0
+    marks_only: bool = False
 
 
 class CopiedIds(Struct, frozen=True):

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import json
 import os
 from collections import Counter
 from contextlib import suppress
@@ -24,7 +25,7 @@ from dledger import (
 )
 from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.testing import LocalCluster
-from tests.integration.client.test_output_forwarding import SERVERS, leave_pending, losing
+from tests.integration.client.test_output_forwarding import SERVERS, leave_pending, losing, retire
 from tests.support.stages import Stage, configured
 from tests.support.waiting import until, wait_until
 
@@ -93,6 +94,48 @@ def test_a_pending_set_that_is_refused_goes_in_parts(cluster, stage):
         assert command(cluster, "topic", "quota", stage.far, "--messages", "20") == 0
     wait_until(lambda: len(stage.outputs(stage.far)) >= len(bodies))
     assert stage.outputs(stage.far) == bodies
+
+
+def test_an_operator_can_drop_outputs_that_are_never_accepted(cluster, stage, capsys):
+    def blocked():
+        capsys.readouterr()
+        assert command(cluster, "broker-group", "blocked-outputs", "broker-a", "--json") == 0
+        return [each for each in json.loads(capsys.readouterr().out) if each["topic"] == stage.far]
+
+    with losing("request", stage.far), Admin(**stage.place) as admin:
+        leave_pending(stage, [Message(stage.far, b"1"), Message(stage.far, b"2")])
+        admin.delete_topic(stage.far)
+    wait_until(lambda: "does not exist" in blocked()[0]["reason"])
+    [found] = blocked()
+    assert (found["group"], len(set(found["unique_keys"]))) == (stage.name, 2)
+    assert command(cluster, "broker-group", "blocked-outputs", "broker-a") == 0
+    assert stage.far in capsys.readouterr().out
+    drop = ("broker-group", "drop-outputs", "broker-a", "--yes")
+    assert command(cluster, *drop, str(found["number"] + 1)) != 0 and blocked()
+    assert command(cluster, *drop, str(found["number"])) == 0 and not blocked()
+    cluster.create_topic(stage.far, queue_count=1, groups=["broker-b"])
+    stage.put(b"next")
+    with stage.simple() as consumer:
+        consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"3"))
+    assert stage.outputs(stage.far) == [b"3"]
+
+
+def test_a_retry_that_a_retirement_moves_gets_no_second_set():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        stage = Stage(cluster)
+        stage.put(b"in")
+        with stage.push() as consumer:
+            consumer.ack_and_send(consumer.poll(30), [])
+        stage.rewind()
+        with stage.push() as consumer:
+            consumer.poll(30).nack(600)
+        with mock.patch("cli.cluster.retire.Retirement._pass_on_ids"):  # as if it took long
+            assert retire(cluster, "broker-a") == 0
+        cluster.advance(seconds=601)
+        with stage.push() as consumer:
+            retry = consumer.poll(30)
+            assert retry.broker_name == "broker-b"
+            assert consumer.ack_and_send(retry, Message(stage.far, b"second")) == []
 
 
 @pytest.mark.parametrize("target", ["near", "far"])
