@@ -20,6 +20,7 @@ from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, IdRow, PutIds, RemovePeer
 from broker.replicated.feature_levels import Level
+from broker.system_topics import SCHEDULE_TOPIC
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, TopicNotFoundError
 from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic
@@ -102,13 +103,20 @@ class DedupProcessor:
         for row in found:
             topic = store.topic_by_id(row.topic_id)
             left_ms = row.expires_ms - context.group_clock.now_ms()
-            # A row without unique keys marks an input of ACK_AND_SEND, which stays here.
-            if topic is not None and left_ms > 0 and row.unique_keys:
-                origin = row.broker_name or context.config.broker_name
+            if topic is None or left_ms <= 0:
+                continue
+            origin = row.broker_name or context.config.broker_name
+            copy = replace(row, expires_ms=left_ms, broker_name=origin)
+            if not row.unique_keys:
+                # The mark of an input of ack-and-send follows the retries and dead letters. Their
+                # new broker group may lack the input's topic, but has every system topic.
+                by_target[request.target][SCHEDULE_TOPIC].append(copy)
+            elif request.marks_only:
+                continue
+            else:
                 target = request.topic_targets.get(topic.name, request.target)
-                copy = replace(row, expires_ms=left_ms, broker_name=origin)
                 by_target[target][topic.name].append(copy)
-                count += row.count
+            count += row.count
         for target, rows in by_target.items():
             await self._others.call(target, Code.IMPORT_DEDUP_IDS, rows)
         connection.reply(command, body=encode_body(CopiedIds(position, count)))
