@@ -23,6 +23,7 @@ from dledger.client.consumer.pop_requests import (
     Popper,
 )
 from dledger.client.consumer.redelivery import BrokerRedelivery
+from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
@@ -89,6 +90,7 @@ class LeasingConsumer(AsyncLifetime):
             IgnoredOptions(group), "call change_invisible_duration() or reject()"
         )
         self._popper = Popper(self._session, group)
+        self._unsent = UnsentInputs()
         self._closed = False
 
     async def ack(self, message: ReceivedMessage) -> None:
@@ -108,7 +110,7 @@ class LeasingConsumer(AsyncLifetime):
         Durability:
             On return, a majority of replicas has the acknowledgement.
         """
-        if awaits_outputs(message):
+        if self._awaits_outputs(message):
             raise _unsent_error(message)
         await self._popper.ack(message)
 
@@ -130,7 +132,9 @@ class LeasingConsumer(AsyncLifetime):
             InvalidParameterError: A message was not received by a simple consumer. Nothing is
                 acknowledged.
         """
-        refusals = [_unsent_error(each) if awaits_outputs(each) else None for each in messages]
+        refusals = [
+            _unsent_error(each) if self._awaits_outputs(each) else None for each in messages
+        ]
         allowed = [each for each, refusal in zip(messages, refusals, strict=True) if not refusal]
         outcomes = iter(await self._popper.ack_all(allowed, patience_s))
         return [refusal or next(outcomes) for refusal in refusals]
@@ -156,7 +160,13 @@ class LeasingConsumer(AsyncLifetime):
                 `definite`.
         """
         call = Call(message, outputs, shard_key, delay, priority)
+        if awaits_outputs(message):
+            self._unsent.add(message)
         return call.run(functools.partial(self._send, call))
+
+    def _awaits_outputs(self, message: ReceivedMessage) -> bool:
+        """Return whether `ack_and_send` is unfinished or has failed, for a message or a copy."""
+        return awaits_outputs(message) or message in self._unsent
 
     async def _send(self, call: Call, outputs: list[Message]) -> list[SendResult]:
         self._session.check_open()
@@ -170,7 +180,9 @@ class LeasingConsumer(AsyncLifetime):
         )
         source = Input(queue, request, ReceiptHandleError)
         acknowledge = functools.partial(self._popper.ack, message)
-        return await self._outputs.send(source, outputs, call.shard_key, acknowledge)
+        results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
+        self._unsent.discard([message])
+        return results
 
     @functools.cached_property
     def _outputs(self) -> OutputSender:

@@ -300,6 +300,7 @@ class AsyncLiteConsumer(LeasingConsumer):
                 continue
             failures = 0
             self._nacks.watch(found)
+            self._unsent.discard(found)
             found = self._apply_hooks(found) if self._hooks else found
             if found or self._closed or loop.time() >= deadline:
                 return found

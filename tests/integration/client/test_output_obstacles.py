@@ -23,7 +23,7 @@ from dledger import (
     SessionConfig,
     SimpleConsumerConfig,
 )
-from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.errors import DLedgerError, InvalidParameterError, ReceiptHandleError
 from dledger.testing import LocalCluster
 from tests.integration.client.test_output_forwarding import SERVERS, leave_pending, losing, retire
 from tests.support.stages import Stage, configured
@@ -195,6 +195,19 @@ async def test_a_call_that_is_cancelled_before_it_starts_comes_again(stage):
         first, _ = await consumer.poll(30), await consumer.poll(30)
         asyncio.create_task(consumer.ack_and_send(first, [])).cancel()
         assert (await consumer.poll(10)).body == b"1"
+
+
+def test_a_call_that_fails_for_a_copy_keeps_the_leased_original_unacknowledged(stage):
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [message] = consumer.receive()
+        with pytest.raises(DLedgerError):
+            consumer.ack_and_send(replace(message), INVALID)
+        consumer.change_invisible_duration(message, 0)
+        with pytest.raises(ReceiptHandleError, match="did not succeed"):
+            consumer.ack(message)
+        assert consumer.ack_all([message]) != [None]
+        consumer.ack(consumer.receive()[0])
 
 
 def test_a_repeated_call_does_not_store_what_is_left_of_an_iterator(stage):
