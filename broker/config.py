@@ -233,7 +233,7 @@ class LimitsSection:
         topics_max: Topics, including retry topics.
         groups_max: Consumer groups and producer groups.
         members_max: Members of all consumer and producer groups connected to this replica.
-        dedup_ids_max: Deduplication ids within their windows. They may also take at most a quarter
+        dedup_ids_max: Deduplication ids within their windows. They may also take at most a fifth
             of the disk. Below feature level 4, the default means 20 million.
         lite_topics_max: Lite topics below one parent topic.
         lite_subscriptions_max: Subscriptions to the lite topics of one parent topic.

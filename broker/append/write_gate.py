@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from broker.append.disk_space import DiskReport, Limits
+from broker.append.disk_space import UNLIMITED, DiskReport, Limits
 from broker.interfaces import RaftView
 from dledger.errors import DiskFullError, FlowControlError, NotLeaderError
 
@@ -36,7 +36,8 @@ class WriteGate:
     Attributes:
         limits: How far each kind of write may extend the log.
         report: The latest measurement of this replica's disk.
-        measure: Updates `limits` and `report`.
+        usable_bytes: The size to which the log can grow before the broker group is short of space.
+        measure: Updates the three attributes above.
         is_disk_short: Whether messages that cannot be deleted early take so much of the disk that
             no more are accepted. Set by retention.
         held_topics: The topics that count as such messages until another broker group responds.
@@ -60,6 +61,7 @@ class WriteGate:
         self.free_bytes = 2 * disk_free_min_bytes  # assume enough until the first poll
         self.limits = Limits()
         self.report: DiskReport | None = None
+        self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
         self.is_disk_short = False
         self.held_topics: Collection[str] = ()

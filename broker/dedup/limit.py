@@ -11,7 +11,10 @@ from broker.replicated.feature_levels import Level
 from dledger.errors import FlowControlError
 
 STATE_IDS_MAX: Final = 20_000_000  # the default while ids take memory and enlarge snapshots
-DISK_SHARE_MAX: Final = 0.25
+# Ids do not wait for the share of kept messages, because draining those may need ids. The two
+# shares together must therefore leave room for all other messages.
+DISK_SHARE_MAX: Final = 0.2
+INDEX_BYTES_PER_ID: Final = 30  # including slots that have expired
 
 
 class IdLimit(NamedTuple):
@@ -32,11 +35,12 @@ class IdLimit(NamedTuple):
 
 def id_limit(context: BrokerContext) -> IdLimit:
     """Return the configured limit or, if fewer ids of the current size fit on the disk, that."""
-    configured, report = context.config.limits.dedup_ids_max, context.gate.report
+    configured = context.config.limits.dedup_ids_max
     if context.store.level < Level.FIFTH_RELEASE:
         return IdLimit(STATE_IDS_MAX if configured == DEDUP_IDS_MAX else configured)
     _, id_count, size_bytes = id_ranges.totals(context.store.rows)
-    if report is None or not (id_count and size_bytes):
+    if not id_count:
         return IdLimit(configured)
-    fitting = int(DISK_SHARE_MAX * report.capacity_bytes * id_count / size_bytes)
+    usable_bytes = max(context.gate.usable_bytes, context.config.store.disk_free_min_bytes)
+    fitting = int(DISK_SHARE_MAX * usable_bytes / (size_bytes / id_count + INDEX_BYTES_PER_ID))
     return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)

@@ -46,6 +46,7 @@ class IdTable:
         self._rows.on_replaced(self._index.reset)
         # A producer that repeats its messages one by one hits the same large entry each time.
         self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
+        self.first_gap()  # before the next entry is applied
 
     @property
     def count(self) -> int:
@@ -67,7 +68,8 @@ class IdTable:
         # A state that was restored from a snapshot may have ranges that the log has outlived.
         ranges = id_ranges.ranges(self._rows)
         gap = ids.first_gap((max(start, each.first_index), each.last_index) for each in ranges)
-        ids.may_have_gaps = gap is not None
+        if gap is None:
+            ids.confirm_complete()
         return gap
 
     def find(self, digests: Sequence[bytes]) -> dict[bytes, StoredSend]:

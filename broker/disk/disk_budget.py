@@ -123,7 +123,7 @@ class DiskBudget:
             full=frozenset(context.raft.full_replicas),
         )
         gate.observe_disk(own.free_bytes)
-        gate.report, gate.limits = own, space.limits()
+        gate.report, gate.limits, gate.usable_bytes = own, space.limits(), space.usable_bytes()
         self._stores.log.leave_free(space.reserves.snapshot_bytes)
         return space
 

@@ -97,7 +97,7 @@ class IdIndex:
     Attributes:
         parts: The parts that no longer change, oldest first. They do not overlap.
         tail: The buffer for applied entries, which covers all entries from its first on.
-        may_have_gaps: Set by each change that can leave a gap. The user resets it.
+        may_have_gaps: Set by each change that can leave a gap, until `confirm_complete`.
         merge_bytes: The disk space that unfinished merges have taken.
         rebuilt_count: The number of files that were deleted because they were damaged.
     """
@@ -177,6 +177,12 @@ class IdIndex:
         self.roll()
         self._start_tail(applied_index)
         self.may_have_gaps = True
+
+    def confirm_complete(self) -> None:
+        """Record that no applied entry outside the parts has ids that count."""
+        self.may_have_gaps = False
+        if self.parts:  # or later ids would make a gap of the entries before a restart
+            self.tail.first_index = self.parts[-1].last_index + 1
 
     def insert(self, part: Part) -> None:
         """Add a part, which replaces those that it overlaps."""

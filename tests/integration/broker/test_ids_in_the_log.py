@@ -170,6 +170,20 @@ async def test_a_restart_finds_all_ids_and_keeps_intact_files(tmp_path, lost):
         assert (id_count(back), back.store.ids.id_count) == (100, 100)
 
 
+async def test_entries_without_ids_before_a_restart_do_not_become_a_gap(tmp_path, monkeypatch):
+    async with running(tmp_path, count=1) as group:
+        await send(group.client, range(16))
+        await until(lambda: is_written(group.leader), "the buffer is written")
+        await group.client.send("busy", b"no id")
+        await crash(group.brokers, group.leader)
+        monkeypatch.setattr(id_indexer, "BUFFERED_IDS_MAX", 0)  # a gap would stay
+        back = await restart(group, group.leader)
+        await group.connect()
+        await send(group.client, range(16, 32))
+        await until(lambda: is_written(back), "the next buffer is written")
+        assert back._services.ids.first_gap() is None
+
+
 @pytest.mark.parametrize("is_point_in_time", [False, True])
 async def test_a_restored_group_knows_the_moved_ids(tmp_path, is_point_in_time):
     async with running(tmp_path / "old", count=1) as group:
