@@ -170,7 +170,8 @@ class StoreSection:
         tail_cache_bytes: Size of the in-memory cache of the newest log entries.
         disk_free_min_bytes: The unit of the disk's reserves. Sends are refused when less than
             three times this much is left, besides the space for snapshots, compaction and pending
-            deliveries. A new log segment must leave twice this much free.
+            deliveries. A new log segment must leave twice this much free. Keep it above 4 MiB, the
+            step by which the state grows.
         map_bytes: Initial size of the LMDB map, which grows automatically.
         retention_hours: *group*. Messages older than this may be deleted, one segment at a time.
         retention_bytes: *group*. If the log is larger, the oldest messages are deleted; 0: no

@@ -84,6 +84,7 @@ class AssignedQueues:
         self._messages_max = config.queue_messages_max
         self._puller = Puller(session, group)
         self._readers: dict[MessageQueue, asyncio.Task[None]] = {}
+        self._is_reading = True
         # Commits of a queue are serialized, so that an older offset never follows a newer one.
         self._committing: WeakKeyDictionary[ProcessQueue, asyncio.Lock] = WeakKeyDictionary()
         self.windows: dict[MessageQueue, ProcessQueue] = {}
@@ -97,6 +98,7 @@ class AssignedQueues:
 
     async def stop_reading(self) -> None:
         """Cancel the pull tasks, but keep tracking the messages that were already pulled."""
+        self._is_reading = False
         tasks = list(self._readers.values())
         self._readers.clear()
         for task in tasks:
@@ -338,6 +340,8 @@ class AssignedQueues:
         start = await self._initial_offsets.begin(
             self.offsets, queue, is_whole=queue.topic == self._retry_topic
         )
+        if not self._is_reading:  # the consumer was closed meanwhile
+            return
         window = ProcessQueue(
             queue,
             start,

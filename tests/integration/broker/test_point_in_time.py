@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from unittest import mock
 
 import msgspec
 import pytest
@@ -139,7 +140,11 @@ async def test_a_time_after_an_archived_generation_is_refused(tmp_path):
         await restored_group(tmp_path / "new", backup, 1, until_ms=until_ms).__aenter__()
 
 
-async def test_a_log_that_begins_inside_a_held_segment_starts_a_new_generation(tmp_path):
+async def test_a_log_that_begins_inside_a_held_segment_starts_a_new_generation(
+    tmp_path, monkeypatch
+):
+    # The head that this test removes was not released, which retention would notice.
+    monkeypatch.setattr("broker.disk.retention.confirm_log_start", mock.AsyncMock())
     backup = tmp_path / "backup"
     async with running(tmp_path / "old") as group:
         await group.leader.raft.submit(encode_delete_topic("busy"))  # so that nothing is moved

@@ -399,14 +399,16 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
         await group.send("jobs", 90)
         await group.skip(HOUR)
         group.leave_free(1 << 30)
-        group.leave_free(group.reserves().for_copies + 500 * KIB)  # room for a few of them
+        group.leave_free(group.reserves().for_copies + 600 * KIB)  # room for a part of one scan
         await group.run_retention(1)
         for _ in range(3):
             assert "disk" in (await group.client.pull("jobs")).remark
         assert "expired-dead-letters" in group.context.tasks.health.failing()
         group.leave_free(1 << 30)
         await group.run_retention(1)
-        await group.client.pull("jobs")
+        offset = 0
+        while offset < 90:
+            offset = int((await group.client.pull("jobs", offset)).ext["nextBeginOffset"])
         assert group.bounds("%DLQ%g") == (0, 90)
 
 
@@ -430,7 +432,7 @@ async def test_a_disk_that_another_program_has_filled_takes_what_frees_space(run
 
 
 async def test_an_open_transaction_that_cannot_be_copied_keeps_its_segment(running, monkeypatch):
-    async with running() as group:
+    async with running(transactions={"age_max_s": 10 * DAY / 1000}) as group:
         await group.client.create_topic("t", queues=2)
         await group.send("clicks", 14)
         transaction = await half(group.client, b"pay 100")
