@@ -75,7 +75,7 @@ class Inbox:
             key: Identifies the message within its topic, instead of its unique key and content.
 
         Raises:
-            InvalidParameterError: An argument is invalid, or the connection is in autocommit mode.
+            InvalidParameterError: An argument is invalid, or a rollback might not undo the record.
             sqlalchemy.exc.DBAPIError: An error of the database, such as a deadlock. Roll back, and
                 let the message be delivered again.
         """
@@ -86,13 +86,20 @@ class Inbox:
             connection.begin()  # as the insert would; a listener may turn autocommit off then
         if _commits_each_statement(connection):
             raise no_transaction_error("use a connection that is not in autocommit mode")
+        guard = self._guards.get(connection)
+        if _savepoint_may_commit(connection) and not (guard and guard.recorded):
+            raise InvalidParameterError(
+                "cannot record a message in a savepoint, because sqlite3 may commit it when the "
+                "savepoint ends: record it before the savepoint, or connect with "
+                "isolation_level=None and send BEGIN from a listener for the event 'begin'"
+            )
         if not is_new(
             connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
         ):
             return False
-        if connection not in self._guards:
-            self._guards[connection] = _CommitGuard(self.table, connection)
-        self._guards[connection].recorded[identity] = message
+        if guard is None:
+            guard = self._guards[connection] = _CommitGuard(self.table, connection)
+        guard.recorded[identity] = message
         return True
 
     async def record_async(
@@ -197,6 +204,14 @@ class _CommitGuard:
         """Return False if a savepoint has undone the record."""
         row = self._table.select().where(self._table.c.id == identity)
         return connection.execute(row).first() is not None
+
+
+def _savepoint_may_commit(connection: sa.Connection) -> bool:
+    """By default sqlite3 sends no BEGIN before a savepoint, which then is the whole transaction."""
+    if connection.dialect.name != "sqlite" or not connection.in_nested_transaction():
+        return False
+    driver: Any = connection.connection.driver_connection
+    return driver.isolation_level is not None and getattr(driver, "autocommit", None) is not False
 
 
 def _commits_each_statement(connection: sa.Connection) -> bool:

@@ -149,7 +149,11 @@ def _checked(
         shard_key=shard_key and _plain(shard_key),
     )
     if isinstance(queue, MessageQueue):
-        envelope.queue = MessageQueue(envelope.topic, _plain(queue.broker_name), queue.queue_id)
+        envelope.queue = MessageQueue(
+            envelope.topic, _plain(queue.broker_name), int(queue.queue_id)
+        )
+    elif queue is not None:
+        envelope.queue = int(queue)
     _check_as_broker(envelope)
     return envelope
 
@@ -164,7 +168,7 @@ def _check_target(topic: str, queue: object, shard_key: object) -> None:
         raise InvalidParameterError("give a queue or a shard key, not both")
     is_own = isinstance(queue, MessageQueue) and queue.topic == topic
     number = queue.queue_id if is_own and isinstance(queue, MessageQueue) else queue
-    if queue is not None and not (type(number) is int and 0 <= number < 2**31):
+    if queue is not None and not (isinstance(number, int) and 0 <= number < 2**31):
         raise InvalidParameterError(
             f"invalid queue {queue!r:.200}: expected a queue of topic {topic}, or its id"
         )

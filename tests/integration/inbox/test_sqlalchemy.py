@@ -231,3 +231,18 @@ def test_asyncio(bank):
         assert await inbox.clean_up_async(engine, older_than=DAY) == 1
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("server", ["sqlite"], indirect=True)
+def test_a_savepoint_that_sqlite_would_commit_is_refused(bank):
+    def record_and_roll_back(engine):
+        with Session(engine) as session, session.begin_nested():
+            assert bank.handle(session, received())
+
+    with pytest.raises(InvalidParameterError, match="in a savepoint"):
+        record_and_roll_back(bank.engine)
+    engine = sa.create_engine(bank.engine.url, connect_args={"isolation_level": None})
+    sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+    record_and_roll_back(engine)
+    engine.dispose()
+    assert bank.commit(received())

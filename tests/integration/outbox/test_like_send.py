@@ -1,5 +1,6 @@
 """Tests that an insert refuses, orders and records what `send` does."""
 
+import enum
 import json
 import os
 
@@ -202,16 +203,17 @@ def test_a_forked_process_has_message_ids_of_its_own(monkeypatch):
     assert prefix() != parent
 
 
-def test_strings_of_a_subclass_are_accepted(shop):
+def test_strings_and_numbers_of_a_subclass_are_accepted(shop):
     text = SafeString
     properties = {text("name"): text("value")}
     message = Message(text(shop.topic), b"", text("tag"), [text("key")], properties)
     shop.commit(
         shop.outbox.insert(message, shard_key=text("k"), dedup_id=text("d")),
         shop.outbox.insert(message, queue=MessageQueue(message.topic, text("broker-a"), 0)),
+        shop.outbox.insert(message, queue=enum.IntEnum("Lane", "FAST").FAST),
     )
     with shop.relay() as relay:
-        assert relay.drain() == 2
+        assert relay.drain() == 3
     for stored in messages_in(shop.cluster, shop.topic):
         assert (stored.tags, stored.keys, stored.properties["name"]) == ("tag", ["key"], "value")
 
