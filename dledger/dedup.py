@@ -7,6 +7,7 @@ from typing import Final
 from dledger.errors import MessageRejectedError
 
 ID_LENGTH_MAX: Final = 256
+UNIQUE_KEY_BYTES_MAX: Final = 128  # of a message with an id, whose record holds the key
 
 
 def check_dedup_id(dedup_id: object) -> str:

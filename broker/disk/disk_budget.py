@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, GroupSpace, Reserves
@@ -114,12 +114,13 @@ class DiskBudget:
             DiskFailureError: The free space of the data directory cannot be read.
         """
         context, gate, own = self._context, self._context.gate, self._own_report()
+        peers = self._peer_reports()
         space = GroupSpace(
             own_id=context.config.replica_id,
             own=own,
-            peers=self._peer_reports(),
+            peers=peers,
             majority=context.raft.configuration.majority,
-            reserves=self._reserves(),
+            reserves=self._reserves([own, *peers.values()]),
             full=frozenset(context.raft.full_replicas),
         )
         gate.observe_disk(own.free_bytes)
@@ -129,7 +130,8 @@ class DiskBudget:
 
     def is_short(self) -> bool:
         """Return whether this replica has less free space than it wants."""
-        return self._free_bytes() < self._reserves().wanted
+        own = self._own_report()
+        return own.free_bytes < self._reserves([own, *self._peer_reports().values()]).wanted
 
     def reserve_for(self, kept_bytes: int, *, has_policies: bool) -> None:
         """Update the reserves. Followers do too, so that a new leader's sends leave them free.
@@ -207,11 +209,8 @@ class DiskBudget:
             retained_offset=max(retained, log.offset_min),
             preallocated_bytes=log.preallocated_bytes,
             released_bytes=max(ends, default=log.offset_min) - log.offset_min,
-            segment_bytes=self._largest_segment_bytes(),
+            segment_bytes=max((each.end - each.base for each in log.segments()), default=0),
         )
-
-    def _largest_segment_bytes(self) -> int:
-        return max((each.end - each.base for each in self._stores.log.segments()), default=0)
 
     def _free_bytes(self) -> int:
         """Return the free space. Unfinished snapshots and merges count: they use their reserves."""
@@ -225,10 +224,9 @@ class DiskBudget:
                 free_bytes += self._stores.snapshots.prepared_file.stat().st_size
         return free_bytes + self._stores.store.ids.merge_bytes
 
-    def _reserves(self) -> Reserves:
+    def _reserves(self, reports: Iterable[DiskReport | None]) -> Reserves:
         context, store = self._context, self._stores.store
-        reports = filter(None, self._peer_reports().values())
-        sizes = [self._largest_segment_bytes(), *(each.segment_bytes for each in reports)]
+        sizes = [each.segment_bytes for each in reports if each is not None]
         # A follower's segments end elsewhere, so it may keep one that the leader has emptied.
         segment_count = 2 if len(context.raft.configuration.voters) > 1 else 1
         move_bytes = min(self._movable_bytes, segment_count * max(sizes))

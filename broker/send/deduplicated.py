@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -30,7 +29,7 @@ from broker.send.backlog_limits import Backlog, BacklogLimits, was_stored
 from broker.send.lite_admission import admit_lite
 from broker.send.message_ttl import TtlTopics
 from dledger.codes import DEAD_LETTER_PREFIX, DEDUP_ID_PROPERTY, RETRY_PREFIX
-from dledger.dedup import check_dedup_id
+from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
 from dledger.message import (
     Property,
@@ -42,8 +41,6 @@ from dledger.message import (
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import StoredSend
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
-
-UNIQUE_KEY_BYTES_MAX: Final = 128
 
 Header = SendMessageHeader | SendMessageHeaderV2
 

@@ -24,7 +24,7 @@ from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, split_dedup_id
 from dledger.client.producer.placement import SHARD_KEY_LENGTH_MAX, placement
 from dledger.codes import PROPERTIES_BYTES_MAX
-from dledger.dedup import check_dedup_id
+from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import (
     Message,
@@ -46,7 +46,6 @@ from dledger.outbox.envelope import Envelope, encode, hook_name
 
 _GROUP: Final = "outbox"  # the producer group that hooks and warnings see
 _BROKER_PROPERTIES_BYTES: Final = 512  # for the cluster's name and the target of a delayed message
-_UNIQUE_KEY_BYTES_MAX: Final = 128  # in a message with a deduplication id
 _DEFAULT_CONFIG: Final = ProducerConfig()
 _ignored = IgnoredOptions(_GROUP)
 
@@ -188,9 +187,9 @@ def _check_as_broker(envelope: Envelope) -> None:
     if envelope.topic in FORBIDDEN_SEND_TOPICS:
         raise MessageRejectedError(f"topic {envelope.topic} is internal: choose another name")
     named = message_properties(envelope)
-    if len(named.get(Property.UNIQUE_KEY, "").encode()) > _UNIQUE_KEY_BYTES_MAX:
+    if len(named.get(Property.UNIQUE_KEY, "").encode()) > UNIQUE_KEY_BYTES_MAX:
         raise MessageRejectedError(
-            f"the property {Property.UNIQUE_KEY} may have at most {_UNIQUE_KEY_BYTES_MAX} bytes"
+            f"the property {Property.UNIQUE_KEY} may have at most {UNIQUE_KEY_BYTES_MAX} bytes"
         )
     raw = encode_properties(named)
     size = len(raw) + len((envelope.shard_key or "").encode())

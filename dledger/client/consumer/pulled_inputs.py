@@ -16,7 +16,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import Coroutine
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from dledger.client.cluster.session import ClientSession
@@ -46,6 +46,15 @@ REGISTRATIONS_MAX: Final = 5
 
 class _TakenOverError(QueueLostError):
     """Another member of the group has processed the input, or will."""
+
+
+class _Work(NamedTuple):
+    """A call, the sender of its outputs, and its input's queue. A lost queue has no window."""
+
+    call: Call
+    sender: OutputSender
+    queue: MessageQueue
+    window: ProcessQueue | None
 
 
 class PulledInputs:
@@ -87,8 +96,9 @@ class PulledInputs:
     async def _complete(self, call: Call, sender: OutputSender) -> list[SendResult]:
         message = call.message
         queue, window = self._queues.source_of(message)
+        work = _Work(call, sender, queue, window)
         try:
-            return await call.run(functools.partial(self._in_turn, call, sender, queue, window))
+            return await call.run(functools.partial(self._in_turn, work))
         except _TakenOverError as error:
             if self._is_manual:
                 raise
@@ -104,18 +114,12 @@ class PulledInputs:
             elif not is_sending(message):
                 self._failed(message, window)
 
-    async def _in_turn(
-        self,
-        call: Call,
-        sender: OutputSender,
-        queue: MessageQueue,
-        window: ProcessQueue | None,
-        outputs: list[Message],
-    ) -> list[SendResult]:
+    async def _in_turn(self, work: _Work, outputs: list[Message]) -> list[SendResult]:
         """Send the outputs; in an ordered queue, only after those of the earlier messages."""
-        ordered, offset = self._queues.ordered_window(queue), call.message.queue_offset
+        message = work.call.message
+        ordered, offset = self._queues.ordered_window(work.queue), message.queue_offset
         if ordered is None:
-            return await self._send(call, sender, queue, window, outputs)
+            return await self._send(work, outputs)
         order = self._order_of(ordered)
         order.add(offset)
         async with order.turn:
@@ -125,8 +129,8 @@ class PulledInputs:
                     f"ack_and_send has failed for offset {blocker} of this ordered queue: "
                     f"offset {offset} is delivered again after it"
                 )
-            results = await self._send(call, sender, queue, window, outputs)
-            if ordered.is_unfinished(call.message):  # the queue is being handed over
+            results = await self._send(work, outputs)
+            if ordered.is_unfinished(message):  # the queue is being handed over
                 ordered.finish(offset)
             return results
 
@@ -135,20 +139,14 @@ class PulledInputs:
             self._orders[window] = CallOrder(window.unfinished)
         return self._orders[window]
 
-    async def _send(
-        self,
-        call: Call,
-        sender: OutputSender,
-        queue: MessageQueue,
-        window: ProcessQueue | None,
-        outputs: list[Message],
-    ) -> list[SendResult]:
+    async def _send(self, work: _Work, outputs: list[Message]) -> list[SendResult]:
+        call, _, queue, window = work
         self._check(call.message, window)
         refusals: list[QueueLostError] = []
         try:
             while True:
                 try:
-                    return await self._attempt(call, sender, queue, window, outputs)
+                    return await self._attempt(work, outputs)
                 except QueueLostError as error:
                     refusals.append(error)
                     if await self._is_taken_over(call.message, queue, window):
@@ -173,14 +171,8 @@ class PulledInputs:
                 "longer assigned to this consumer"
             )
 
-    async def _attempt(
-        self,
-        call: Call,
-        sender: OutputSender,
-        queue: MessageQueue,
-        window: ProcessQueue | None,
-        outputs: list[Message],
-    ) -> list[SendResult]:
+    async def _attempt(self, work: _Work, outputs: list[Message]) -> list[SendResult]:
+        call, sender, queue, window = work
         message = call.message
         async with self._queues.acknowledging(window, message) as commit_offset:
             request = AckAndSend(
