@@ -289,3 +289,19 @@ def test_a_later_subscription_starts_at_the_time_of_subscribing(tmp_path):
                 assert await reader.read(1) == [b"new"]
 
     asyncio.run(main())
+
+
+def test_a_queue_that_is_assigned_while_the_consumer_closes_is_not_pulled(tmp_path):
+    async def main():
+        async with AsyncLocalCluster(replicas=1) as cluster:
+            await cluster.create_topic("t", queue_count=1)
+            async with Reader(cluster, "push", tmp_path) as reader:
+                await until(lambda: reader.consumer.assignment)
+                [queue] = reader.consumer.assignment
+                queues = reader.consumer._reader.queues
+                await queues.stop_reading()  # the first step of closing
+                queues.forget(queues.windows[queue])
+                await queues.assign(queue)  # as a rebalance that was under way does
+                assert reader.consumer.assignment == []
+
+    asyncio.run(main())
