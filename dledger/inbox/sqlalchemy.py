@@ -27,6 +27,7 @@ from dledger.inbox.table import (
     no_transaction_error,
     now_sql,
 )
+from dledger.inbox.watch import Watch
 from dledger.message import ReceivedMessage
 
 if TYPE_CHECKING:  # these need greenlet
@@ -65,8 +66,9 @@ class Inbox:
         Call it before the handler's other statements. If an open transaction has recorded a copy,
         the call waits for that transaction to end. A duplicate leaves the transaction usable.
 
-        Roll the record back if you `nack` the message. Otherwise the commit raises
-        `InvalidParameterError` and rolls back everything, since the retry would be skipped.
+        Roll the record back if you give the message back: with `nack`, `suspend`, `reject` or a
+        shorter lease. Otherwise the commit raises `InvalidParameterError` and rolls back
+        everything, since the retry would be skipped. So it does after a failed `ack_and_send`.
 
         Args:
             transaction: The connection or session that makes the handler's changes.
@@ -99,7 +101,7 @@ class Inbox:
             return False
         if guard is None:
             guard = self._guards[connection] = _CommitGuard(self.table, connection)
-        guard.recorded[identity] = message
+        guard.recorded[identity] = Watch(message)
         return True
 
     async def record_async(
@@ -173,7 +175,7 @@ class Inbox:
 
 
 class _CommitGuard:
-    """A listener that keeps a connection from committing the record of a rejected message.
+    """A listener that keeps a connection from committing the record of a message given back.
 
     Attributes:
         recorded: The messages that the current transaction has recorded, by row id.
@@ -181,7 +183,7 @@ class _CommitGuard:
 
     def __init__(self, table: sa.Table, connection: sa.Connection) -> None:
         self._table = table
-        self.recorded: dict[str, ReceivedMessage] = {}
+        self.recorded: dict[str, Watch] = {}
         for name in ("commit", "prepare_twophase", "commit_twophase"):
             sa.event.listen(connection, name, self._check)
         for name in ("rollback", "rollback_twophase"):
@@ -192,13 +194,10 @@ class _CommitGuard:
 
     def _check(self, connection: sa.Connection, *_: object) -> None:
         recorded, self.recorded = self.recorded, {}
-        for identity, message in recorded.items():
-            if message.is_nacked and self._has_row(connection, identity):
+        for identity, watch in recorded.items():
+            if (refusal := watch.refusal()) and self._has_row(connection, identity):
                 connection.connection.rollback()  # SQLAlchemy takes a failed commit for one
-                raise InvalidParameterError(
-                    f"cannot commit the inbox record of message {message.message_id} after nack(), "
-                    "because its retry would be skipped: roll back the transaction or a savepoint"
-                )
+                raise refusal
 
     def _has_row(self, connection: sa.Connection, identity: str) -> bool:
         """Return False if a savepoint has undone the record."""

@@ -218,6 +218,23 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
     dead_letter: bool = False
 
 
+class Lease(msgspec.Struct, gc=False):
+    """What has happened to one delivery of a simple or lite consumer. Shallow copies share it.
+
+    Attributes:
+        duration_ms: The duration that the application last asked for.
+        give_backs: The number of calls that suspended or rejected the message, or set a shorter
+            duration.
+        is_dead_letter: `reject` has succeeded.
+        is_rolled_back: An inbox has undone the handler's work without raising an error.
+    """
+
+    duration_ms: int
+    give_backs: int = 0
+    is_dead_letter: bool = False
+    is_rolled_back: bool = False
+
+
 class ReceivedMessage(msgspec.Struct, gc=False):
     """A message as a consumer receives it.
 
@@ -244,6 +261,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         rejection: The instructions given to `nack`, or None if it was not called.
         output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
         original_body: The body before hooks could replace it, or None if no hook has run.
+        lease: For internal use: the state of a simple or lite consumer's delivery.
     """
 
     topic: str
@@ -266,6 +284,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     rejection: Rejection | None = None
     output_state: OutputState | None = None
     original_body: bytes | None = None
+    lease: Lease | None = None
 
     def nack(
         self,

@@ -37,6 +37,7 @@ from dledger.errors import (
     ReceiptHandleError,
 )
 from dledger.message import Message, Property, ReceivedMessage, Rejection, validate_group
+from dledger.message.records import Lease
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
@@ -49,6 +50,23 @@ def lease_ms(seconds: float) -> int:
     if not 0 <= seconds <= INVISIBLE_MAX_S:
         raise InvalidParameterError(f"invalid seconds {seconds}: expected 0 to {INVISIBLE_MAX_S}")
     return round(seconds * 1000)
+
+
+def mark_given_back(message: ReceivedMessage) -> None:
+    """Keep an inbox from committing a message's record. Call it before a request that may fail."""
+    if message.lease is not None:
+        message.lease.give_backs += 1
+
+
+def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
+    lease = message.lease
+    if lease is None or not lease.is_rolled_back or lease.is_dead_letter:
+        return None
+    return ReceiptHandleError(
+        f"message {message.message_id} cannot be acknowledged, because the inbox rolled its work "
+        "back when it was given back: let it be redelivered; to extend a lease, pass at least its "
+        "previous duration"
+    )
 
 
 def _unsent_error(message: ReceivedMessage) -> ReceiptHandleError:
@@ -99,8 +117,8 @@ class LeasingConsumer(AsyncLifetime):
         Raises:
             ReceiptHandleError: The receipt handle is stale: the message has been redelivered, or
                 its lease was changed through another copy of the message. Also raised if the
-                message's `ack_and_send` has not succeeded. Nothing took effect if the error is
-                `definite`.
+                message's `ack_and_send` has not succeeded, or if `inbox.atomic` has rolled it
+                back. Nothing took effect if the error is `definite`.
             InvalidParameterError: The message was not received by a simple consumer. Nothing took
                 effect.
             BrokerResponseError: The broker rejected the request.
@@ -110,8 +128,8 @@ class LeasingConsumer(AsyncLifetime):
         Durability:
             On return, a majority of replicas has the acknowledgement.
         """
-        if self._awaits_outputs(message):
-            raise _unsent_error(message)
+        if refusal := self._refusal(message):
+            raise refusal
         await self._popper.ack(message)
 
     async def ack_all(
@@ -132,9 +150,7 @@ class LeasingConsumer(AsyncLifetime):
             InvalidParameterError: A message was not received by a simple consumer. Nothing is
                 acknowledged.
         """
-        refusals = [
-            _unsent_error(each) if self._awaits_outputs(each) else None for each in messages
-        ]
+        refusals = [self._refusal(each) for each in messages]
         allowed = [each for each, refusal in zip(messages, refusals, strict=True) if not refusal]
         outcomes = iter(await self._popper.ack_all(allowed, patience_s))
         return [refusal or next(outcomes) for refusal in refusals]
@@ -164,13 +180,17 @@ class LeasingConsumer(AsyncLifetime):
             self._unsent.add(message)
         return call.run(functools.partial(self._send, call))
 
-    def _awaits_outputs(self, message: ReceivedMessage) -> bool:
-        """Return whether `ack_and_send` is unfinished or has failed, for a message or a copy."""
-        return awaits_outputs(message) or message in self._unsent
+    def _refusal(self, message: ReceivedMessage) -> ReceiptHandleError | None:
+        """Return the reason why a message, or a copy, must not be acknowledged."""
+        if awaits_outputs(message) or message in self._unsent:
+            return _unsent_error(message)
+        return _rollback_error(message)
 
     async def _send(self, call: Call, outputs: list[Message]) -> list[SendResult]:
         self._session.check_open()
         message = call.message
+        if refusal := _rollback_error(message):
+            raise refusal
         queue = self._popper.source_of(message)
         request = AckAndSend(
             queue_id=queue.queue_id,
@@ -194,10 +214,18 @@ class LeasingConsumer(AsyncLifetime):
         `seconds` may be at most 3 days. The message object gets a new receipt handle, so earlier
         copies of the object become stale.
 
+        For an inbox, a duration below the previous one gives the message back. Any other extends
+        the lease.
+
         The errors are those of `ack`. After an error with an unknown outcome, the handle may be
         stale.
         """
-        await self._popper.change(message, lease_ms(seconds))
+        duration_ms, lease = lease_ms(seconds), message.lease
+        if lease is not None and duration_ms < max(1, lease.duration_ms):
+            mark_given_back(message)
+        await self._popper.change(message, duration_ms)
+        if lease is not None:
+            lease.duration_ms = duration_ms
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
         """Move a message to the group's dead-letter queue and acknowledge it.
@@ -212,6 +240,7 @@ class LeasingConsumer(AsyncLifetime):
             DLedgerError: The dead letter was stored, but the acknowledgement failed; see `ack`. The
                 message may also be redelivered.
         """
+        mark_given_back(message)
         broker_name = self._popper.broker_of(message)
         redelivery = BrokerRedelivery(
             self._session,
@@ -225,7 +254,17 @@ class LeasingConsumer(AsyncLifetime):
                 f"broker group {broker_name} did not confirm the dead letter; the message "
                 "will be redelivered"
             )
+        if message.lease is not None:
+            message.lease.is_dead_letter = True
         await self._popper.ack(message)
+
+    def _delivered(self, messages: list[ReceivedMessage], invisible_s: float) -> None:
+        """Start to follow the messages of a pop."""
+        self._nacks.watch(messages)
+        self._unsent.discard(messages)
+        duration_ms = lease_ms(invisible_s)
+        for message in messages:
+            message.lease = Lease(duration_ms)
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:

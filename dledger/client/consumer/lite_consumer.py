@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from dledger.client.config import SimpleConsumerConfig, one_of
-from dledger.client.consumer.leasing_consumer import LeasingConsumer, lease_ms
+from dledger.client.consumer.leasing_consumer import LeasingConsumer, lease_ms, mark_given_back
 from dledger.client.consumer.pop_requests import PopSource, is_permanent
 from dledger.client.hooks import HandleHook
 from dledger.client.retry import backoff_s
@@ -299,8 +299,7 @@ class AsyncLiteConsumer(LeasingConsumer):
                 await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
                 continue
             failures = 0
-            self._nacks.watch(found)
-            self._unsent.discard(found)
+            self._delivered(found, invisible_s)
             found = self._apply_hooks(found) if self._hooks else found
             if found or self._closed or loop.time() >= deadline:
                 return found
@@ -332,6 +331,7 @@ class AsyncLiteConsumer(LeasingConsumer):
             ReceiptHandleError: This consumer no longer holds the message. Nothing took effect.
             DLedgerError: As for `AsyncSimpleConsumer.reject`.
         """
+        mark_given_back(message)
         # Renewing the lease proves that no other member has processed the message meanwhile.
         await self._popper.change(message, _REJECT_LEASE_MS)
         await super().reject(message, reason)
@@ -343,6 +343,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         `per_topic` above 1, also suspend the later messages received from that lite topic. The
         errors are those of `ack`.
         """
+        mark_given_back(message)
         await self._popper.release(message, lease_ms(seconds))
 
 

@@ -254,8 +254,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
         hint: PopSource | None = None
         while True:
             found, error = await self._pop_once(max_messages, invisible_s, hint, retry_deadline)
-            self._nacks.watch(found)
-            self._unsent.discard(found)
+            self._delivered(found, invisible_s)
             if found and self._hooks:
                 found = self._apply_hooks(found)
             if found:

@@ -24,6 +24,7 @@ from dledger.inbox.table import (
     no_transaction_error,
     now_sql,
 )
+from dledger.inbox.watch import Watch
 from dledger.message import ReceivedMessage
 
 __all__ = ["atomic", "clean_up"]
@@ -44,7 +45,8 @@ def atomic(
     """Open a `transaction.atomic` block, record a message in it, and yield whether it is new.
 
     If an open transaction has recorded a copy, this waits for that transaction to end. The block
-    is rolled back, with the record, if it raises or if it nacks the message.
+    is rolled back, with the record, if it raises or if it gives the message back: with `nack`,
+    `suspend`, `reject` or a shorter lease. The message can then no longer be acknowledged.
 
     Args:
         message: The received message.
@@ -53,7 +55,8 @@ def atomic(
         using: The database that the handler changes.
 
     Raises:
-        InvalidParameterError: An argument is invalid, or the database has no transactions.
+        InvalidParameterError: An argument is invalid, the database has no transactions, or an
+            `ack_and_send` in the block has not succeeded.
         django.db.Error: An error of the database, such as a deadlock. Let it fail the handler, so
             that the message is delivered again.
     """
@@ -66,9 +69,14 @@ def atomic(
         with connection.cursor() as cursor:
             cursor.execute(insert, [identity])
             affected_rows = cursor.rowcount
+        watch = Watch(message)
         yield is_new(affected_rows)
-        if message.is_nacked:
+        if watch.is_given_back:
             transaction.set_rollback(True, using)
+            if message.lease is not None and is_new(affected_rows):
+                message.lease.is_rolled_back = True
+        elif is_new(affected_rows) and (refusal := watch.refusal()):
+            raise refusal
 
 
 def clean_up(*, older_than: datetime.timedelta, using: str = "default") -> int:

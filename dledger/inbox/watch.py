@@ -1,0 +1,43 @@
+"""The check that a recorded message was not given back before its transaction ends. No I/O.
+
+Such a message comes again to be processed. If its record were committed, it would be skipped.
+"""
+
+from __future__ import annotations
+
+from dledger.errors import InvalidParameterError
+from dledger.message import ReceivedMessage
+from dledger.message.records import OutputPhase
+
+
+class Watch:
+    """What happens to a message from its record on."""
+
+    def __init__(self, message: ReceivedMessage) -> None:
+        self._message = message
+        self._give_backs = message.lease.give_backs if message.lease else 0
+        self._outputs = message.output_state
+
+    @property
+    def is_given_back(self) -> bool:
+        """Whether the handler has asked for another delivery, or for a dead letter."""
+        lease = self._message.lease
+        is_returned = lease is not None and lease.give_backs > self._give_backs
+        return is_returned or self._message.is_nacked
+
+    def refusal(self) -> InvalidParameterError | None:
+        """Return the error that keeps the record from being committed, if there is one."""
+        message, outputs = self._message, self._message.output_state
+        remedy = "roll back the transaction or a savepoint"
+        if message.is_nacked:
+            cause = "nack()"
+        elif self.is_given_back:
+            cause = "suspend(), reject() or a shorter lease"
+        elif outputs is not None and outputs.phase is not OutputPhase.DONE and not self._outputs:
+            cause, remedy = "an ack_and_send() that has not succeeded", "send through the outbox"
+        else:
+            return None
+        return InvalidParameterError(
+            f"cannot commit the inbox record of message {message.message_id} after {cause}, "
+            f"because its retry would be skipped: {remedy}"
+        )

@@ -1,0 +1,51 @@
+"""Checks of `inbox.atomic` with messages that a lite consumer gives back. Takes a nameserver."""
+
+import sys
+
+import django
+import pytest
+from django.conf import settings
+from django.core.management import call_command
+
+from dledger import LiteConsumer, Message, Producer
+from dledger.errors import DLedgerError, InvalidParameterError, ReceiptHandleError
+from dledger.inbox import django as inbox
+
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    INSTALLED_APPS=["dledger.inbox.django"],
+)
+django.setup()
+call_command("migrate", verbosity=0)
+rows = django.apps.apps.get_model("dledger_inbox", "InboxRecord").objects
+
+with Producer(nameserver=sys.argv[1]) as producer:
+    producer.send(Message("back_django", b"pay").with_lite_topic("alice"))
+
+with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]) as consumer:
+    # The work is rolled back, so an acknowledgement would lose the message.
+    for give_back in (consumer.suspend, consumer.change_invisible_duration):
+        [message] = consumer.receive()
+        with inbox.atomic(message, scope="bank") as is_new:
+            assert is_new
+            give_back(message, 0)
+        for acknowledge in (consumer.ack, lambda message: consumer.ack_and_send(message, [])):
+            with pytest.raises(ReceiptHandleError, match="rolled its work back"):
+                acknowledge(message)
+        assert isinstance(consumer.ack_all([message])[0], ReceiptHandleError)
+
+    [message] = consumer.receive()
+    with (
+        pytest.raises(InvalidParameterError, match="ack_and_send"),
+        inbox.atomic(message, scope="bank"),
+        pytest.raises(DLedgerError),
+    ):
+        consumer.ack_and_send(message, Message("no such name!", b""))
+    consumer.suspend(message, 0)
+
+    [message] = consumer.receive()
+    with inbox.atomic(message, scope="bank") as is_new:
+        assert is_new
+        consumer.reject(message)
+    consumer.ack(message)
+assert rows.count() == 0

@@ -1,0 +1,102 @@
+"""Tests that no inbox commits the record of a message that a simple or lite consumer gives back."""
+
+import contextlib
+import copy
+import itertools
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+from dledger import LiteConsumer, Message, Producer, SimpleConsumer
+from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.inbox.sqlalchemy import Inbox
+from dledger.testing import LocalCluster
+
+NUMBERS = itertools.count()
+
+
+def fail_to_send(consumer, message):
+    with pytest.raises(DLedgerError):
+        consumer.ack_and_send(message, Message("no such name!", b""))
+
+
+def fail_to_reject(consumer, message):
+    consumer.ack(message)
+    with contextlib.suppress(DLedgerError):
+        consumer.reject(message)
+
+
+WAYS = {
+    "suspend": lambda consumer, message: consumer.suspend(message, 60),
+    "reject": lambda consumer, message: consumer.reject(message),
+    "failed reject": fail_to_reject,
+    "shorter": lambda consumer, message: consumer.change_invisible_duration(message, 29),
+    "copy": lambda consumer, message: consumer.change_invisible_duration(copy.copy(message), 0),
+    "outputs": fail_to_send,
+}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1) as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def delivery(cluster, kind):
+    topic, place = f"back_{next(NUMBERS)}", {"nameserver": cluster.nameserver}
+    cluster.create_topic(topic, queue_count=1, lite=kind == "lite")
+    sent = Message(topic, b"pay")
+    with Producer(**place) as producer:
+        producer.send(sent.with_lite_topic("alice") if kind == "lite" else sent)
+    with (
+        LiteConsumer(topic, topic, lite_topics="*", **place)
+        if kind == "lite"
+        else SimpleConsumer(topic, subscriptions={topic: "*"}, **place)
+    ) as consumer:
+        [message] = consumer.receive(invisible_s=30)
+        yield consumer, message
+
+
+@pytest.fixture
+def record():
+    engine, inbox = sa.create_engine("sqlite://"), Inbox(metadata := sa.MetaData())
+    metadata.create_all(engine)
+
+    def record(message, then=lambda: None):
+        with engine.begin() as connection:
+            is_new = inbox.record(connection, message, scope="bank")
+            then()
+        return is_new
+
+    yield record
+    engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("kind", "way"), [*(("lite", way) for way in WAYS), ("simple", "reject"), ("simple", "shorter")]
+)
+def test_the_record_is_not_committed(cluster, record, kind, way):
+    with delivery(cluster, kind) as (consumer, message):
+        with pytest.raises(InvalidParameterError, match="retry would be skipped"):
+            record(message, lambda: WAYS[way](consumer, message))
+        assert record(message)
+
+
+def test_an_extension_or_an_earlier_change_keeps_the_record(cluster, record):
+    with delivery(cluster, "simple") as (consumer, message):
+        consumer.change_invisible_duration(message, 20)
+        assert record(message, lambda: consumer.change_invisible_duration(message, 20))
+        assert not record(message)
+        consumer.ack(message)
+
+
+def test_django(cluster):
+    cluster.create_topic("back_django", lite=True)
+    program = Path(__file__).with_name("django_give_back_program.py")
+    command = [sys.executable, program, cluster.nameserver]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
