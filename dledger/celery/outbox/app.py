@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from celery import Celery
+from kombu import Producer
 from kombu.exceptions import OperationalError
 
 from dledger.celery.options import read_options
@@ -38,6 +39,10 @@ class _Block:
     has_ended: bool = False
 
 
+class _UnpooledProducer(Producer):
+    """The producer that a group holds while its rows are inserted. `send_task` does not use it."""
+
+
 class BaseOutboxCelery(Celery):
     """The part of `OutboxCelery` that does not depend on the database library."""
 
@@ -49,6 +54,15 @@ class BaseOutboxCelery(Celery):
     def without_outbox(self) -> AbstractContextManager[None]:
         """Return a block in which tasks are sent at once, even inside a transaction."""
         return self._writing_with(None)
+
+    def producer_or_acquire(self, producer: Any = None) -> Any:
+        """Return a block with a producer. In a transaction, it is not taken from the pool.
+
+        An insert may wait for another transaction, which must then be able to get a producer.
+        """
+        if producer is None and self._known_writer() is not None:
+            return self._unpooled_producer()
+        return super().producer_or_acquire(producer)
 
     def send_task(
         self,
@@ -70,10 +84,15 @@ class BaseOutboxCelery(Celery):
         """
         task = (name, args, kwargs, countdown, eta, task_id)
         writer = None if self._is_continuation(name, args, task_id, options) else self._writer()
-        if writer is None:
+        producer = producer or options.pop("publisher", None)
+        if isinstance(producer, _UnpooledProducer):
+            producer = None
+        if writer is None and (connection or self._known_writer() is None):
             return super().send_task(*task, producer, connection, *others, **options)
         rendered: list[Publication] = []
-        with self.producer_or_acquire(producer or options.get("publisher")) as direct:
+        with super().producer_or_acquire(producer) as direct:
+            if writer is None:
+                return super().send_task(*task, direct, None, *others, **options)
             names = self._names_on(connection or direct.connection)
             producer = _OutboxProducer(direct, names, self._declarations, rendered)
             result = super().send_task(*task, producer, None, *others, **options)
@@ -109,6 +128,18 @@ class BaseOutboxCelery(Celery):
                 "or use app.without_outbox()"
             )
         return block.writer
+
+    def _known_writer(self) -> Writer | None:
+        """Return the writer, or None if there is none or a task would be refused."""
+        try:
+            return self._writer()
+        except InvalidParameterError:
+            return None
+
+    @contextmanager
+    def _unpooled_producer(self) -> Iterator[Producer]:
+        with self.connection_for_write() as connection:  # connects on first use
+            yield _UnpooledProducer(connection, auto_declare=False)
 
     def _is_continuation(
         self, name: str, args: Sequence[Any] | None, task_id: str | None, options: Mapping[str, Any]

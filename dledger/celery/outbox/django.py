@@ -11,15 +11,27 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from celery.app.registry import TaskRegistry
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from dledger.celery.outbox.app import BaseOutboxCelery, Writer
 from dledger.errors import InvalidParameterError
+from dledger.message import Message
 from dledger.outbox.django import add
+
+
+@dataclass(frozen=True)
+class _Database:
+    """The outbox of one database. Implements `Writer`."""
+
+    alias: str
+
+    def __call__(self, message: Message, *, deliver_at: float | None) -> None:
+        add(message, deliver_at=deliver_at, using=self.alias)
 
 
 class _Registry(TaskRegistry):
@@ -47,12 +59,12 @@ class OutboxCelery(BaseOutboxCelery):
 
     def outbox(self, using: str = DEFAULT_DB_ALIAS) -> AbstractContextManager[None]:
         """Return a block in which all tasks go through the outbox of the database `using`."""
-        return self._writing_with(add if using == DEFAULT_DB_ALIAS else partial(add, using=using))
+        return self._writing_with(_Database(using))
 
     def _default_writer(self) -> Writer | None:
         default = connections[DEFAULT_DB_ALIAS]
         if default.in_atomic_block:
-            return add
+            return _Database(DEFAULT_DB_ALIAS)
         for each in (default, *connections.all(initialized_only=True)):
             if each.in_atomic_block:
                 cause = f"in a transaction of database {each.alias!r}, not of the default one"
@@ -67,14 +79,16 @@ class OutboxCelery(BaseOutboxCelery):
             )
         return None
 
-    def _waits_for_commit(self) -> bool:
-        """Return whether a task that is sent now depends on the default database's commit."""
-        is_atomic = connections[DEFAULT_DB_ALIAS].in_atomic_block
-        return is_atomic and not self.conf.task_always_eager and self._writer() is add
-
 
 def _on_commit(
     task: Any, method: str, later: Callable[..., None], /, *args: Any, **kwargs: Any
 ) -> None:
-    is_held = isinstance(task.app, OutboxCelery) and task.app._waits_for_commit()
-    (getattr(task, method) if is_held else later)(*args, **kwargs)
+    """Make a task depend on the commit of the same database as `delay` would."""
+    writer = task.app._known_writer() if isinstance(task.app, OutboxCelery) else None
+    send = partial(getattr(task, method), *args, **kwargs)
+    if not isinstance(writer, _Database):
+        later(*args, **kwargs)
+    elif task.app.conf.task_always_eager:
+        transaction.on_commit(send, using=writer.alias)
+    else:
+        send()

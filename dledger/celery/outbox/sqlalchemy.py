@@ -74,7 +74,6 @@ class OutboxCelery(BaseOutboxCelery):
         def collect(message: Message, *, deliver_at: float | None) -> None:
             inserts.append(outbox.insert(message, deliver_at=deliver_at))
 
-        # A group keeps a producer of the pool, for which other calls would block the event loop.
         with self._writing_with(collect):
             result = signature.apply_async(**options)
         for insert in inserts:

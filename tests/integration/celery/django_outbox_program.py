@@ -34,7 +34,7 @@ rows = django.apps.apps.get_model("dledger_outbox", "OutboxMessage").objects
 ran = []
 
 
-@shared_task(bind=True)
+@shared_task(bind=True, base=DjangoTask)
 def note(self, text):
     with transaction.atomic():
         if text == "retried" and not self.request.retries:
@@ -97,3 +97,18 @@ for block in (app.outbox(), transaction.atomic()):
 assert rows.count() == 4
 transaction.rollback()
 assert rows.count() == 2
+transaction.rollback()
+transaction.set_autocommit(True)
+
+# `delay_on_commit` follows the database of its block, also inside a transaction of the default one.
+for is_eager in (False, True):
+    app.conf.update(CELERY_TASK_ALWAYS_EAGER=is_eager)
+    ran.clear()
+    with transaction.atomic():
+        for commits in (False, True):
+            with transaction.atomic("other"), app.outbox("other"):
+                note.delay_on_commit(f"commits: {commits}")
+                transaction.set_rollback(not commits, "other")
+        transaction.set_rollback(True)
+    assert (rows.count(), rows.using("other").count()) == (2, 1)
+    assert ran == (["commits: True"] if is_eager else [])

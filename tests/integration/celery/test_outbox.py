@@ -380,5 +380,5 @@ def test_no_producer_of_the_pool_is_kept_while_a_row_is_inserted(make_shop, is_g
         sa.event.listen(each, "before_execute", take_all_producers)
     asyncio.run(main())
     with shop.transaction():
-        shop.add.delay(2)
+        (group(shop.add.s(2)) if is_group else shop.add.s(2)).delay()
     assert len(inserts) == 2
