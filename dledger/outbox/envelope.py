@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import msgspec
 
-from dledger.client.hooks import SendHook
 from dledger.errors import MessageRejectedError
 from dledger.message import Message
 from dledger.model import MessageQueue
@@ -50,9 +49,3 @@ def decode(column: bytes) -> Envelope:
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError) as error:
         raise MessageRejectedError(f"the row's message is malformed: {error}") from error
     return found[0] if isinstance(found, tuple) else found
-
-
-def hook_name(hook: SendHook) -> str:
-    """Return a name that identifies a hook in all processes of an application."""
-    named = hook if hasattr(hook, "__qualname__") else type(hook)
-    return f"{named.__module__}.{named.__qualname__}"

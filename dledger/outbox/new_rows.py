@@ -42,7 +42,8 @@ from dledger.message.send_rules import (
     has_ttl,
 )
 from dledger.model import MessageQueue
-from dledger.outbox.envelope import Envelope, encode, hook_name
+from dledger.outbox.envelope import Envelope, encode
+from dledger.outbox.hooks import hook_name
 
 _GROUP: Final = "outbox"  # the producer group that hooks and warnings see
 _BROKER_PROPERTIES_BYTES: Final = 512  # for the cluster's name and the target of a delayed message

@@ -15,7 +15,8 @@ from dledger.client.producer.producer import AsyncProducer
 from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue
-from dledger.outbox.envelope import Envelope, hook_name
+from dledger.outbox.envelope import Envelope
+from dledger.outbox.hooks import hooks_left, id_keeper
 from dledger.outbox.rows import Origin, Row
 
 _TIMERS_FULL: Final = re.compile(r"timers\.pending(_bytes)?_max")
@@ -40,8 +41,8 @@ class RelayProducer(AsyncProducer):
         if self._sends is None:
             return messages
         done = messages[0].hooks if isinstance(messages[0], Envelope) else ()
-        left = [hook for hook in self._global_hooks if hook_name(hook) not in done]
-        runner = SendHookRunner(self._own_hooks, self.group, left)
+        left = hooks_left(self._global_hooks, done)
+        runner = SendHookRunner((*self._own_hooks, id_keeper(messages)), self.group, left)
         return runner.begin(messages, self.session.client_id, future)
 
 

@@ -174,6 +174,59 @@ def test_each_hook_runs_once(shop, monkeypatch):
     assert shop.bodies() == [b"[1] SIGNED"] * 2
 
 
+def sign_as(module, name):
+    def hook(work):
+        sign(work)
+
+    hook.__module__, hook.__qualname__ = module, name
+    return hook
+
+
+@pytest.mark.parametrize(
+    ("inserting", "relaying", "is_sent"),
+    [
+        (("__main__", "sign"), ("shop", "sign"), True),
+        (("shop", "sign"), ("__main__", "sign"), True),
+        (("shop", "sign"), ("shop", "seal"), False),
+        (("shop", "sign"), ("shop.hooks", "sign"), False),
+    ],
+)
+def test_a_hook_with_two_names_never_runs_twice(shop, monkeypatch, inserting, relaying, is_sent):
+    monkeypatch.setattr(EVERYWHERE, "send", (sign_as(*inserting),))
+    shop.commit(*[shop.insert(b"pay", shard_key="k")] * 2)
+    monkeypatch.setattr(EVERYWHERE, "send", (sign_as(*relaying),))
+    with shop.relay() as relay:
+        relay.drain()
+    assert shop.bodies() == ([b"pay signed"] * 2 if is_sent else [])
+    assert is_sent or "may have run at the insert" in shop.store.stuck()[0].error
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_message_that_a_relay_hook_builds_keeps_the_ids_of_its_row(shop, count):
+    def rebuild(work):
+        work.messages[:] = [Message(it.topic, it.body.upper()) for it in work.messages]
+
+    message = Message(shop.topic, b"pay")
+    rows = [new_row(message, shard_key="k", dedup_id=f"d{n}") for n in range(count)]
+    for _ in range(2):  # as if the relay had died before the delete
+        shop.commit(*(shop.table.insert().values(columns) for columns in rows))
+        with shop.relay(hooks=[rebuild]) as relay:
+            assert relay.drain() == count
+    ids = [envelope.decode(row["message"]).properties[Property.UNIQUE_KEY] for row in rows]
+    stored = messages_in(shop.cluster, shop.topic)
+    assert [(it.body, it.message_id) for it in stored] == [(b"PAY", each) for each in ids]
+
+
+def test_a_row_that_a_relay_hook_removes_is_not_deleted(shop):
+    def remove(work):
+        work.messages = [it for it in work.messages if it.body != b"bad"]
+
+    shop.commit(*(shop.insert(body, shard_key="k") for body in (b"good", b"bad")))
+    with shop.relay(hooks=[remove]) as relay:
+        assert relay.drain() == 1
+    assert [row.id for row in shop.store.stuck()] == [2]
+
+
 def test_a_hook_that_raises_in_the_relay_fails_only_its_row(shop):
     def refuse(work):
         if any(message.body == b"bad" for message in work.messages):
