@@ -131,9 +131,11 @@ def _select(store: SqlStore, words: list[str] | None, topic: str | None, is_all:
 
 
 def _report(verb: str, count: int, selected: int, json_output: bool) -> None:
+    from dledger.outbox import stuck_rows
+
     if json_output:
         print_json({verb: count})
     else:
         print_line(f"{verb} {count:,} rows")
     if count < selected:
-        print_notice(f"{selected - count:,} rows were sent meanwhile, or are locked")
+        print_notice(stuck_rows.rest_notice(selected - count))

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from itertools import chain, islice, takewhile, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
+from dledger.outbox import send_marks
 from dledger.outbox.budget import Budget, Room
 from dledger.outbox.queries import Entry, Queries
 from dledger.outbox.rows import BLOCKED, READY, Claim, is_held
@@ -88,7 +89,8 @@ class _Turn:
 class Claimer:
     """The cursors of the claims on one table. They affect only fairness, so threads share them."""
 
-    def __init__(self) -> None:
+    def __init__(self, mark: str) -> None:
+        self._mark = mark
         self._topic: str | None = None
         self._cursors: dict[str, _Cursor] = {}
         self._swept: tuple[str | None, str | None] = (None, None)
@@ -110,7 +112,7 @@ class Claimer:
         self._advance(turns, chosen)
         blocked = [row_id for turn in turns for row_id in turn.blocked]
         marked = _move(queries, blocked, BLOCKED, READY.__eq__)
-        claim = _hold(queries, chosen, now_ms, until_ms)
+        claim = _hold(queries, chosen, now_ms, until_ms, self._mark)
         claim.is_partial = marked > 0 or woken >= count_max
         claim.has_swept = has_swept
         return claim
@@ -270,7 +272,9 @@ def _within_bytes(queries: Queries, turns: Sequence[_Turn], bytes_max: int) -> l
     return chosen
 
 
-def _hold(queries: Queries, chosen: Sequence[_Candidate], now_ms: int, until_ms: int) -> Claim:
+def _hold(
+    queries: Queries, chosen: Sequence[_Candidate], now_ms: int, until_ms: int, mark: str
+) -> Claim:
     """Hold the chosen rows. A key ends before the first row that another relay has taken."""
     if not chosen:
         return Claim()
@@ -282,7 +286,9 @@ def _hold(queries: Queries, chosen: Sequence[_Candidate], now_ms: int, until_ms:
                 ended.add((each.topic, each.key))
             elif each.key is None or (each.topic, each.key) not in ended:
                 ids.append(each.id)
-        queries.set_state(ids, until_ms)
+        errors = queries.errors(ids).items()
+        marked = {row_id: mark + send_marks.split(text)[1] for row_id, text in errors}
+        queries.set_errors(marked, until_ms)
     with queries.reading():  # without locks, since the server may wait to send large rows
         return Claim(queries.rows(ids))
 

@@ -281,6 +281,19 @@ class Queries:
         """Make rows ready, held or blocked."""
         self._update(f"held_until_ms = {held_until_ms:d}", ids)
 
+    def errors(self, ids: Collection[int]) -> dict[int, str]:
+        """Lock rows, and return their column `error`."""
+        suffix = " FOR UPDATE" if self._vendor in (POSTGRESQL, MYSQL) else ""
+        return dict(self._select("id, error", ids, suffix))
+
+    def set_errors(self, errors: Mapping[int, str], held_until_ms: int) -> None:
+        """Set the state of rows, and the column `error` of each."""
+        alike = defaultdict(list)
+        for row_id, error in errors.items():
+            alike[error].append(row_id)
+        for error, ids in alike.items():
+            self._update(f"error = :error, held_until_ms = {held_until_ms:d}", ids, error=error)
+
     def record(self, failures: Iterable[Failure]) -> None:
         """Count a failed attempt of each row, and hold it until the next."""
         alike = defaultdict(list)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
@@ -70,7 +71,7 @@ class Rounds:
 
     async def run(self) -> None:
         """Send rows until `is_stopping`, then report those in flight."""
-        failures = 0
+        failures, handled = 0, sys.exception()
         while True:
             is_last, pause_s = self.is_stopping, self._poll_s
             try:
@@ -85,6 +86,8 @@ class Rounds:
                 if not self.is_stopping:
                     raise
             except self._store.errors as error:
+                if interrupt := _hidden_interrupt(error, handled):
+                    raise interrupt from None
                 failures += 1
                 self.metrics.database_errors += 1
                 pause_s = backoff_s(failures, self._poll_s, _DATABASE_RETRY_MAX_S)
@@ -194,6 +197,17 @@ async def _call(method: Callable[..., Any], *arguments: object, **named: object)
     """Call a method of a blocking or an asyncio store."""
     result = method(*arguments, **named)
     return await result if inspect.isawaitable(result) else result
+
+
+def _hidden_interrupt(
+    error: BaseException | None, handled: BaseException | None
+) -> BaseException | None:
+    """Return the interrupt whose clean-up raised `error`. The caller already knows `handled`."""
+    while error is not None and error is not handled:
+        if isinstance(error, KeyboardInterrupt | SystemExit):
+            return error
+        error = error.__context__
+    return None
 
 
 def _failure(row: Row, error: Exception, now_ms: int) -> Failure:

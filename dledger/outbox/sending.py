@@ -20,6 +20,7 @@ from dledger.outbox.hooks import hooks_left, id_keeper
 from dledger.outbox.rows import Origin, Row
 
 _TIMERS_FULL: Final = re.compile(r"timers\.pending(_bytes)?_max")
+_BACKLOG: Final = re.compile(r"its backlog of (\d+) plus \d+ would exceed \S+ = (\d+)")
 
 
 class RelayProducer(AsyncProducer):
@@ -166,7 +167,9 @@ async def _is_stored_as_batch(producer: AsyncProducer, messages: list[Message], 
 
 
 def _spares_other_sends(remark: str, count: int) -> bool:
-    """Return whether a refusal would not hit a single message, or one without a delay."""
+    """Return whether a refusal would not hit a single or smaller message, or an undelayed one."""
+    if (backlog := _BACKLOG.search(remark)) and int(backlog[1]) < int(backlog[2]):
+        return True
     return (count > 1 and remark.startswith("[BACKLOG]")) or bool(_TIMERS_FULL.search(remark))
 
 

@@ -11,11 +11,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
 from dledger.errors import MessageRejectedError
-from dledger.outbox import envelope
+from dledger.outbox import envelope, send_marks
 from dledger.outbox.budget import Budget
 from dledger.outbox.claims import Claimer, settle
 from dledger.outbox.queries import Connection, Layout, Queries, inspect_table
-from dledger.outbox.rows import BLOCKED, READY, Backlog, Claim, Failure, Origin, StuckRow
+from dledger.outbox.rows import BLOCKED, READY, Backlog, Claim, Failure, Origin, StuckRow, is_held
 
 logger = logging.getLogger(__name__)
 
@@ -23,13 +23,16 @@ T = TypeVar("T")
 
 COUNTED_ROWS_MAX: Final = 100_000
 _INSPECT_AGAIN_S: Final = 10.0
+DROP_WAIT_S: Final = 30.0  # three attempts with the default timeout
+_DROP_POLL_S: Final = 0.1
 
 
 class Table:
     """What a process remembers about one outbox table. Each call gets a connection."""
 
     def __init__(self) -> None:
-        self._claimer = Claimer()
+        self._mark = send_marks.new_mark()
+        self._claimer = Claimer(self._mark)
         self._layout: Layout | None = None
         self._inspect_at = 0.0
         self._has_warned = False
@@ -67,8 +70,7 @@ class Table:
                     failures = [failure for failure in failures if failure.id in own]
                     skipped = [row_id for row_id in skipped if row_id in own]
                 queries.delete(sent)
-                queries.record(failures)
-                queries.set_state(skipped, READY)
+                self._release(queries, failures, skipped)
             if keys:
                 settle(queries, keys)
 
@@ -91,7 +93,8 @@ class Table:
     ) -> list[StuckRow]:
         """Return the oldest rows that have failed."""
         with self._queries(connection) as queries:
-            return queries.stuck(topic, ids, limit)
+            rows = queries.stuck(topic, ids, limit)
+        return [row._replace(error=send_marks.split(row.error)[1]) for row in rows]
 
     def retry(self, connection: Connection, ids: Collection[int]) -> int:
         """Make rows ready, and return how many there were."""
@@ -100,15 +103,42 @@ class Table:
             queries.set_state(found, READY)
         return len(found)
 
-    def drop(self, connection: Connection, ids: Collection[int]) -> int:
-        """Delete rows, and return how many there were."""
+    def drop(
+        self, connection: Connection, ids: Collection[int], is_last_try: bool
+    ) -> tuple[int, list[int]]:
+        """Delete the rows that no relay is sending. Return their number, and the other rows.
+
+        At the last try, a mark without a hold counts as that of a relay that has died.
+        """
         with self._queries(connection) as queries:
             with queries.writing():
-                found = queries.lock(ids)
-                keys = queries.keys_of(found)
-                queries.delete(found)
+                states, now_ms = queries.lock(ids), int(time.time() * 1000)
+                busy = {
+                    row_id
+                    for row_id, text in queries.errors(states).items()
+                    if send_marks.split(text)[0]
+                    and (not is_last_try or is_held(states[row_id], now_ms))
+                }
+                idle = states.keys() - busy
+                keys = queries.keys_of(idle)
+                queries.delete(idle)
+                left = list(queries.origins(set(ids) - idle))  # including the locked ones
             settle(queries, keys)
-        return len(found)
+        return len(idle), left
+
+    def _release(
+        self, queries: Queries, failures: Sequence[Failure], skipped: Sequence[int]
+    ) -> None:
+        """Record failures and free skipped rows. The mark of another relay stays."""
+        marks, errors = {}, {}
+        for row_id, text in queries.errors([*skipped, *(each.id for each in failures)]).items():
+            mark, errors[row_id] = send_marks.split(text)
+            marks[row_id] = "" if mark == self._mark else mark
+        queries.record(
+            each._replace(error=marks.get(each.id, "") + each.error) for each in failures
+        )
+        freed = {row_id: marks[row_id] + errors[row_id] for row_id in skipped if row_id in marks}
+        queries.set_errors(freed, READY)
 
     @contextlib.contextmanager
     def _queries(self, connection: Connection) -> Iterator[Queries]:
@@ -166,9 +196,20 @@ class SqlStore(ABC):
         """Have rows sent without waiting for their next attempt. Return how many were found."""
         return self._run(self._state.retry, ids)
 
-    def drop(self, ids: Collection[int]) -> int:
-        """Delete rows, which unblocks their keys. Return how many were found."""
-        return self._run(self._state.drop, ids)
+    def drop(self, ids: Collection[int], *, wait_s: float = DROP_WAIT_S) -> int:
+        """Delete rows, which unblocks their keys. Return how many were deleted.
+
+        A row that a relay is sending is deleted when that attempt fails. If that takes longer than
+        `wait_s`, the row stays.
+        """
+        ends_at, total = time.monotonic() + wait_s, 0
+        while True:
+            is_last_try = time.monotonic() >= ends_at
+            count, ids = self._run(self._state.drop, ids, is_last_try)
+            total += count
+            if is_last_try or not ids:
+                return total
+            time.sleep(_DROP_POLL_S)
 
     @abstractmethod
     def _run(self, operation: Callable[..., T], *arguments: object) -> T:

@@ -52,7 +52,12 @@ def select(store: SqlStore, ids: Sequence[int], topic: str | None) -> list[int]:
 
 def drop_prompt(count: int) -> str:
     """Return the question before rows are dropped."""
-    return f"Drop {count:,} rows of the outbox? Their messages will not be sent."
+    return f"Drop {count:,} rows of the outbox? No relay will send them again."
+
+
+def rest_notice(count: int) -> str:
+    """Return the explanation of the selected rows that a command has not changed."""
+    return f"{count:,} rows were sent meanwhile, are being sent, or are locked"
 
 
 def to_json(rows: Sequence[StuckRow]) -> list[dict[str, object]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -11,6 +12,8 @@ from django.db import Error, connections, transaction
 
 from dledger.outbox.rows import TABLE_NAME
 from dledger.outbox.sql_store import SqlStore
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -23,6 +26,13 @@ class DjangoStore(SqlStore):
     def __init__(self, using: str = "default") -> None:
         super().__init__()
         self._using = using
+        database = connections[using]
+        if not (database.settings_dict["AUTOCOMMIT"] or database.in_atomic_block):
+            logger.warning(
+                "autocommit is off, so sent rows stay in the outbox until the application commits; "
+                "run manage.py dledger_relay instead: database=%s",
+                using,
+            )
 
     def _run(self, operation: Callable[..., T], *arguments: object) -> T:
         database = connections[self._using]

@@ -68,5 +68,9 @@ deliver(5)
 rows.update(recorded_at_s=F("recorded_at_s") - 29 * 86_400)
 with pytest.raises(CommandError, match="--days 0 is invalid"):
     call_command("dledger_clean_inbox", "--days=0")
+connections["bank"].close()
+connections["bank"].settings_dict["AUTOCOMMIT"] = False  # the command commits all the same
 call_command("dledger_clean_inbox", "--days=30", "--database=bank")
+connections["bank"].close()
+connections["bank"].settings_dict["AUTOCOMMIT"] = True
 assert [deliver(5), deliver(1)] == [False, True]

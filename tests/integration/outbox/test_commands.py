@@ -4,10 +4,15 @@ import io
 import json
 import subprocess
 import sys
+import time
+from types import SimpleNamespace
 
 import pytest
 
 from cli.main import run
+from dledger.outbox import sql_store
+from dledger.outbox.rows import Failure
+from tests.support.outbox import in_ms
 from tests.support.ports import free_port_base
 from tests.support.stored import bodies_in
 
@@ -44,6 +49,49 @@ def test_stuck_rows_are_listed_retried_and_dropped(new_shop, capsys, monkeypatch
     assert [row.id for row in shop.claim()] == [2, 3]
 
 
+def test_a_row_is_not_dropped_while_a_relay_sends_it(new_shop, monkeypatch):
+    shop = new_shop()
+    shop.fill([None] * 3)
+    shop.fail([1, 2, 3], "full")
+    shop.store.retry([1, 2, 3])
+    assert len(shop.claim()) == 3
+    assert [row.error for row in shop.store.stuck()] == ["full"] * 3
+    assert shop.store.drop([1, 2, 3], wait_s=0) == 0
+
+    def end_attempts(_seconds):
+        shop.store.finish([1], [Failure(2, "full", in_ms(30))], [3])
+
+    clock = SimpleNamespace(time=time.time, monotonic=time.monotonic, sleep=end_attempts)
+    monkeypatch.setattr(sql_store, "time", clock)
+    assert shop.store.drop([1, 2, 3]) == 2
+    assert not shop.rows()
+
+
+def test_a_row_that_another_relay_has_taken_over_is_dropped_only_after_its_hold(new_shop):
+    shop = new_shop()
+    shop.fill([None])
+    assert shop.claim()
+    assert shop.outbox.store(shop.engine).claim(1, in_ms(61), in_ms(120))
+    shop.fail([1])
+    assert shop.store.drop([1], wait_s=0) == 0
+    shop.store.retry([1])  # as if that relay had died, and its hold had ended
+    assert shop.store.drop([1], wait_s=0) == 1
+
+
+@pytest.mark.parametrize("database", ["sqlite"])
+def test_an_error_of_the_database_does_not_hide_an_interrupt(shop, monkeypatch):
+    def claim(*_):
+        relay.stop()  # otherwise a relay that goes on would hang the test
+        try:
+            raise KeyboardInterrupt
+        finally:
+            raise OSError("cannot roll back")
+
+    monkeypatch.setattr(shop.store, "claim", claim)
+    with shop.relay() as relay, pytest.raises(KeyboardInterrupt):
+        relay.run()
+
+
 @pytest.mark.parametrize(
     ("url", "reason"),
     [
@@ -68,7 +116,7 @@ import contextlib, io, json, sys, urllib.request
 import django, pymysql
 from django.conf import settings
 from django.core.management import CommandError, call_command
-from django.db import transaction
+from django.db import connections, transaction
 
 pymysql.install_as_MySQLdb()
 database, nameserver, topic, address = json.loads(sys.argv[1])
@@ -115,8 +163,16 @@ assert command("dledger_outbox", "list", "--count=1").startswith(f"id={stuck[0][
 assert command("dledger_outbox", "retry", "--all") == "retried 3 rows"
 with contextlib.suppress(CommandError):  # nobody confirms
     command("dledger_outbox", "drop", "--all")
+
+# The commands commit although autocommit is off, on a new connection and on an open one.
+connections["shop"].close()
+connections["shop"].settings_dict["AUTOCOMMIT"] = False
 assert command("dledger_outbox", "drop", stuck[0]["id"], "--yes") == "dropped 1 rows"
+assert OutboxMessage.objects.using("shop").count() == 3
 assert relay() == "sent 1 messages"
+assert not transaction.get_autocommit("shop")
+transaction.rollback("shop")
+assert OutboxMessage.objects.using("shop").count() == 2
 settings.DATABASES["default"]["NAME"] = ":memory:"
 call_command("makemigrations", "--check", "--dry-run", verbosity=0)
 """

@@ -1,5 +1,7 @@
 """Tests that sends which hang or fail do not hold up a running relay's other rows."""
 
+import os
+
 import pytest
 
 from dledger import Admin, Message, MessageQueue, Producer, ProducerConfig
@@ -124,3 +126,20 @@ def test_the_stored_rows_of_a_slow_key_make_room_for_another_key(shop):
             wait_until(lambda: b"other" in tried)
         finally:
             limit_backlog(shop.cluster, shop.topic, 1000)
+
+
+def test_a_row_that_is_too_large_for_the_backlog_does_not_delay_other_keys(shop):
+    shop.cluster.create_topic(topic := f"{shop.topic}-bytes", queue_count=1)
+    place = {"nameserver": shop.cluster.nameserver}
+    with Admin(**place) as admin, Producer("p", **place) as producer:
+        admin.retention().set(topic, backlog_bytes_max=1 << 20)
+        producer.send(Message(topic, os.urandom(600_000)))
+        shop.fill(["large"], topic, os.urandom(600_000))
+        shop.fill(["a", "b", None], topic)
+        with shop.relaying(config=PATIENT):
+            try:
+                wait_until(
+                    lambda: [(row.id, row.attempts > 0) for row in shop.rows()] == [(1, True)]
+                )
+            finally:
+                admin.retention().set(topic, backlog_bytes_max=1 << 30)

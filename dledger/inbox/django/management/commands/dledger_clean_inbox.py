@@ -8,6 +8,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
+from dledger.django_autocommit import autocommit
 from dledger.inbox.django import clean_up
 
 _DAYS_MAX = 36_500
@@ -27,5 +28,6 @@ class Command(BaseCommand):
         """Delete the rows."""
         if not 1 <= days <= _DAYS_MAX:
             raise CommandError(f"--days {days} is invalid: pass a number from 1 to {_DAYS_MAX}")
-        count = clean_up(older_than=datetime.timedelta(days=days), using=database)
+        with autocommit(database):
+            count = clean_up(older_than=datetime.timedelta(days=days), using=database)
         self.stdout.write(f"deleted {count:,} rows")

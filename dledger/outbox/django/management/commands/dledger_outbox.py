@@ -9,6 +9,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error
 
+from dledger.django_autocommit import autocommit
 from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.escaping import escape_line
 from dledger.outbox import stuck_rows
@@ -33,13 +34,14 @@ class Command(BaseCommand):
 
     def handle(self, *_args: Any, **options: Any) -> None:
         """Run the action."""
-        store = DjangoStore(options["database"])
         try:
             ids = stuck_rows.parse_ids([str(word) for word in options["ids"]])
-            if options["action"] == "list":
-                self._list(store, ids, options)
-            else:
-                self._change(store, ids, options)
+            with autocommit(options["database"]):
+                store = DjangoStore(options["database"])
+                if options["action"] == "list":
+                    self._list(store, ids, options)
+                else:
+                    self._change(store, ids, options)
         except (DLedgerError, Error) as error:
             raise CommandError(escape_line(str(error))) from error
 
@@ -69,6 +71,8 @@ class Command(BaseCommand):
         self.stdout.write(
             json.dumps({verb: count}) if options["json"] else f"{verb} {count:,} rows"
         )
+        if count < len(selected):
+            self.stderr.write(stuck_rows.rest_notice(len(selected) - count))
 
     def _confirms(self, count: int) -> bool:
         self.stderr.write(f"{stuck_rows.drop_prompt(count)} [y/N]: ", ending="")

@@ -11,6 +11,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from prometheus_client import CollectorRegistry, start_http_server
 
+from dledger.django_autocommit import autocommit
 from dledger.errors import DLedgerError
 from dledger.net.addresses import split_address
 from dledger.outbox.django.store import DjangoStore
@@ -33,6 +34,10 @@ class Command(BaseCommand):
 
     def handle(self, *_args: Any, **options: Any) -> None:
         """Run a relay."""
+        with autocommit(options["database"]):
+            self._relay(options)
+
+    def _relay(self, options: dict[str, Any]) -> None:
         arguments = dict(getattr(settings, "DLEDGER_RELAY", {}))
         if options["nameserver"]:
             arguments["nameserver"] = options["nameserver"]
