@@ -13,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
+from broker.ack_and_send.targets import Target, target_for
 from broker.ack_and_send.writer import Locations, OutputWriter
 from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
@@ -27,7 +29,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.pending_outputs import Destination, OutputsForwarded
 from broker.task_health import FATAL_ERRORS
 from broker.topics.remote_topics import topic_route
-from dledger.codes import Permission, RequestCode, ResponseCode
+from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, RequestError
 from dledger.message import Property, decode_properties
 from dledger.remoting.bodies.dedup import (
@@ -72,6 +74,30 @@ class _SharedCheck:
     error: DLedgerError | None = None
 
 
+@dataclass(slots=True)
+class _Drain:
+    """The state of a destination that has pending outputs.
+
+    Attributes:
+        count_max: The number of outputs that the next request may have.
+        is_moved: Whether the latest request named other queues than the outputs do.
+        stored: The progress of a set that takes several requests, by its number.
+        error: Why the latest attempt failed, if it did.
+        blocked: The number of the oldest set, if a request with just one of its outputs has failed.
+        turn: Held during an attempt and during a drop, so that a set has only one of these fates.
+        dropped: Ends the pause after a failure.
+    """
+
+    count_max: int = OUTPUTS_MAX
+    is_moved: bool = False
+    stored: dict[int, Locations] = field(default_factory=dict)
+    error: DLedgerError | None = None
+    blocked: int | None = None
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    dropped: asyncio.Event = field(default_factory=asyncio.Event)
+    task: asyncio.Task[None] | None = None
+
+
 class OutputForwarder:
     """Sender of the outputs for other broker groups. Implements `RaftListener`."""
 
@@ -87,8 +113,7 @@ class OutputForwarder:
         self._others = others
         self._client = client
         self._scanning: asyncio.Task[None] | None = None
-        self._draining: dict[Destination, asyncio.Task[None]] = {}
-        self._failures: dict[Destination, DLedgerError] = {}
+        self._drains: dict[Destination, _Drain] = {}
         self._checks: dict[Destination, _SharedCheck] = {}  # not sent yet
         self._waiters: dict[tuple[Destination, bytes], asyncio.Future[Locations]] = {}  # by mark
         context.raft.add_listener(self)
@@ -102,11 +127,10 @@ class OutputForwarder:
 
     def on_stopped_serving(self) -> None:
         """Stop forwarding. The next leader continues."""
-        for task in filter(None, (self._scanning, *self._draining.values())):
+        for task in filter(None, (self._scanning, *(each.task for each in self._drains.values()))):
             task.cancel()
         self._scanning = None
-        self._draining.clear()
-        self._failures.clear()
+        self._drains.clear()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Ignore this Raft event: which replica is the leader does not matter here."""
@@ -120,10 +144,10 @@ class OutputForwarder:
             OlderVersionError: One of them cannot receive forwarded outputs.
         """
         for destination in sets:
-            if destination in self._failures:
+            if failure := self._failure(destination):
                 raise FlowControlError(
                     f"earlier outputs for topic {destination.topic} in {destination.broker_name} "
-                    f"are not stored yet: {self._failures[destination]}; see "
+                    f"are not stored yet: {failure}; see "
                     f"`dledger broker-group blocked-outputs {self._context.config.broker_name}`"
                 )
         if pending_outputs.counts(self._context.store.rows)[1] >= PENDING_BYTES_MAX:
@@ -220,18 +244,25 @@ class OutputForwarder:
         name, topic = destination
         return TargetUnavailableError(
             f"the input is completed, and its outputs for topic {topic} will be stored as soon as "
-            f"{name} accepts them: {self._failures.get(destination, 'no response')}"
+            f"{name} accepts them: {self._failure(destination) or 'no response'}"
         )
+
+    def _failure(self, destination: Destination) -> DLedgerError | None:
+        drain = self._drains.get(destination)
+        return None if drain is None else drain.error
 
     # --- requests of operators --------------------------------------------------------------
 
     def blocked(self) -> list[BlockedOutputs]:
-        """Return the oldest set of each destination whose latest request has failed."""
+        """Return each set that has been tried by itself, and has failed."""
         found = []
-        for destination, error in sorted(self._failures.items()):
+        for destination, drain in sorted(self._drains.items()):
             waiting = pending_outputs.sets(self._context.store.rows, destination)
             for number, each in _first(waiting, 1).items():
-                named = (decode_properties(output.properties.encode()) for output in each.outputs)
+                if number != drain.blocked:
+                    continue
+                left = each.outputs[len(drain.stored.get(number, ())) :]
+                named = (decode_properties(output.properties.encode()) for output in left)
                 found.append(
                     BlockedOutputs(
                         number=number,
@@ -239,23 +270,30 @@ class OutputForwarder:
                         topic=destination.topic,
                         group=each.group,
                         unique_keys=[one.get(Property.UNIQUE_KEY, "") for one in named],
-                        reason=str(error),
+                        reason=str(drain.error),
                     )
                 )
         return found
 
-    async def drop(self, number: int) -> None:
-        """Delete a set without forwarding it, if it is the oldest of its destination."""
-        rows = self._context.store.rows
-        for destination in [*pending_outputs.destinations(rows)]:
-            if pending_outputs.oldest(rows, destination) == number:
+    async def drop(self, number: int) -> bool:
+        """Delete a set without forwarding it, if it is blocked; return whether it was."""
+        for destination, drain in [*self._drains.items()]:
+            if drain.blocked != number:
+                continue
+            async with drain.turn:  # a request in flight may still store the set
+                if drain.blocked != number or self._drains.get(destination) is not drain:
+                    return False
                 await self._context.raft.submit(encode_entry(OutputsForwarded(destination, number)))
-                logger.warning(
-                    "an operator dropped pending outputs: number=%s topic=%s broker=%s",
-                    number,
-                    destination.topic,
-                    destination.broker_name,
-                )
+                drain.error = drain.blocked = None
+                drain.dropped.set()
+            logger.warning(
+                "an operator dropped pending outputs: number=%s topic=%s broker=%s",
+                number,
+                destination.topic,
+                destination.broker_name,
+            )
+            return True
+        return False
 
     # --- destinations -------------------------------------------------------------------------
 
@@ -268,45 +306,42 @@ class OutputForwarder:
             await asyncio.sleep(SCAN_S)
 
     def _start(self, destination: Destination) -> None:
-        if self._scanning is not None and destination not in self._draining:
-            self._draining[destination] = self._context.tasks.spawn(self._drain(destination), TASK)
+        if self._scanning is not None and destination not in self._drains:
+            drain = self._drains[destination] = _Drain()
+            drain.task = self._context.tasks.spawn(self._drain(destination, drain), TASK)
 
-    async def _drain(self, destination: Destination) -> None:
+    async def _drain(self, destination: Destination, drain: _Drain) -> None:
         """Forward a destination's outputs until it is empty."""
         health, instance = (
             self._context.tasks.health,
             f"{destination.topic} in {destination.broker_name}",
         )
-        target, failures, count_max = destination.broker_name, 0, OUTPUTS_MAX
-        stored: dict[int, Locations] = {}
+        failures = 0
         while True:
             try:
-                if not await self._forward_some(destination, target, count_max, stored):
-                    break
+                target = await self._target(destination, is_stale=failures > 0 or drain.is_moved)
+                async with drain.turn:
+                    if not await self._forward_some(destination, drain, target):
+                        break
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                failures, count_max = failures + 1, 1
-                self._failures[destination] = error
+                failures, drain.count_max, drain.error = failures + 1, 1, error
                 health.record_failure(TASK, error, instance)
-                await asyncio.sleep(min(failures * _POLL_S, SCAN_S))
-                target = await self._target(destination)
+                drain.dropped.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(failures * _POLL_S, SCAN_S)):
+                        await drain.dropped.wait()
             else:
-                failures, count_max = 0, min(2 * count_max, OUTPUTS_MAX)
-                self._failures.pop(destination, None)
+                failures, drain.count_max = 0, min(2 * drain.count_max, OUTPUTS_MAX)
+                drain.error = None
                 health.record_success(TASK, instance)
-        self._failures.pop(destination, None)
         health.record_success(TASK, instance)
-        self._draining.pop(destination, None)
+        self._drains.pop(destination, None)
 
-    async def _forward_some(
-        self, destination: Destination, target: str, count_max: int, stored: dict[int, Locations]
-    ) -> bool:
-        """Forward a destination's oldest outputs; return whether there were any.
-
-        `stored` keeps the progress of a set that takes several requests, by its number.
-        """
-        raft = self._context.raft
+    async def _forward_some(self, destination: Destination, drain: _Drain, target: Target) -> bool:
+        """Forward a destination's oldest outputs; return whether there were any."""
+        raft, stored, count_max = self._context.raft, drain.stored, drain.count_max
         raft.apply_deferred()
         batch = _first(pending_outputs.sets(self._context.store.rows, destination), count_max)
         if not batch:
@@ -315,7 +350,16 @@ class OutputForwarder:
             number: replace(each, outputs=each.outputs[len(stored.get(number, ())) :][:count_max])
             for number, each in batch.items()
         }
-        located = iter(await self._call(target, Action.STORE, [*parts.values()]))
+        placed = [target.place(each) for each in parts.values()]
+        name = target.broker_name
+        drain.is_moved = name != destination.broker_name or placed != [*parts.values()]
+        try:
+            located = iter(await self._call(name, Action.STORE, placed))
+        except DLedgerError:
+            if sum(len(each.outputs) for each in placed) == 1:
+                drain.blocked = min(batch)
+            raise
+        drain.blocked = None
         for number, each in batch.items():
             locations = [*stored.get(number, ()), *islice(located, len(parts[number].outputs))]
             stored.clear()
@@ -327,21 +371,12 @@ class OutputForwarder:
         await raft.submit(encode_entry(OutputsForwarded(destination, max(batch))))
         return True
 
-    async def _target(self, destination: Destination) -> str:
-        """Return the destination's broker group, or another if only others still accept the topic.
-
-        That is safe even if the former is merely down: it became a peer of the topic
-        when it was asked about the outputs, so no other stores their ids without its response.
-        """
+    async def _target(self, destination: Destination, *, is_stale: bool) -> Target:
+        """Return where to store outputs. `is_stale` says that their own queues may be gone."""
+        if not is_stale:
+            return Target(destination.broker_name)
         route = await topic_route(self._client, self._context.config.nameservers, destination.topic)
-        names = [
-            queues.broker_name
-            for queues in ([] if route is None else route.queue_datas)
-            if queues.write_queue_count and queues.permission & Permission.WRITE
-        ]
-        return (
-            destination.broker_name if destination.broker_name in names or not names else min(names)
-        )
+        return target_for(destination.broker_name, route)
 
     async def _call(self, name: str, action: Action, sets: list[OutputSet]) -> Locations:
         request = ForwardOutputs(action, sets)

@@ -151,14 +151,13 @@ class AckAndSendProcessor:
 
     @handles(Code.DROP_BLOCKED_OUTPUTS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def drop_blocked_outputs(self, connection: Connection, command: Command) -> None:
-        """Delete a set of pending outputs, so that those behind it can be forwarded.
+        """Delete a set of pending outputs, if it is still blocked; respond with whether it was.
 
         Durability: committed on a majority before the response.
         """
         number = decode_body(command.body, int)
         await self._context.raft.read_barrier()
-        await self._forwarder.drop(number)
-        connection.reply(command, body=encode_body(None))
+        connection.reply(command, body=encode_body(await self._forwarder.drop(number)))
 
     def _start(
         self, connection: Connection, command: Command, work: Callable[[], Awaitable[object]]

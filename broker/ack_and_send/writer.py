@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found
-from broker.messages.copies import queue_for
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
@@ -79,7 +80,7 @@ class OutputWriter:
         `commands` is called just before the entry is proposed, and may raise `DLedgerError`.
         """
         writer, marks = self._writer, [outputs.mark]
-        sends = [self._send(outputs, output, is_new=True) for output in outputs.outputs]
+        sends = [self._send(outputs, output) for output in outputs.outputs]
         found: Found = {}
         is_proposed = False
 
@@ -103,7 +104,7 @@ class OutputWriter:
         """Check, store or find the outputs of inputs that other broker groups have."""
         writer, action = self._writer, request.action
         sends = [
-            self._send(each, output, is_new=action is Action.CHECK)
+            self._send(each, replace(output, queue_id=0) if action is Action.FIND else output)
             for each in request.sets
             for output in each.outputs
         ]
@@ -163,12 +164,12 @@ class OutputWriter:
         append = self._admission.begin(marks)
         return True
 
-    def _send(self, outputs: OutputSet, output: Output, *, is_new: bool) -> Send:
-        """Return the send of an output. One that was accepted earlier survives fewer queues."""
+    def _send(self, outputs: OutputSet, output: Output) -> Send:
+        """Return the send of an output."""
         topic = self._context.store.topic(output.topic)
         if topic is None:
             raise TopicNotFoundError(f"topic {output.topic} does not exist")
-        queue_id = (checked_queue if is_new else queue_for)(topic, output.queue_id)
+        queue_id = checked_queue(topic, output.queue_id)
         ids = [check_dedup_id(output.dedup_id).encode()]
         return Send(topic, queue_id, _header(outputs, output), output.body, ids)
 

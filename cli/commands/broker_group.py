@@ -315,12 +315,18 @@ def drop_outputs(
     if not yes and not confirm(f"Delete {what}?"):
         print_notice("no output was deleted")
         raise typer.Abort
-    run_admin(
+    is_dropped = run_admin(
         nameserver,
         lambda admin: admin.migration().drop_blocked_outputs(group, number),
         changes=True,
         needs=(),
     )
+    if not is_dropped:
+        listing = command_line("broker-group blocked-outputs", group)
+        raise CommandError(
+            f"the outputs with number {number} are no longer blocked, and may have been stored: "
+            f"see `{listing}`"
+        )
     if json_output:
         print_json(msgspec.to_builtins(blocked))
     else:

@@ -262,6 +262,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
         original_body: The body before hooks could replace it, or None if no hook has run.
         lease: For internal use: the state of a simple or lite consumer's delivery.
+        source_topic: For internal use: the topic from which a push consumer pulled the message,
+            which is the retry topic for a retry. Empty for other consumers.
     """
 
     topic: str
@@ -285,6 +287,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     output_state: OutputState | None = None
     original_body: bytes | None = None
     lease: Lease | None = None
+    source_topic: str = ""
 
     def nack(
         self,

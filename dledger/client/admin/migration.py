@@ -102,9 +102,9 @@ class Migration:
         """Return the outputs of ack-and-send that a broker group fails to forward to others."""
         return await self._call(broker_name, Code.GET_BLOCKED_OUTPUTS, None, list[BlockedOutputs])
 
-    async def drop_blocked_outputs(self, broker_name: str, number: int) -> None:
-        """Delete one entry of `blocked_outputs` for good, unless it is gone already."""
-        await self._call(broker_name, Code.DROP_BLOCKED_OUTPUTS, number, type(None))
+    async def drop_blocked_outputs(self, broker_name: str, number: int) -> bool:
+        """Delete one entry of `blocked_outputs` for good; return False if it is no longer one."""
+        return await self._call(broker_name, Code.DROP_BLOCKED_OUTPUTS, number, bool)
 
     async def set_routed(self, broker_name: str, is_routed: bool) -> None:
         """Make all nameservers include a broker group in producers' routes, or leave it out."""

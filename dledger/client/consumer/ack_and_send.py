@@ -15,6 +15,7 @@ import datetime
 import functools
 import hashlib
 import inspect
+import itertools
 import logging
 import sys
 from collections import Counter
@@ -55,6 +56,11 @@ from dledger.remoting.bodies.migration import decode_body, encode_body
 logger = logging.getLogger(__name__)
 
 UNSENT_REASON: Final = "its ack_and_send did not succeed"
+PLACEMENTS_MAX: Final = 3  # after the first
+_ROUTE_PAUSES_S: Final = (0.0, 0.02, 0.08)  # the nameservers learn of a change after the broker
+_STALE_ROUTE_CODES: Final = frozenset(
+    {ResponseCode.TOPIC_NOT_EXIST, ResponseCode.NO_PERMISSION, ResponseCode.INVALID_PARAMETER}
+)
 _INTERRUPTED: Final = OutputState(OutputPhase.INTERRUPTED)
 _REJECTED: Final = OutputState(OutputPhase.REJECTED)
 _RUNNING: Final = OutputState(OutputPhase.RUNNING)
@@ -81,6 +87,8 @@ class Input(NamedTuple):
 class _Placed(NamedTuple):
     queue: MessageQueue
     item: Pending
+    priority: Priority | None
+    shard_key: str | None
 
 
 def input_id(message: ReceivedMessage) -> str:
@@ -269,16 +277,15 @@ class OutputSender:
         acknowledge: Callable[[], Awaitable[None]],
     ) -> list[SendResult]:
         outputs = await self._place(source, messages, shard_key)
-        try:
+        for repeats in itertools.count():
             try:
-                is_acknowledged = await self._request(source, outputs)
-            except _UnsupportedError as error:
-                is_acknowledged = await self._send_in_parts(source, outputs, error)
-        except DLedgerError as error:
-            if any(item.future.done() and not item.future.exception() for _, item in outputs):
-                error.definite = False  # type: ignore[misc]
-            raise
-        results = [result for _, item in outputs if (result := item.future.result()) is not None]
+                is_acknowledged = await self._store(source, outputs)
+                break
+            except BrokerResponseError as error:
+                if repeats == PLACEMENTS_MAX or not await self._has_lost_queue(outputs, error):
+                    raise
+            outputs = [await self._place_again(source, each) for each in outputs]
+        results = [result for each in outputs if (result := each.item.future.result()) is not None]
         if not is_acknowledged:
             try:
                 await acknowledge()
@@ -286,6 +293,37 @@ class OutputSender:
                 error.definite = error.definite and not results  # type: ignore[misc]
                 raise
         return results
+
+    async def _store(self, source: Input, outputs: list[_Placed]) -> bool:
+        """Store the outputs in their queues. Returns as `_request` does."""
+        try:
+            try:
+                return await self._request(source, outputs)
+            except _UnsupportedError as error:
+                return await self._send_in_parts(source, outputs, error)
+        except DLedgerError as error:
+            futures = (each.item.future for each in outputs)
+            if any(future.done() and not future.exception() for future in futures):
+                error.definite = False  # type: ignore[misc]
+            raise
+
+    async def _has_lost_queue(self, outputs: list[_Placed], error: BrokerResponseError) -> bool:
+        """Return whether a rejection had no effect, and new routes replace a queue of `outputs`."""
+        has_result = any(each.item.future.done() for each in outputs)
+        if has_result or not error.definite or error.code not in _STALE_ROUTE_CODES:
+            return False
+        queues = dict.fromkeys(each.queue for each in outputs)
+        for pause_s in _ROUTE_PAUSES_S if queues else ():
+            await asyncio.sleep(pause_s)
+            routes: dict[str, TopicRoute] = {}
+            for topic in dict.fromkeys(queue.topic for queue in queues):
+                try:
+                    routes[topic] = await self._session.route(topic, refresh=True)
+                except DLedgerError:
+                    return False
+            if any(queue not in routes[queue.topic].publish_queues for queue in queues):
+                return all(route.publish_queues for route in routes.values())
+        return False
 
     async def _send_in_parts(
         self, source: Input, outputs: list[_Placed], refusal: _UnsupportedError
@@ -307,9 +345,9 @@ class OutputSender:
                 "outputs for other broker groups: group=%s",
                 self._group,
             )
-        for queue, item in outputs:  # one after another, which keeps their order
-            if queue.broker_name != here:
-                await self._send_directly(queue, item)
+        for each in outputs:  # one after another, which keeps their order
+            if each.queue.broker_name != here:
+                await self._send_directly(each.queue, each.item)
         return bool(local) and await self._request(source, local)
 
     async def _place(
@@ -330,9 +368,15 @@ class OutputSender:
             item.dedup_ids = (dedup_id or derived,)
             priority = target if isinstance(target, Priority) else None
             queue = await self._queue(message.topic, priority, key, source.queue.broker_name)
-            placed.append(_Placed(queue, item))
-        self._encoder.assign_keys([item for _, item in placed])
+            placed.append(_Placed(queue, item, priority, key))
+        self._encoder.assign_keys([each.item for each in placed])
         return placed
+
+    async def _place_again(self, source: Input, output: _Placed) -> _Placed:
+        """Select an output's queue from the current route."""
+        topic, preferred = output.queue.topic, source.queue.broker_name
+        queue = await self._queue(topic, output.priority, output.shard_key, preferred)
+        return output._replace(queue=queue)
 
     async def _queue(
         self, topic: str, priority: Priority | None, shard_key: str | None, preferred: str
@@ -399,7 +443,7 @@ class OutputSender:
                     item.body,
                     "" if queue.broker_name == name else queue.broker_name,
                 )
-                for queue, item in outputs
+                for queue, item, *_ in outputs
             ],
         )
         is_local = not any(output.broker_name for output in request.outputs)
@@ -414,10 +458,10 @@ class OutputSender:
                 lost = source.lost(str(error))
                 lost.definite = error.definite  # type: ignore[misc]
                 raise lost from error
-            for queue, _ in outputs:  # the topic may have shrunk or moved
-                self._session.refresh_soon(queue.topic)
+            for each in outputs:  # the topic may have shrunk or moved
+                self._session.refresh_soon(each.queue.topic)
             raise
         result = decode_body(response.body, AckAndSendResult)
-        for (queue, item), stored in zip(outputs, result.outputs, strict=True):
+        for (queue, item, *_), stored in zip(outputs, result.outputs, strict=True):
             item.future.set_result(stored and result_of(queue.topic, stored, item))
         return result.is_acknowledged

@@ -24,7 +24,7 @@ from dledger.client.results import PullResult
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import ONLY_HIGHER
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.message import Property, ReceivedMessage
 from dledger.model import MessageQueue, PullStatus
 from dledger.runtime.lifecycle import start_task
@@ -177,18 +177,26 @@ class AssignedQueues:
                 window.committed_offset = offset
 
     def source_of(self, message: ReceivedMessage) -> tuple[MessageQueue, ProcessQueue | None]:
-        """Return the queue of a delivered message, and its window unless the queue is lost."""
+        """Return the queue of a delivered message, and its window unless the queue is lost.
+
+        Raises:
+            InvalidParameterError: The message names no source, and no window has it.
+        """
         self._deliveries.apply_finished()
-        topics = [message.topic]
-        if self._retry_topic and message.properties.get(Property.RETRY_TOPIC) == message.topic:
-            topics.insert(0, self._retry_topic)
-        queues = [MessageQueue(topic, message.broker_name, message.queue_id) for topic in topics]
-        windows = [self.windows[queue] for queue in queues if queue in self.windows]
-        unfinished = (window for window in windows if window.is_unfinished(message))
-        window = next(unfinished, self.windows.get(queues[0]))
-        if window is None:
-            return queues[0], None
-        return window.queue, window if self.owns(window) else None
+        topic = message.source_topic or self._topic_holding(message)
+        queue = MessageQueue(topic, message.broker_name, message.queue_id)
+        window = self.windows.get(queue)
+        return queue, window if window is not None and self.owns(window) else None
+
+    def _topic_holding(self, message: ReceivedMessage) -> str:
+        """Return the source topic of a message that the application has rebuilt from its fields."""
+        for queue, window in self.windows.items():
+            if queue.broker_name == message.broker_name and window.is_unfinished(message):
+                return queue.topic
+        raise InvalidParameterError(
+            f"message {message.message_id} is not an unacknowledged message of this consumer: pass "
+            "the object that the consumer delivered"
+        )
 
     def ordered_window(self, queue: MessageQueue) -> ProcessQueue | None:
         """Return an ordered consumer's window of a queue, even while the queue is handed over."""

@@ -217,6 +217,9 @@ class DeliveryQueue:
 
     def offer(self, window: ProcessQueue, messages: list[ReceivedMessage]) -> None:
         """Enqueue pulled messages. Call on the event loop."""
+        topic = window.queue.topic
+        for message in messages:
+            message.source_topic = topic
         deliveries = [Delivery(window, message) for message in messages]
         if self._ordered_buffer is not None:
             first = self._ordered_buffer.offer(window, deliveries)
@@ -232,6 +235,7 @@ class DeliveryQueue:
 
         Call on the event loop.
         """
+        message.source_topic = window.queue.topic
         self._ready.appendleft(Delivery(window, message, ended))
         self._something_ready.set()
 

@@ -14,6 +14,7 @@ class Stored(Protocol):
     """The fields of a stored message that `ProcessQueue` needs."""
 
     queue_offset: int
+    physical_offset: int
     size_bytes: int
 
 
@@ -59,22 +60,23 @@ class ProcessQueue:
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._order: deque[int] = deque()  # pulled offsets, ascending, from `commit_offset`
-        self._sizes: dict[int, int] = {}  # unfinished offset -> stored size in bytes
+        # Unfinished offset -> the message's position in the CommitLog, and its size in bytes.
+        self._unfinished: dict[int, tuple[int, int]] = {}
         self._bytes = 0
 
     def __repr__(self) -> str:
         state = "dropped" if self.dropped else "full" if self.is_full else "open"
         return (
             f"<ProcessQueue {self.queue.topic}/{self.queue.broker_name}/{self.queue.queue_id} "
-            f"next={self.next_offset} commit={self.commit_offset} unfinished={len(self._sizes)} "
-            f"{state}>"
+            f"next={self.next_offset} commit={self.commit_offset} "
+            f"unfinished={len(self._unfinished)} {state}>"
         )
 
     @property
     def is_full(self) -> bool:
         """Whether pulling should pause until more messages finish."""
         return (
-            len(self._sizes) >= self._messages_max
+            len(self._unfinished) >= self._messages_max
             or self._bytes >= self._bytes_max
             or len(self._order) >= SPAN_FACTOR * self._messages_max
         )
@@ -82,12 +84,12 @@ class ProcessQueue:
     @property
     def unfinished_count(self) -> int:
         """The number of messages that are pulled and not finished."""
-        return len(self._sizes)
+        return len(self._unfinished)
 
     @property
     def unfinished(self) -> Collection[int]:
         """The offsets of the messages that are pulled and not finished, ascending."""
-        return self._sizes.keys()
+        return self._unfinished.keys()
 
     @property
     def commit_offset(self) -> int:
@@ -95,17 +97,23 @@ class ProcessQueue:
         return self._order[0] if self._order else self.next_offset
 
     def is_unfinished(self, message: Stored) -> bool:
-        """Return whether a message was pulled from this queue and is not finished."""
-        return self._sizes.get(message.queue_offset) == message.size_bytes
+        """Return whether a message was pulled from this queue and is not finished.
+
+        The offset alone does not identify a message, because its topic may have been re-created.
+        """
+        found = self._unfinished.get(message.queue_offset)
+        return found is not None and found[0] == message.physical_offset
 
     def has_finished(self, queue_offset: int) -> bool:
         """Return whether a message was pulled into this window and has been processed."""
         is_pulled = max(self._start, self.skipped_end) <= queue_offset < self.next_offset
-        return is_pulled and queue_offset not in self._sizes
+        return is_pulled and queue_offset not in self._unfinished
 
     def commit_offset_after(self, queue_offset: int) -> int:
         """Return the value that `commit_offset` would have if a message were finished."""
-        unfinished = (each for each in self._order if each != queue_offset and each in self._sizes)
+        unfinished = (
+            each for each in self._order if each != queue_offset and each in self._unfinished
+        )
         return next(unfinished, self.next_offset)
 
     def raise_prefetch_limit(self, messages_max: int) -> None:
@@ -127,12 +135,14 @@ class ProcessQueue:
         fresh = [message for message in messages if message.queue_offset >= position]
         for message in fresh:
             self._order.append(message.queue_offset)
-            self._sizes[message.queue_offset] = message.size_bytes
+            self._unfinished[message.queue_offset] = message.physical_offset, message.size_bytes
             self._bytes += message.size_bytes
         if fresh:
             position = fresh[-1].queue_offset + 1
         self.next_offset = max(position, next_offset)
-        invariant(len(self._order) >= len(self._sizes), "window lost an offset", queue=self.queue)
+        invariant(
+            len(self._order) >= len(self._unfinished), "window lost an offset", queue=self.queue
+        )
         return fresh
 
     def skip_to(self, offset: int) -> None:
@@ -145,18 +155,20 @@ class ProcessQueue:
     def failed(self, queue_offset: int, failure: LocalFailure) -> None:
         """Record a failure, and forget those of finished messages once they accumulate."""
         self.failures[queue_offset] = failure
-        if len(self.failures) > 2 * len(self._sizes):
-            self.failures = {at: each for at, each in self.failures.items() if at in self._sizes}
+        if len(self.failures) > 2 * len(self._unfinished):
+            self.failures = {
+                at: each for at, each in self.failures.items() if at in self._unfinished
+            }
 
     def finish(self, queue_offset: int) -> bool:
         """Mark a message as processed; return whether it was unfinished."""
-        size = self._sizes.pop(queue_offset, None)
-        if size is None:
+        found = self._unfinished.pop(queue_offset, None)
+        if found is None:
             return False
-        self._bytes -= size
+        self._bytes -= found[1]
         if self.unsent:
             self.unsent.discard(queue_offset)
-        order, sizes = self._order, self._sizes
-        while order and order[0] not in sizes:
+        order, unfinished = self._order, self._unfinished
+        while order and order[0] not in unfinished:
             order.popleft()
         return True

@@ -34,7 +34,7 @@ from dledger.client.consumer.manual_ack import ManualAckQueue
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.client.results import SendResult
 from dledger.client.retry import backoff_s
-from dledger.errors import DLedgerError, LocalProtocolError, QueueLostError
+from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError, QueueLostError
 from dledger.message import Message, ReceivedMessage
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import AckAndSend
@@ -83,7 +83,10 @@ class PulledInputs:
         """Treat a call as failed until it starts, since its task may be cancelled before that."""
         message = call.message
         if not call.has_started and awaits_outputs(message) and not is_sending(message):
-            queue, window = self._queues.source_of(message)
+            try:
+                queue, window = self._queues.source_of(message)
+            except InvalidParameterError:
+                return  # the call raises it
             if ordered := self._queues.ordered_window(queue):
                 self._order_of(ordered).add(message.queue_offset)
             self._failed(message, window)

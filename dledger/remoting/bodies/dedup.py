@@ -169,9 +169,10 @@ class BlockedOutputs(Struct, frozen=True, kw_only=True):
     The response of GET_BLOCKED_OUTPUTS is a list of these. They are the outputs of one input.
 
     Attributes:
-        number: Identifies them in DROP_BLOCKED_OUTPUTS, whose request is this number.
+        number: Identifies them in DROP_BLOCKED_OUTPUTS, whose request is this number, and whose
+            response says whether they were still blocked.
         group: The consumer group of the input.
-        unique_keys: The message id of each output. Some may be stored already.
+        unique_keys: The message id of each output that is not known to be stored.
         reason: The latest error.
     """
 

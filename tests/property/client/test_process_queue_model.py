@@ -18,6 +18,7 @@ QUEUE = MessageQueue("t", "broker-a", 0)
 class Stored:
     queue_offset: int
     size_bytes: int
+    physical_offset: int = 0
 
 
 class Window(RuleBasedStateMachine):
