@@ -206,9 +206,7 @@ def make_context(
     gate.observe_disk(disk_free_bytes)
     appender_config = AppenderConfig(
         pending_bytes_max=limits.pending_bytes_max,
-        request_bytes_max=min(
-            REQUEST_BYTES_MAX, config.raft.entry_bytes_max, limits.pending_bytes_max
-        ),
+        request_bytes_max=min(REQUEST_BYTES_MAX, config.raft.entry_bytes_max),
         deduplication=config.idempotence,
     )
     group_clock = GroupClock(stores.store, clock, partial(newest_stamp, stores.log))

@@ -90,7 +90,7 @@ class OutputWriter:
             if outputs.mark not in found:
                 attached = commands()
                 is_proposed = writer.append(
-                    sends, found, born_host, done, attached=attached, others=marks
+                    sends, found, born_host, done, attached=attached, others=marks, is_output=True
                 ) or self._propose_alone(attached, marks, done)
             if not is_proposed:
                 done(None)
@@ -116,7 +116,7 @@ class OutputWriter:
                 self._context.gate.check_new_data()
             is_trial = action is Action.CHECK
             if action is Action.FIND or not writer.append(
-                sends, found, born_host, done, is_trial=is_trial
+                sends, found, born_host, done, is_trial=is_trial, is_output=True
             ):
                 done(None)
 

@@ -82,7 +82,8 @@ class AppenderConfig:
             heartbeats.
         request_bytes_max: Largest command for a single request. At most Raft's entry limit.
         pending_bytes_max: Total size of the batches that are not proposed or not applied yet,
-            beyond which appends are rejected.
+            beyond which appends are rejected. A request counts with at most half of it, so that
+            none is too large for good.
         commands_in_flight_max: Most entries in flight. At the limit, messages keep accumulating, so
             entries grow when the disk or network is slow.
         deduplication: Limits of the producer state used for deduplication.
@@ -98,12 +99,6 @@ class AppenderConfig:
         for name, value in vars(self).items():
             if name != "deduplication" and value <= 0:
                 raise ConfigError(f"appender.{name}", value, "must be greater than 0")
-        if self.request_bytes_max > self.pending_bytes_max:
-            raise ConfigError(
-                "appender.request_bytes_max",
-                self.request_bytes_max,
-                f"must not exceed appender.pending_bytes_max ({self.pending_bytes_max})",
-            )
 
 
 @dataclass(frozen=True)
@@ -466,7 +461,10 @@ class Appender:
                 f"the request's {count} messages take {size} bytes with their index "
                 f"records; the limit is {config.request_bytes_max}"
             )
-        if self._pending_bytes + size > config.pending_bytes_max:
+        if (
+            self._pending_bytes + min(size, config.pending_bytes_max // 2)
+            > config.pending_bytes_max
+        ):
             raise FlowControlError(
                 f"limits.pending_bytes_max = {config.pending_bytes_max} is reached: "
                 f"{self._pending_bytes} bytes are waiting to be replicated"

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, Limits
+from broker.append.kept_share import KeptShare
 from broker.interfaces import RaftView
 from dledger.errors import DiskFullError, FlowControlError, NotLeaderError
 
@@ -38,8 +39,7 @@ class WriteGate:
         report: The latest measurement of this replica's disk.
         usable_bytes: The size to which the log can grow before the broker group is short of space.
         measure: Updates the three attributes above.
-        is_disk_short: Whether messages that cannot be deleted early take so much of the disk that
-            no more are accepted. Set by retention.
+        kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
@@ -63,7 +63,7 @@ class WriteGate:
         self.report: DiskReport | None = None
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
-        self.is_disk_short = False
+        self.kept = KeptShare()
         self.held_topics: Collection[str] = ()
         self.owed_half_bytes = 0
 
@@ -128,11 +128,11 @@ class WriteGate:
         if (error := self._new_data_error()) is not None:
             raise DiskFullError(error)
 
-    def check_kept_data(self, what: str) -> None:
-        """Raise `DiskFullError` if there is no room for more data that is never deleted early."""
-        if self.is_disk_short:
+    def check_kept_data(self, holder: str, *, is_output: bool = False) -> None:
+        """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow."""
+        if not self.kept.accepts(holder, is_output=is_output):
             raise DiskFullError(
-                f"{what} are refused: the disk is nearly full of messages that must stay"
+                f"further {holder} are refused: the disk is nearly full of messages that must stay"
             )
 
     def check_messages(self, size_bytes: int, is_owed: bool = False) -> None:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, GroupSpace, Reserves
+from broker.append.kept_share import DELAYED, TRANSACTIONS, KeptShare
 from broker.append.write_gate import LAST_BYTES
 from broker.context import BrokerContext
 from broker.disk.id_indexer import merge_bytes_max
@@ -21,9 +22,6 @@ from store.filesystem import FileSystem
 
 logger = logging.getLogger(__name__)
 
-# Messages that cannot be deleted early are refused when they have this share of the space. The
-# rest keeps other topics running, and bounds how often they are moved.
-KEPT_SHARE_MAX: Final = 2 / 3
 TRANSFER_TIMEOUT_S: Final = 1.0
 ROOM_TIMEOUT_S: Final = 3.0  # followers look for segments to delete every second
 _ROOM_POLL_S: Final = 0.1
@@ -143,18 +141,19 @@ class DiskBudget:
         """
         self._movable_bytes = UNLIMITED if has_policies else kept_bytes
 
-    def limit_kept(self, kept_bytes: int) -> None:
-        """Refuse further messages that cannot be deleted early, if these have their share."""
-        gate = self._context.gate
-        share_bytes = max(0, KEPT_SHARE_MAX * self.measure().usable_bytes())
-        is_short = kept_bytes + gate.owed_half_bytes > share_bytes
-        if is_short and not gate.is_disk_short:
+    def limit_kept(self, kept_bytes: int, topics: Mapping[str, int]) -> None:
+        """Tell the write gate the size of what cannot be deleted early, and each topic's part."""
+        gate, half_bytes = self._context.gate, self._context.gate.owed_half_bytes
+        delayed_bytes = self._stores.store.timers.log_bytes_before(self._stores.log.offset_end)
+        holders = {**topics, DELAYED: delayed_bytes, TRANSACTIONS: half_bytes}
+        kept = KeptShare(self.measure().usable_bytes(), kept_bytes + half_bytes, holders)
+        if kept.is_full and not gate.kept.is_full:
             logger.warning(
-                "unconsumed messages fill the disk; delayed messages, transactions and sends to "
-                "topics that are kept until consumed are refused: kept_bytes=%d",
+                "unconsumed messages fill the disk; backlogs of delayed messages, transactions and "
+                "topics that are kept until consumed cannot grow: kept_bytes=%d",
                 kept_bytes,
             )
-        gate.is_disk_short = is_short
+        gate.kept = kept
 
     def _update_gate(self) -> None:
         free_bytes = self.measure().own.free_bytes

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
@@ -46,6 +47,7 @@ from broker.transactions.half_message_preservation import (
     preservable_end,
     preserve_half_messages,
 )
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError
 from dledger.retention import FOREVER_MS
 from store.state.index_buffer import Queue
@@ -120,7 +122,7 @@ class Retention:
         raft = self._context.raft
         if not raft.is_serving:
             return False
-        if self._context.gate.is_disk_short:
+        if self._context.gate.kept.is_full:
             return True  # only a pass finds that consumers have made room
         space, (term, offset_end) = self._budget.measure(), self._checked
         if term != raft.term:
@@ -170,9 +172,10 @@ class Retention:
         self._positions.forget_deleted()
         unconsumed = await self._unconsumed(policies)
         context.gate.held_topics = frozenset(self._held_topics())
-        kept_bytes = await self._kept_bytes(unconsumed | self._held_queues())
+        sizes = await self._sizes(unconsumed | self._held_queues())
+        kept_bytes = self._unqueued_bytes() + sizes.total()
         await self._reserve(kept_bytes, policies)
-        self._budget.limit_kept(kept_bytes)
+        self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
         try:
             await self._expire(policies, unconsumed, kept_bytes)
         except DiskFullError as error:
@@ -377,12 +380,29 @@ class Retention:
 
     async def _kept_bytes(self, first_kept: Mapping[Queue, int]) -> int:
         """Return the size of the messages from these offsets on, delayed ones and ids."""
-        store = self._stores.store
-        kept_bytes = unqueued_bytes(self._context, self._stores.log.offset_end)
+        return self._unqueued_bytes() + (await self._sizes(first_kept)).total()
+
+    def _unqueued_bytes(self) -> int:
+        return unqueued_bytes(self._context, self._stores.log.offset_end)
+
+    async def _sizes(self, first_kept: Mapping[Queue, int]) -> Counter[int]:
+        """Return the size of the messages from these offsets on, by topic ID."""
+        store, sizes = self._stores.store, Counter[int]()
         async for queue, start in paced(first_kept.items()):
             stop = store.queue_bounds(*queue)[1]
-            kept_bytes += moved_bytes(store.index.extents(queue, start, stop))
-        return kept_bytes
+            sizes[queue[0]] += moved_bytes(store.index.extents(queue, start, stop))
+        return sizes
+
+    def _holders(
+        self, policies: Mapping[int, RetentionPolicy], sizes: Counter[int]
+    ) -> dict[str, int]:
+        """Return the sizes of the kept topics that can refuse sends, by name."""
+        kept = (topic_id for topic_id, policy in policies.items() if policy.keep_until_consumed)
+        return {
+            topic.name: sizes[topic.topic_id]
+            for topic in map(self._stores.store.topic_by_id, kept)
+            if topic is not None and not topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+        }
 
     async def _age_boundary(self, segments: Sequence[DatedSegment], retention_ms: int) -> int:
         """Return the end of the segments that are older than the cluster's retention, or 0."""

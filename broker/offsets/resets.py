@@ -30,6 +30,7 @@ from broker.topics.catalog import Catalog
 from broker.topics.consumption import waits_for
 from broker.topics.history_recorder import HistoryRecorder, is_skip
 from dledger.access.audit import EXT_OPERATION, Operation
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -128,7 +129,8 @@ class ResetProcessor:
 
         If the source consumer group has members online, topics that they do not subscribe to are
         skipped, unless the request sets `offline`. A topic that has released the source does not
-        begin to wait for the target, unless the request names it.
+        begin to wait for the target, unless the request names it. Neither do the source's own retry
+        and dead-letter topics, which the target does not read.
         """
         header = command.header(CloneGroupOffsetHeader)
         validate_group(header.source_group)
@@ -149,15 +151,15 @@ class ResetProcessor:
     async def _clone(
         self, header: CloneGroupOffsetHeader, topic: str, targets: list[tuple[int, int]]
     ) -> None:
-        store, groups = self._context.store, (header.source_group, header.target_group)
+        store, source, target = self._context.store, header.source_group, header.target_group
+        is_own = topic in (RETRY_PREFIX + source, DEAD_LETTER_PREFIX + source)
+        is_released = store.group(source) is not None and not waits_for(store, topic, source)
         stays_released = (
-            not header.topic
-            and store.group(header.source_group) is not None
-            and not any(waits_for(store, topic, group) for group in groups)
+            not header.topic and (is_own or is_released) and not waits_for(store, topic, target)
         )
-        await self._propose(header.target_group, topic, targets)
+        await self._propose(target, topic, targets)
         if stays_released:
-            await self._context.raft.submit(encode_entry(ReleaseTopic(topic, header.target_group)))
+            await self._context.raft.submit(encode_entry(ReleaseTopic(topic, target)))
 
     async def _skip(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> None:
         """Pass one message, unless the consumer group is past it already."""

@@ -164,10 +164,13 @@ class BacklogLimits:
         self._is_refreshing = False
         self._quiet_until_s = 0.0
 
-    def check(self, topic: TopicConfig, count: int, size_bytes: int) -> Backlog | None:
+    def check(
+        self, topic: TopicConfig, count: int, size_bytes: int, *, is_output: bool = False
+    ) -> Backlog | None:
         """Check that a topic can take a send. Return its backlog if that is limited.
 
-        The caller must report the send to that backlog.
+        The caller must report the send to that backlog. `is_output` says that a consumer needs the
+        send to finish a message.
 
         Raises:
             DiskFullError: The topic is kept until consumed, and the disk is short of space.
@@ -176,9 +179,10 @@ class BacklogLimits:
         policy = policy_of(topic)
         if topic.name.startswith(_EXEMPT):
             return None
-        if policy.keep_until_consumed and self._context.gate.is_disk_short:
+        gate = self._context.gate
+        if policy.keep_until_consumed and not gate.kept.accepts(topic.name, is_output=is_output):
             cause = "the disk is nearly full, and unconsumed messages must stay"
-            if topic.name in self._context.gate.held_topics:
+            if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause))
         if not policy.has_backlog_limit:

@@ -14,6 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from broker.append.appender import Attached
+from broker.append.kept_share import DELAYED
 from broker.append.validation import EncodedRequest, MessageEncoder
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found, Lookup
@@ -176,6 +177,7 @@ class DeduplicatedSends:
         others: Sequence[bytes] = (),
         flush_response: Callable[[], None] | None = None,
         is_trial: bool = False,
+        is_output: bool = False,
     ) -> bool:
         """Append the new messages in one log entry. Call from the `proceed` of `look_up`.
 
@@ -188,6 +190,7 @@ class DeduplicatedSends:
             others: The digests that `attached` records.
             flush_response: As for `Appender.append`.
             is_trial: Apply every rule, but append nothing.
+            is_output: The messages are the outputs of a consumer; see `broker.append.kept_share`.
 
         Returns:
             Whether anything was appended, which takes a new message. If not, `callback` is not
@@ -205,7 +208,7 @@ class DeduplicatedSends:
             return False
         context.gate.check()
         self._admission.check_capacity(len(digests) + len(others))
-        backlogs, costs = self._check_limits(prepared)
+        backlogs, costs = self._check_limits(prepared, is_output=is_output)
         errors: list[DLedgerError | None] = []
         began_s = context.clock.monotonic()
 
@@ -291,7 +294,6 @@ class DeduplicatedSends:
         if not header.batch:
             parking = self._delays.plan(header.properties, topic=topic.name, queue_id=send.queue_id)
         if parking is not None:
-            self._context.gate.check_kept_data("delayed messages")
             target, target_queue_id = self._delays.topic_of(parking), parking.queue_id
             header = replace(header, properties=parking.properties)
         encoded = self._encoder.encode(
@@ -343,17 +345,19 @@ class DeduplicatedSends:
         return rows
 
     def _check_limits(
-        self, prepared: list[_Prepared]
+        self, prepared: list[_Prepared], *, is_output: bool
     ) -> tuple[list[tuple[Backlog, int, int]], list[tuple[TopicConfig, int, int]]]:
         """Check backlog limits and quotas. Return the count and size that each is to be charged."""
         by_topic: dict[int, list[_Prepared]] = defaultdict(list)
         for each in prepared:
+            if each.target is not each.send.topic:
+                self._context.gate.check_kept_data(DELAYED, is_output=is_output)
             if each.send.topic.attributes:
                 by_topic[each.send.topic.topic_id].append(each)
         backlogs, costs = [], []
         for parts in by_topic.values():
             topic = parts[0].send.topic
-            backlog = self._backlogs.check(topic, *_size(parts))
+            backlog = self._backlogs.check(topic, *_size(parts), is_output=is_output)
             body_bytes = sum(
                 len(each.send.body) * len(each.digests) // len(each.send.digests) for each in parts
             )

@@ -17,6 +17,7 @@ from broker import system_topics
 from broker.access.authorizer import principal_of
 from broker.access.permissions import published
 from broker.append.deduplication import MessageId
+from broker.append.kept_share import DELAYED
 from broker.append.validation import MessageEncoder, has_dedup_id
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found
@@ -281,7 +282,7 @@ class SendProcessor:
         target, target_queue = topic, queue_id
         if parking is not None:
             if not topic.name.startswith(RETRY_PREFIX):
-                self._context.gate.check_kept_data("delayed messages")
+                self._context.gate.check_kept_data(DELAYED)
             target, target_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:

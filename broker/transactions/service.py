@@ -16,6 +16,7 @@ from typing import Protocol
 from broker.access.authorizer import principal_of
 from broker.access.permissions import checks, needs_to_end
 from broker.append.deduplication import HALF_MARK, AppendCallback, MessageId
+from broker.append.kept_share import TRANSACTIONS
 from broker.append.validation import MessageEncoder, SendFields
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -169,7 +170,7 @@ class TransactionService:
             opener=opener,
         )
         validate_group(group)  # it may come from the message's properties
-        self._context.gate.check_kept_data("transactions")
+        self._context.gate.check_kept_data(TRANSACTIONS)
         header.properties = properties
         header.sys_flag &= ~half_messages.TRANSACTION_BITS
         encoder = self._encoder.encode(

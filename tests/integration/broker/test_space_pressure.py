@@ -331,6 +331,25 @@ async def test_consumers_drain_a_volume_that_delayed_jobs_have_filled(running, s
             del group.context.clock.wall_ms
 
 
+async def test_a_kept_backlog_leaves_room_for_the_next_stage(running):
+    async with running() as group:
+        topic = TopicConfig(name="next", attributes=TOPICS["jobs"])
+        await group.leader.raft.submit(encode_put_topic(topic))
+        group.leave_free(WANTED + 3 * MIB)
+        await group.fill("jobs", 5 * BODY)
+        group.leave_free(group.reserves().wanted + 900 * KIB)
+        await group.run_retention(1)
+        assert group.context.gate.kept.is_full
+        assert not await is_stored(group, "jobs")
+        assert (await group.client.send("next", b"x", properties={"DELAY": "3"})).code == 0
+        await group.send("next", 15)
+        await group.run_retention(1)
+        assert not await is_stored(group, "next")  # it has used its allowance
+        await group.commit("next", 15)
+        await group.run_retention(1)
+        assert await is_stored(group, "next")
+
+
 async def test_retries_leave_room_for_the_delivery_of_delayed_messages(running):
     async with running(store={"segment_bytes": 512 * KIB}) as group:
         await group.commit("jobs", 0)
@@ -410,6 +429,19 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
         while offset < 90:
             offset = int((await group.client.pull("jobs", offset)).ext["nextBeginOffset"])
         assert group.bounds("%DLQ%g") == (0, 90)
+
+
+async def test_expired_messages_pass_a_small_limit_on_pending_bytes(running):
+    async with running(limits={"pending_bytes_max": 2 * BODY}) as group:
+        attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
+        topic = TopicConfig(name="jobs", attributes=attributes)
+        await group.leader.raft.submit(encode_put_topic(topic))
+        for _ in range(5):
+            await group.send("jobs", 1)
+            await group.leader.raft.apply_barrier()
+        await group.skip(HOUR)
+        assert (await group.client.pull("jobs")).ext.get("nextBeginOffset") == "5"
+        assert group.bounds("%DLQ%g") == (0, 5)
 
 
 async def is_stored(group, topic, size_bytes=BODY):
@@ -507,7 +539,7 @@ async def test_consumed_messages_that_wait_for_another_broker_group_count_as_kep
         await group.run_retention(1)
         group.leave_free(group.reserves().wanted + 10 * BODY)
         await group.run_retention(1)
-        assert not group.context.gate.is_disk_short
+        assert not group.context.gate.kept.is_full
         monkeypatch.setattr(PeerGroups, "_ask_all", unreachable)
         await group.leader._retention._retention._review.__self__._peers.ask()
         await group.run_retention(1)

@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from broker.append.kept_share import KeptShare
 from broker.messages import expiry
 from broker.topics.consumption import Consumption
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, ResponseCode
@@ -183,7 +184,7 @@ async def test_a_short_disk_refuses_only_the_topics_that_are_kept(tmp_path):
         await configure(client, "", "%RETRY%g")
         gate, plain = broker._services.context.gate, {"UNIQ_KEY": "K"}
         assert (await client.send("t", b"x", properties=plain)).code == 0
-        gate.is_disk_short = True
+        gate.kept = KeptShare(100, 90, {"t": 45, "%RETRY%g": 45})
         refused = await client.send("t", b"x", properties=plain)
         assert "the disk is nearly full" in refused.remark
         assert refused.ext[EXT_OUTCOME] == OUTCOME_REFUSED
@@ -191,7 +192,7 @@ async def test_a_short_disk_refuses_only_the_topics_that_are_kept(tmp_path):
             assert "the disk is nearly full" in (await grpc.send(message()))[0].status.message
         assert (await client.send("other", b"x", properties=plain)).code == 0
         assert (await client.send("%RETRY%g", b"x")).code == 0
-        gate.is_disk_short = False
+        gate.kept = KeptShare()
         assert (await client.send("t", b"x", properties=plain)).code == 0
 
 

@@ -383,6 +383,14 @@ def test_a_clone_has_the_offsets_of_a_released_topic_but_is_not_awaited(scene):
         assert scene.admin.committed("copy", queue) == scene.admin.committed("original", queue)
 
 
+def test_the_retries_of_a_group_do_not_wait_for_its_clone(scene):
+    scene.create("%RETRY%blue")
+    for queue in scene.admin.queues("%RETRY%blue"):
+        scene.admin.reset_offsets("blue", queue.topic, 0, queue=queue)
+    scene.admin.clone_offsets("blue", "green")
+    assert [*scene.admin.retention().waiting_for("%RETRY%blue")["broker-a"]] == ["blue"]
+
+
 def test_a_clone_of_a_deleted_group_takes_over_its_offsets(scene):
     scene.create("renamed")
     scene.fill("renamed")

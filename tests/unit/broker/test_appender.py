@@ -468,7 +468,7 @@ def test_a_failing_callback_does_not_affect_other_requests(
 
 @pytest.mark.parametrize(
     "limits",
-    [{"command_bytes_max": 0}, {"request_bytes_max": 2000, "pending_bytes_max": 1000}],
+    [{"command_bytes_max": 0}, {"pending_bytes_max": 0}],
 )
 def test_limits_are_checked(limits: dict[str, int]) -> None:
     with pytest.raises(ConfigError):

@@ -1,0 +1,58 @@
+"""The rules for data that is never deleted early: how much of the disk it may take. No I/O.
+
+Such data stops at two thirds of the space. The rest keeps other topics running, and bounds how
+often it is moved. But consuming a backlog often writes more of it, so two exceptions keep a
+pipeline from blocking itself:
+
+* The *outputs* of consumers may go further than the sends that built the backlog.
+* Each holder of such data has a small *allowance*, which is always available. The last stage of a
+  pipeline empties its topic, so the stage before it can write, and so on.
+
+A *holder* is a topic that is kept until consumed, all delayed messages, or all open transactions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from broker.append.disk_space import UNLIMITED
+
+SHARE: Final = 2 / 3
+OUTPUT_SHARE: Final = 5 / 6
+ALLOWANCE_SHARE: Final = 1 / 12  # of all holders together
+
+# These holders cannot be mistaken for topics, whose names have no spaces.
+DELAYED: Final = "delayed messages"
+TRANSACTIONS: Final = "open transactions"
+
+
+@dataclass(frozen=True)
+class KeptShare:
+    """A measurement of the data that is never deleted early.
+
+    Attributes:
+        usable_bytes: The size to which the log can grow before the disks are short.
+        total_bytes: The size of all such data, including retries, dead letters and ids.
+        holders: The size of each holder's part.
+    """
+
+    usable_bytes: int = UNLIMITED
+    total_bytes: int = 0
+    holders: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether producers have used up their share."""
+        return self._exceeds(SHARE)
+
+    def accepts(self, holder: str, *, is_output: bool = False) -> bool:
+        """Return whether a holder may grow."""
+        if not self._exceeds(OUTPUT_SHARE if is_output else SHARE):
+            return True
+        allowance_bytes = ALLOWANCE_SHARE * max(0, self.usable_bytes) / max(1, len(self.holders))
+        return self.holders.get(holder, 0) <= allowance_bytes
+
+    def _exceeds(self, share: float) -> bool:
+        return self.total_bytes > max(0, share * self.usable_bytes)

@@ -1,0 +1,28 @@
+"""How much of the disk the data may take that is never deleted early."""
+
+import pytest
+
+from broker.append.kept_share import KeptShare
+
+
+@pytest.mark.parametrize(
+    ("total", "own", "takes_sends", "takes_outputs"),
+    [
+        (800, 800, True, True),
+        (801, 801, False, True),
+        (1000, 1000, False, True),
+        (1001, 1001, False, False),
+        (1001, 51, False, False),
+        (1001, 50, True, True),
+    ],
+)
+def test_what_a_topic_accepts(total, own, takes_sends, takes_outputs):
+    kept = KeptShare(1200, total, {"own": own, "other": total - own})
+    assert kept.accepts("own") == takes_sends
+    assert kept.accepts("own", is_output=True) == takes_outputs
+
+
+def test_a_topic_without_a_backlog_accepts_sends_on_any_disk():
+    kept = KeptShare(-5, 10, {"full": 10})
+    assert kept.accepts("new")
+    assert not kept.accepts("full")
