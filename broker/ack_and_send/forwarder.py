@@ -368,7 +368,8 @@ class OutputForwarder:
                 return True
             if waiter := self._waiters.pop((destination, each.mark), None):
                 waiter.set_result(locations)
-        await raft.submit(encode_entry(OutputsForwarded(destination, max(batch))))
+        forwarded = OutputsForwarded(destination, max(batch), self._context.clock.wall_ms())
+        await raft.submit(encode_entry(forwarded))
         return True
 
     async def _target(self, destination: Destination, *, is_stale: bool) -> Target:

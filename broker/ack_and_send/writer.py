@@ -149,7 +149,8 @@ class OutputWriter:
             return False
         context.gate.check()
         self._admission.check_capacity(len(marks))
-        entry = encode_entry(CompleteInput(context.group_clock.now_ms(), commands))
+        command = CompleteInput(context.group_clock.now_ms(), commands, context.clock.wall_ms())
+        entry = encode_entry(command)
         if len(entry) > (limit := context.config.raft.entry_bytes_max):
             raise MessageRejectedError(
                 f"the outputs take {len(entry)} bytes, but raft.entry_bytes_max is {limit}: send "

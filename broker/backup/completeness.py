@@ -7,30 +7,23 @@ kept, the restore is refused. Others have expired since, and are removed from th
 from __future__ import annotations
 
 import logging
-import shutil
-from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from broker.backup.point_in_time import OutOfReachError
+from broker.backup.replay import replaying
 from broker.config import BrokerConfig
-from broker.disk.stores import open_stores
 from broker.messages.retention_policy import policy_of
 from broker.replicated import id_ranges, transaction_table
 from broker.replicated.commands import encode_trim_log, encode_trim_queues
-from broker.replicated.state_machine import BrokerStateMachine
 from broker.topics.consumption import Consumption
-from dledger.clock import SystemClock
-from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
 from store.state.index_buffer import Queue
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
-_STEP: Final = 1000  # entries, rows or queues
-_STEP_BYTES: Final = 4 << 20
+_STEP: Final = 1000  # rows or queues
 
 
 def complete(directory: Path, config: BrokerConfig) -> None:
@@ -39,25 +32,16 @@ def complete(directory: Path, config: BrokerConfig) -> None:
     Raises:
         OutOfReachError: The log lacks messages that had to be kept.
     """
-    with ExitStack() as stack:
-        stack.callback(shutil.rmtree, directory / "state", ignore_errors=True)
-        stores = open_stores(
-            replace(config, data_directory=directory), OsFileSystem(), SystemClock()
-        )
-        stack.callback(stores.close, clean=False)
-        log, store = stores.log, stores.store
-        machine = BrokerStateMachine(store, digest_entries=config.digest_entries)
-        while entries := log.read_entries(max(store.applied_index, 1) + 1, _STEP, _STEP_BYTES):
-            machine.apply(entries)
-            if store.index.sealable is not None:
-                store.index.seal()
+    with replaying(directory, config) as replay:
+        log, store = replay.log, replay.store
+        for entries in replay.unapplied():
+            replay.apply(entries)
         _check_waiting(log, store)
         minimums = _minimums(store, int(config.store.retention_hours * 3_600_000))
         for at in range(0, len(minimums), _STEP):
-            command = encode_trim_queues(minimums[at : at + _STEP])
-            log.append(log.last_index + 1, log.last_term, command)
+            replay.append(encode_trim_queues(minimums[at : at + _STEP]))
         if store.retained_offset < log.offset_min:
-            log.append(log.last_index + 1, log.last_term, encode_trim_log(log.offset_min))
+            replay.append(encode_trim_log(log.offset_min))
 
 
 def _check_waiting(log: CommitLog, store: StateStore) -> None:

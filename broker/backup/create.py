@@ -20,6 +20,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from broker.backup import generations
 from broker.backup.files import (
     STAGING,
@@ -152,6 +154,24 @@ def take_backup(
     finally:
         shutil.rmtree(staging, ignore_errors=True)
         lock.release()
+
+
+def record_cluster_time(target: Path, manifest: Manifest, cluster_taken_ms: int) -> None:
+    """Record how far the backups of all broker groups reach, unless `manifest` has been replaced.
+
+    Raises:
+        StoreError: A disk is full or has failed, or another backup is writing to the directory.
+
+    Durability: synced on return.
+    """
+    with store_errors(target):
+        lock = OsFileSystem().lock(target / LOCK_NAME)
+        try:
+            if read_manifest(target) == manifest:
+                dated = msgspec.structs.replace(manifest, cluster_taken_ms=cluster_taken_ms)
+                write_manifest(target, dated)
+        finally:
+            lock.release()
 
 
 def _check_target(target: Path, config: BrokerConfig) -> None:

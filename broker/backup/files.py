@@ -9,6 +9,7 @@ from typing import Final
 
 from broker.backup.manifest import SnapshotFacts
 from broker.replicated.group_clock import snapshot_clock_ms
+from broker.replicated.pending_outputs import snapshot_forwarded_ms
 from dledger.errors import StoreError
 from dledger.runtime.private_files import open_private
 from store.durable_io import make_directory, sync_directory, sync_file
@@ -65,4 +66,5 @@ def read_facts(data_file: Path) -> SnapshotFacts:
         return SnapshotFacts(
             clock_ms=snapshot_clock_ms(file) or 0,
             retained_offset=0 if retained is None else keys.RETAINED.unpack(retained)[0],
+            forwarded_ms=snapshot_forwarded_ms(file),
         )

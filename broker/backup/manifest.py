@@ -37,10 +37,12 @@ class SnapshotFacts(msgspec.Struct, frozen=True):
         clock_ms: The group clock when the snapshot was taken, or 0 if unknown.
         retained_offset: The physical offset before which the snapshot refers to no message, or
             None if unknown.
+        forwarded_ms: When outputs of ack-and-send were last forwarded before it, or 0 if never.
     """
 
     clock_ms: int = 0
     retained_offset: int | None = None
+    forwarded_ms: int = 0
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +58,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         log_end: The physical offset of the end of the log.
         segments: The source file of each segment, by segment name.
         snapshots: The snapshots, by applied index. Released versions did not list them.
+        cluster_taken_ms: The backups of all broker groups contain every write acknowledged before
+            this time. None unless the same run has copied them all.
     """
 
     version: int = VERSION
@@ -70,6 +74,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     log_end: int
     segments: dict[str, SourceFile]
     snapshots: dict[int, SnapshotFacts] = {}
+    cluster_taken_ms: int | None = None
 
 
 def read_manifest(directory: Path) -> Manifest | None:

@@ -1,4 +1,8 @@
-"""The cut of a restored log at a point in time."""
+"""The cut of a restored log at a point in time.
+
+Only *dated* entries can end a restored log: those with messages, and those of ack-and-send, whose
+outputs may be messages in another broker group.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ from collections.abc import Iterator
 
 from broker.backup.files import BackupError
 from broker.replicated.command_types import CommandType
+from broker.replicated.commands import decode_entry
 from broker.replicated.messages_command import HEAD
 from broker.replicated.move_command import MoveBuilder, decode_move, restamped
 from broker.replicated.state_machine import messages_of
@@ -15,19 +20,20 @@ from store.log.commit_log import CommitLog
 from store.state.snapshots import Snapshots
 
 _NEAR_ENTRIES, _NEAR_BYTES = 1000, 16 * 1024 * 1024
+_ACK_AND_SEND = (CommandType.COMPLETE_INPUT, CommandType.OUTPUTS_FORWARDED)
 
 
 class OutOfReachError(BackupError):
     """A backup cannot be restored to the requested time."""
 
 
-def has_messages_after(log: CommitLog, until_ms: int) -> bool:
-    """Return whether a log has a message that was stored after a time."""
+def has_entries_after(log: CommitLog, until_ms: int) -> bool:
+    """Return whether a log has a dated entry from after a time."""
     return _stored_ms(log, _cut_index(log, until_ms)) is not None
 
 
 def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
-    """Drop the entries after the last message up to a time, and the snapshots that include them.
+    """Drop what follows the last dated entry up to a time, and the snapshots that include it.
 
     Returns:
         Whether the log had such entries.
@@ -56,7 +62,7 @@ def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
 
 
 def _cut_index(log: CommitLog, until_ms: int) -> int:
-    """Return the index after the last message up to a time. Assumes little skew between leaders."""
+    """Return the index after the last dated entry up to a time. Assumes little clock skew."""
     low, high = log.first_index, log.last_index + 1
     while low < high:
         middle = (low + high) // 2
@@ -83,12 +89,14 @@ def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
 
 
 def _stored_ms(log: CommitLog, index: int) -> int | None:
-    """Return the store time of the first messages at or after an index, or None."""
+    """Return the time of the first dated entry at or after an index, or None."""
     while index <= log.last_index:
         entries = log.read_entries(index, _NEAR_ENTRIES, _NEAR_BYTES)
         for entry in entries:
             messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
             if messages is not None:
                 return int(HEAD.unpack_from(messages)[6])
+            if entry.body[0] in _ACK_AND_SEND and (wall_ms := decode_entry(entry.body).wall_ms):
+                return int(wall_ms)
         index += len(entries)
     return None

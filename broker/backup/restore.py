@@ -11,6 +11,7 @@ import contextlib
 import shutil
 from pathlib import Path
 
+from broker.backup import forwarded_outputs
 from broker.backup.completeness import complete
 from broker.backup.files import (
     STAGING,
@@ -22,7 +23,8 @@ from broker.backup.files import (
 )
 from broker.backup.generations import Generation, generations
 from broker.backup.manifest import Manifest
-from broker.backup.point_in_time import OutOfReachError, cut, has_messages_after
+from broker.backup.point_in_time import OutOfReachError, cut, has_entries_after
+from broker.backup.replay import replaying
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
 from dledger.errors import CorruptRecordError
@@ -38,19 +40,24 @@ from store.state.lmdb_env import store_errors
 from store.state.snapshots import SnapshotInfo, Snapshots
 
 
-def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
+def restore_replica(
+    backup: Path, config: BrokerConfig, *, until_ms: int | None = None, resend_ms: int | None = None
+) -> Manifest:
     """Restore a backup into an empty data directory, and return the backup's manifest.
 
     All replicas of the new broker group must be restored from the same backup with the same
-    `until_ms`.
+    `until_ms` and `resend_ms`.
 
     Args:
         backup: The broker group's backup directory.
         config: The new replica's configuration.
         until_ms: Omit entries stored after this time. If None, restore everything.
+        resend_ms: The time up to which the other broker groups have the forwarded outputs of
+            ack-and-send. If None, it follows from the backup and `until_ms`.
 
     Raises:
-        BackupError: There is no backup, the data directory is in use, or the time is too early.
+        BackupError: There is no backup, the data directory is in use, a time is too early, or
+            `resend_ms` is needed.
         StoreError: The backup is corrupt, or a disk is full or has failed.
 
     Durability: synced on return. After an error the directory holds no data. The log is moved into
@@ -65,13 +72,10 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
         raise BackupError(f"{directory} already holds data ({', '.join(held)}): move it away first")
     is_new = not directory.exists()
     try:
-        manifest = _stage(found, config, until_ms)
+        manifest = _stage(found, config, until_ms, resend_ms)
         _publish(found[-1].manifest, config, is_new=is_new)
     except BaseException as error:
-        for name in DATA_NAMES:
-            shutil.rmtree(directory / name, ignore_errors=True)
-        with contextlib.suppress(OSError):
-            (directory / JOIN_FILE).unlink()
+        discard_restored(config)
         if isinstance(error, CorruptRecordError):
             raise BackupError(f"{backup} is damaged: {error.reason.value}") from error
         raise
@@ -80,16 +84,26 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     return manifest
 
 
-def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) -> Manifest:
+def discard_restored(config: BrokerConfig) -> None:
+    """Delete the data that `restore_replica` has written for a replica that has not started."""
+    for name in DATA_NAMES:
+        shutil.rmtree(config.data_directory / name, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        (config.data_directory / JOIN_FILE).unlink()
+
+
+def _stage(
+    found: list[Generation], config: BrokerConfig, until_ms: int | None, resend_ms: int | None
+) -> Manifest:
     """Stage the generation that covers a time, or else the newest, and return its manifest."""
     if until_ms is None:
-        _stage_generation(found[-1], config, None)
+        _stage_generation(found[-1], config, None, resend_ms)
         return found[-1].manifest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
     errors = []
     for generation in reversed(found[: next(later, len(found)) + 1]):
         try:
-            has_later = _stage_generation(generation, config, until_ms)
+            has_later = _stage_generation(generation, config, until_ms, resend_ms)
         except OutOfReachError as error:
             errors.append(error)
             continue
@@ -100,16 +114,22 @@ def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) 
     raise errors[-1]
 
 
-def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: int | None) -> bool:
+def _stage_generation(
+    generation: Generation, config: BrokerConfig, until_ms: int | None, resend_ms: int | None
+) -> bool:
     """Copy a generation to the staging directory and check it.
 
     Returns:
-        Whether the generation has a message that was stored after `until_ms`.
+        Whether the generation has a dated entry from after `until_ms`.
     """
     (backup, manifest), staging = generation, config.data_directory / STAGING
+    times = (until_ms, manifest.cluster_taken_ms if resend_ms is None else resend_ms)
+    since_ms = min((each for each in times if each is not None), default=None)
+    last_usable = forwarded_outputs.last_usable_index(manifest, since_ms)
     with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
         snapshots = _copy_snapshots(backup, staging)
+        snapshots.keep_only(lambda info: info.applied_index <= last_usable)
         names = sorted(manifest.segments)
         if until_ms is None:
             names = _needed_segments(generation, snapshots)
@@ -127,13 +147,20 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     with contextlib.closing(log):
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
-        has_later = until_ms is not None and has_messages_after(log, until_ms)
+        has_later = until_ms is not None and has_entries_after(log, until_ms)
         is_cut = until_ms is not None and cut(log, snapshots, until_ms)
         snapshot = _keep_newest_usable(snapshots, log)
         if snapshot is None and log.first_index > 1:
             raise BackupError(f"the state in {backup / 'snapshots'} is missing or damaged")
         retained = 0 if snapshot is None else read_facts(snapshot).retained_offset or 0
         may_lack_messages = is_cut and retained < log.offset_min
+        first = 1 if snapshots.newest is None else snapshots.newest.applied_index + 1
+        has_forwarded = forwarded_outputs.has_forwarded(log, first, since_ms or 0)
+    if has_forwarded:
+        if since_ms is None:
+            raise forwarded_outputs.UnknownCopyTimeError(manifest.broker_name)
+        with replaying(staging, config) as replay:
+            forwarded_outputs.resend(replay, since_ms)
     if may_lack_messages:
         complete(staging, config)
     return has_later
@@ -173,7 +200,6 @@ def _needed_segments(generation: Generation, snapshots: Snapshots) -> list[str]:
     """Keep only the newest intact snapshot, and return the segments that a replay from it needs."""
     backup, manifest = generation
     names = sorted(manifest.segments)
-    snapshots.keep_only(lambda info: info.applied_index <= manifest.last_index)
     if (newest := _keep_newest_intact(snapshots)) is None:
         return names
     retained = read_facts(snapshots.data_file(newest)).retained_offset or 0

@@ -10,7 +10,7 @@ import os
 import time
 from pathlib import Path
 
-from broker.backup.create import Progress, take_backup
+from broker.backup.create import Progress, record_cluster_time, take_backup
 from broker.backup.files import BackupError
 from broker.backup.manifest import Manifest
 from broker.cluster.raft_setup import describe
@@ -41,7 +41,10 @@ def back_up_survivor(
     if members is None:
         raise BackupError(f"{config.data_directory} holds no replica's data")
     found = describe(stored_configuration(members))
-    return take_backup(config, target, found, taken_ms=int(time.time() * 1000), progress=progress)
+    taken_ms = int(time.time() * 1000)
+    manifest = take_backup(config, target, found, taken_ms=taken_ms, progress=progress)
+    record_cluster_time(target, manifest, taken_ms)  # the other broker groups keep their data
+    return manifest
 
 
 def last_written_s(config: BrokerConfig) -> float:

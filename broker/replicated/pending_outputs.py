@@ -6,6 +6,7 @@ form a set, which is split into pieces that fit an attached command.
 Rows in `outputs`:
 
     "c"                                          -> the newest set number, the size of all: u64 each
+    "f"                                          -> the latest `OutputsForwarded.wall_ms`: u64
     "o", destination, set number u64, piece u16  -> a piece of msgpack OutputSet
 
 A destination is the broker group's name, 0x00, the topic and 0x00. Requires `Level.FIFTH_RELEASE`.
@@ -23,12 +24,15 @@ import msgspec
 from broker.replicated.attached_commands import AttachedCommand, DecodedAttachedCommand
 from broker.replicated.pop_table import U62
 from store.state.feature_tables import OUTPUTS, RowChanges, RowReader
+from store.state.lmdb_env import ReadOnlyFile
 
 ATTACHED_PIECE: Final = 0x90
 PIECE_BYTES: Final = 60_000
 _ROWS_PER_SCAN: Final = 32
 _COUNTS_KEY: Final = b"c"
 _COUNTS: Final = Struct(">QQ")
+_FORWARDED_KEY: Final = b"f"
+_TIME: Final = Struct(">Q")
 _POSITION: Final = Struct(">QH")
 
 
@@ -45,10 +49,16 @@ class Destination(NamedTuple):
 
 
 class CompleteInput(msgspec.Struct, frozen=True, array_like=True):
-    """Command that applies attached commands for which there is no message. Result: None."""
+    """Command that applies attached commands for which there is no message. Result: None.
+
+    Attributes:
+        now_ms: The leader's reading of the group clock. A restore writes 0 here and in `wall_ms`.
+        wall_ms: The leader's wall clock, which dates the entry for a restore to a point in time.
+    """
 
     now_ms: U62
     commands: list[AttachedCommand]
+    wall_ms: U62 = 0
 
     def decoded(self) -> Iterator[DecodedAttachedCommand]:
         """Yield the commands in the form in which they are applied."""
@@ -57,10 +67,16 @@ class CompleteInput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OutputsForwarded(msgspec.Struct, frozen=True, array_like=True):
-    """Command that deletes a destination's sets up to and including a number. Result: None."""
+    """Command that deletes a destination's sets up to and including a number. Result: None.
+
+    Attributes:
+        wall_ms: The leader's wall clock after their broker group had stored them, or 0 if it has
+            not. A restore needs it; see `broker.backup.forwarded_outputs`.
+    """
 
     destination: Destination
     number: U62
+    wall_ms: U62 = 0
 
 
 class _Piece(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +96,11 @@ def counts(rows: RowReader | RowChanges) -> tuple[int, int]:
     """Return the newest set number and the size in bytes of all pending outputs."""
     raw = rows.get(OUTPUTS, _COUNTS_KEY)
     return (0, 0) if raw is None else _COUNTS.unpack(raw)
+
+
+def snapshot_forwarded_ms(file: ReadOnlyFile) -> int:
+    """Return when the last outputs before a snapshot were forwarded, or 0 if there were none."""
+    return _time_of(file.get(_FORWARDED_KEY, OUTPUTS))
 
 
 def destinations(rows: RowReader) -> Iterator[Destination]:
@@ -135,6 +156,12 @@ def apply_forwarded(rows: RowChanges, command: OutputsForwarded) -> None:
         rows.delete(OUTPUTS, row[0])
         size_bytes -= len(row[1])
     rows.put(OUTPUTS, _COUNTS_KEY, _COUNTS.pack(newest, size_bytes))
+    if command.wall_ms > _time_of(rows.get(OUTPUTS, _FORWARDED_KEY)):
+        rows.put(OUTPUTS, _FORWARDED_KEY, _TIME.pack(command.wall_ms))
+
+
+def _time_of(raw: bytes | None) -> int:
+    return 0 if raw is None else int(_TIME.unpack(raw)[0])
 
 
 def _pieces(

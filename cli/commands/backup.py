@@ -12,7 +12,7 @@ import typer
 
 from cli.cluster import probe
 from cli.cluster.layout import ClusterSpec, plan
-from cli.cluster.local_files import load_layout, save_layout
+from cli.cluster.local_files import layout_path, load_layout, save_layout
 from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
@@ -22,10 +22,12 @@ from cli.options import (
     use_replica_credentials,
 )
 from cli.output import print_json, print_line, print_notice
+from cli.runner import run_admin
 from cli.shell_quoting import command_line
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
+    from broker.backup.manifest import Manifest
     from broker.config import BrokerConfig
 
 SETTLE_S = 10.0
@@ -93,28 +95,24 @@ def backup(
     if survivor is not None:
         _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
         return
-    from broker.backup.create import take_backup
-    from broker.backup.generations import newest_manifest
-    from dledger.client.sync.admin import Admin
+    from broker.backup.create import record_cluster_time
+    from broker.backup.rounds import copy_in_rounds
 
+    groups = _by_group(_configs(data, config, cluster, None))
+    first = next(iter(groups.values()))[0]
+    is_whole = _cluster_groups(first) <= groups.keys()
+    manifests = copy_in_rounds(
+        [*groups],
+        lambda name: _back_up_group(name, groups[name], target / name),
+        lambda: run_admin(
+            ";".join(first.nameservers), lambda admin: admin.migration().unrouted(), needs=()
+        ),
+    )
+    earliest_ms = min(manifest.taken_ms for manifest in manifests.values())
     done = []
-    for name, replicas in _by_group(_configs(data, config, cluster, None)).items():
-        earlier = newest_manifest(target / name)
-        taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
-        settings, commit_index = _source(
-            name, replicas, "" if earlier is None else earlier.replica_id
-        )
-        with Admin(nameserver=";".join(settings.nameservers)) as admin:
-            members = admin.replicas(name)
-        _wait_replicated(settings, commit_index)
-        manifest = take_backup(
-            settings,
-            target / name,
-            members,
-            taken_ms=taken_ms,
-            commit_index=commit_index,
-            progress=_Progress(name),
-        )
+    for name, manifest in manifests.items():
+        if is_whole:
+            record_cluster_time(target / name, manifest, earliest_ms)
         done.append(
             {
                 "group": name,
@@ -123,18 +121,40 @@ def backup(
                 "bytes": sum(
                     path.stat().st_size for path in (target / name).rglob("*") if path.is_file()
                 ),
-                "taken_ms": taken_ms,
+                "taken_ms": manifest.taken_ms,
             }
         )
         if not json_output:
-            at = (
-                datetime.fromtimestamp(taken_ms / 1000)
-                .astimezone()
-                .isoformat(timespec="milliseconds")
-            )
+            at = _moment_text(manifest.taken_ms)
             print_line(f"{name}: everything acknowledged before {at} is in {target / name}")
     if json_output:
         print_json(done)
+
+
+def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Manifest:
+    from broker.backup.create import take_backup
+    from broker.backup.generations import newest_manifest
+    from dledger.client.sync.admin import Admin
+
+    earlier = newest_manifest(target)
+    taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
+    settings, commit_index = _source(name, replicas, "" if earlier is None else earlier.replica_id)
+    with Admin(nameserver=";".join(settings.nameservers)) as admin:
+        members = admin.replicas(name)
+    _wait_replicated(settings, commit_index)
+    return take_backup(
+        settings,
+        target,
+        members,
+        taken_ms=taken_ms,
+        commit_index=commit_index,
+        progress=_Progress(name),
+    )
+
+
+def _cluster_groups(settings: BrokerConfig) -> set[str]:
+    """Return the names of the broker groups that the nameservers know."""
+    return {name for each in settings.nameservers for name in probe.cluster_addresses(each) or ()}
 
 
 Replica = Annotated[
@@ -153,6 +173,17 @@ Until = Annotated[
         ),
     ),
 ]
+ResendSince = Annotated[
+    str | None,
+    typer.Option(
+        "--resend-outputs-since",
+        metavar="TIME",
+        help=(
+            "The time of the earliest broker group's backup. Needed for ack-and-send across broker "
+            "groups that were backed up separately."
+        ),
+    ),
+]
 PortBase = Annotated[
     int | None, typer.Option("--port-base", help="With --data: the nameserver's port.")
 ]
@@ -165,6 +196,7 @@ def restore(
     cluster: PlanFile = None,
     replica: Replica = None,
     until: Until = None,
+    resend_since: ResendSince = None,
     replicas: Annotated[int, typer.Option(help="With --data: replicas per broker group.")] = 3,
     port_base: PortBase = None,
     json_output: JsonOption = False,
@@ -172,17 +204,20 @@ def restore(
     """Create the data of a new cluster from a backup.
 
     Run it for every replica of the new cluster before its first start, with the same FOLDER and
-    --until. The new cluster may have different addresses. With --data it also sets up the directory
+    times. The new cluster may have different addresses. With --data it also sets up the directory
     for `dledger up`.
     """
+    from broker.backup.forwarded_outputs import UnknownCopyTimeError
     from broker.backup.generations import newest_manifest
-    from broker.backup.restore import restore_replica
+    from broker.backup.point_in_time import OutOfReachError
 
     folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
-    groups = [path.name for path in folders if newest_manifest(path) is not None]
+    manifests = {path.name: each for path in folders if (each := newest_manifest(path))}
+    groups = [*manifests]
     if not groups:
         raise UsageError(f"{source} holds no backup")
-    until_ms = None if until is None else _moment_ms(until)
+    until_ms = None if until is None else _moment_ms(until, "--until")
+    resend_ms = None if resend_since is None else _moment_ms(resend_since, "--resend-outputs-since")
     if data is not None:
         if unfinished := [path for path in folders if path.name not in groups]:
             raise CommandError(
@@ -190,20 +225,57 @@ def restore(
                 "away to restore the other broker groups without it"
             )
         _plan_local(data, source, groups, replicas, port_base)
-    done = []
     configs = list(_configs(data, config, cluster, replica))
     for name, settings in ((settings.broker_name, settings) for settings in configs):
         _check_in_backup(source, groups, name)
         _check_not_running(settings)
-    for settings in configs:
-        restore_replica(source / settings.broker_name, settings, until_ms=until_ms)
-        done.append({"replica": settings.replica_id, "directory": str(settings.data_directory)})
-        if not json_output:
-            print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
+    try:
+        _restore_all(source, configs, until_ms, resend_ms, is_quiet=json_output)
+    except (OutOfReachError, UnknownCopyTimeError) as error:
+        if data is not None:
+            layout_path(data).unlink()  # so that the command can be repeated
+        if isinstance(error, OutOfReachError):
+            raise
+        earliest = _moment_text(min(each.taken_ms for each in manifests.values()))
+        raise CommandError(
+            f"{error}: give the time of the earliest backup with --resend-outputs-since, the same "
+            f"on every host; among {', '.join(groups)} it is {earliest}"
+        ) from error
     if json_output:
-        print_json(done)
+        print_json(
+            [
+                {"replica": each.replica_id, "directory": str(each.data_directory)}
+                for each in configs
+            ]
+        )
     elif data is not None:
         print_line(f"start it: {command_line('up', data=str(data))}")
+
+
+def _restore_all(
+    source: Path,
+    configs: Sequence[BrokerConfig],
+    until_ms: int | None,
+    resend_ms: int | None,
+    *,
+    is_quiet: bool,
+) -> None:
+    """Restore the replicas. If a time is refused for one, none remains: all need the same times."""
+    from broker.backup.forwarded_outputs import UnknownCopyTimeError
+    from broker.backup.point_in_time import OutOfReachError
+    from broker.backup.restore import discard_restored, restore_replica
+
+    for at, settings in enumerate(configs):
+        folder = source / settings.broker_name
+        try:
+            restore_replica(folder, settings, until_ms=until_ms, resend_ms=resend_ms)
+        except (OutOfReachError, UnknownCopyTimeError):
+            for restored in configs[:at]:
+                discard_restored(restored)
+                print_notice(f"{restored.replica_id}: the restored data is removed again")
+            raise
+        if not is_quiet:
+            print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
 
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
@@ -405,10 +477,14 @@ def _plan_local(
     save_layout(data, layout)
 
 
-def _moment_ms(text: str) -> int:
+def _moment_text(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(timespec="milliseconds")
+
+
+def _moment_ms(text: str, option: str) -> int:
     try:
         return int(datetime.fromisoformat(text.strip()).timestamp() * 1000)
     except (ValueError, OverflowError, OSError):
         raise UsageError(
-            f"--until must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
+            f"{option} must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
         ) from None

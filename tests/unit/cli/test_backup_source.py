@@ -107,11 +107,12 @@ def back_up(monkeypatch, tmp_path):
 
         def take_backup(*_, **options):
             taken.update(options)
-            return SimpleNamespace(replica_id="b", last_index=7)
+            return SimpleNamespace(replica_id="b", last_index=7, taken_ms=options["taken_ms"])
 
         client = SimpleNamespace(replicas=lambda _: None)
         monkeypatch.setattr(admin, "Admin", lambda **_: nullcontext(client))
         monkeypatch.setattr(create, "take_backup", take_backup)
+        monkeypatch.setattr(create, "record_cluster_time", lambda *_: None)
         monkeypatch.setattr(backup, "_configs", lambda *_: [settings("b")])
         backup.backup(tmp_path)
         return taken
