@@ -50,6 +50,9 @@ YesOption = Annotated[
         "--yes", help=("Skip the confirmation. Implied if standard input is empty, as under cron.")
     ),
 ]
+ExplicitYesOption = Annotated[
+    bool, typer.Option("--yes", help="Skip the confirmation. Required if standard input is empty.")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
 

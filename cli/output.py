@@ -123,11 +123,11 @@ def duration(seconds: float | None) -> str | None:
     return " ".join(parts[:2])
 
 
-def confirm(prompt: str) -> bool:
+def confirm(prompt: str, *, needs_answer: bool = False) -> bool:
     """Prompt for confirmation and return whether it was given.
 
     If standard input is closed, or is not a terminal and is at its end (as in a scheduled job), the
-    command counts as confirmed.
+    command counts as confirmed unless `needs_answer` is set. Set it in every new command.
     """
     sys.stderr.write(f"{escape_text(prompt)} [y/N]: ")
     sys.stderr.flush()
@@ -135,8 +135,9 @@ def confirm(prompt: str) -> bool:
     if not answer.endswith("\n"):
         print_notice("")
     if not answer and (sys.stdin is None or not sys.stdin.isatty()):
-        print_notice("no input to read a confirmation from: proceeding as with --yes")
-        return True
+        outcome = "pass --yes" if needs_answer else "proceeding as with --yes"
+        print_notice(f"no input to read a confirmation from: {outcome}")
+        return not needs_answer
     return answer.strip().lower() in ("y", "yes")
 
 

@@ -24,9 +24,9 @@ from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
     DataOption,
+    ExplicitYesOption,
     JsonOption,
     NameserverOption,
-    YesOption,
     check_data,
     nameserver_list,
     nameservers,
@@ -301,7 +301,7 @@ def blocked_outputs(
 def drop_outputs(
     group: Group,
     number: Annotated[int, typer.Argument(help="A number from `blocked-outputs`.")],
-    yes: YesOption = False,
+    yes: ExplicitYesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -312,7 +312,7 @@ def drop_outputs(
         listing = command_line("broker-group blocked-outputs", group)
         raise CommandError(f"{group} has no blocked outputs with number {number}: see `{listing}`")
     what = f"{len(blocked.unique_keys)} outputs of {blocked.group} for topic {blocked.topic}"
-    if not yes and not confirm(f"Delete {what}?"):
+    if not yes and not confirm(f"Delete {what}?", needs_answer=True):
         print_notice("no output was deleted")
         raise typer.Abort
     is_dropped = run_admin(

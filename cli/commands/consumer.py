@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 import typer
 
 from cli.errors import CommandError
-from cli.options import JsonOption, NameserverOption, YesOption
+from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
 from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
 
@@ -251,12 +251,13 @@ def delete(
 def release(
     group: Annotated[str, typer.Option("--group", help="Consumer group.")],
     topic: Annotated[str, typer.Option("--topic", help="The topic that it no longer consumes.")],
-    yes: YesOption = False,
+    yes: ExplicitYesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
     """Stop keeping a topic's messages for a consumer group, until it uses the topic again."""
-    if not yes and not confirm(f"Let retention delete what {group} has not consumed of {topic}?"):
+    prompt = f"Let retention delete what {group} has not consumed of {topic}?"
+    if not yes and not confirm(prompt, needs_answer=True):
         print_notice(f"{topic} was not released")
         raise typer.Abort
     was_waiting = run_admin(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cli.errors import CommandError, ExitCode, UsageError
-from cli.options import JsonOption, YesOption
+from cli.options import ExplicitYesOption, JsonOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from dledger.errors import InvalidParameterError, NotFoundError
 
@@ -83,7 +83,7 @@ def drop(
     topic: Topic = None,
     is_all: All = False,
     table: Table = _TABLE,
-    yes: YesOption = False,
+    yes: ExplicitYesOption = False,
     json_output: JsonOption = False,
 ) -> None:
     """Delete stuck rows, so that the later rows of their keys are sent."""
@@ -91,7 +91,8 @@ def drop(
 
     with _store(database, table) as store:
         selected = _select(store, ids, topic, is_all)
-    if selected and not yes and not confirm(stuck_rows.drop_prompt(len(selected))):
+    prompt = stuck_rows.drop_prompt(len(selected))
+    if selected and not yes and not confirm(prompt, needs_answer=True):
         print_notice("no row was dropped")
         raise typer.Abort
     with _store(database, table, ExitCode.UNKNOWN) as store:

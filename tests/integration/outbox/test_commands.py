@@ -42,7 +42,7 @@ def test_stuck_rows_are_listed_retried_and_dropped(new_shop, capsys, monkeypatch
     assert len(json.loads(outbox("list", "--count", "2", "--json")[1])) == 2
     assert outbox("drop", "--yes")[0] == outbox("retry", "1", "--all")[0] == 2
     assert outbox("drop", "1", "2", "--yes")[0] == 1  # row 2 has not failed
-    assert outbox("drop", "--all", answer="n\n")[0] == 130
+    assert outbox("drop", "--all", answer="n\n")[0] == outbox("drop", "--all")[0] == 130
     assert len(shop.rows()) == 4 and not shop.claim()
     assert outbox("drop", "1", answer="y\n") == (0, "dropped 1 rows\n")
     assert outbox("retry", "--topic", shop.topic, "--json") == (0, '{"retried":1}\n')
