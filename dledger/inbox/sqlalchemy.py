@@ -66,9 +66,10 @@ class Inbox:
         Call it before the handler's other statements. If an open transaction has recorded a copy,
         the call waits for that transaction to end. A duplicate leaves the transaction usable.
 
-        Roll the record back if you give the message back: with `nack`, `suspend`, `reject` or a
-        shorter lease. Otherwise the commit raises `InvalidParameterError` and rolls back
-        everything, since the retry would be skipped. So it does after a failed `ack_and_send`.
+        Roll the record back if you give the message back: with `nack`, `suspend`, `reject`, or
+        `change_invisible_duration` without `extend`. Otherwise the commit raises
+        `InvalidParameterError` and rolls back everything, since the retry would be skipped. So it
+        does after a failed `ack_and_send`.
 
         Args:
             transaction: The connection or session that makes the handler's changes.

@@ -32,7 +32,7 @@ class Watch:
         if message.is_nacked:
             cause = "nack()"
         elif self.is_given_back:
-            cause = "suspend(), reject() or a shorter lease"
+            cause = "suspend(), reject() or change_invisible_duration() without extend=True"
         elif outputs is not None and outputs.phase is not OutputPhase.DONE and not self._outputs:
             cause, remedy = "an ack_and_send() that has not succeeded", "send through the outbox"
         else:

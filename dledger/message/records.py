@@ -34,6 +34,7 @@ from dledger.errors import InvalidParameterError, MessageRejectedError, RemotePr
 from dledger.lite import check_lite_name
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
 from dledger.message.ids import format_host, offset_message_id, pack_host
+from dledger.message.lease import Lease
 from dledger.message.properties import RESERVED_PROPERTIES, Property, decode_properties
 
 STORED_SIZE_AT = 0
@@ -216,23 +217,6 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
     delay_ms: int | None = None
     reason: str = ""
     dead_letter: bool = False
-
-
-class Lease(msgspec.Struct, gc=False):
-    """What has happened to one delivery of a simple or lite consumer. Shallow copies share it.
-
-    Attributes:
-        duration_ms: The duration that the application last asked for.
-        give_backs: The number of calls that suspended or rejected the message, or set a shorter
-            duration.
-        is_dead_letter: `reject` has succeeded.
-        is_rolled_back: An inbox has undone the handler's work without raising an error.
-    """
-
-    duration_ms: int
-    give_backs: int = 0
-    is_dead_letter: bool = False
-    is_rolled_back: bool = False
 
 
 class ReceivedMessage(msgspec.Struct, gc=False):

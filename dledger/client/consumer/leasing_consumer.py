@@ -37,7 +37,7 @@ from dledger.errors import (
     ReceiptHandleError,
 )
 from dledger.message import Message, Property, ReceivedMessage, Rejection, validate_group
-from dledger.message.records import Lease
+from dledger.message.lease import Lease
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
@@ -64,8 +64,7 @@ def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
         return None
     return ReceiptHandleError(
         f"message {message.message_id} cannot be acknowledged, because the inbox rolled its work "
-        "back when it was given back: let it be redelivered; to extend a lease, pass at least its "
-        "previous duration"
+        "back when it was given back: let it be redelivered; to extend a lease, pass extend=True"
     )
 
 
@@ -208,24 +207,24 @@ class LeasingConsumer(AsyncLifetime):
     def _outputs(self) -> OutputSender:
         return OutputSender(self._session, self.group, self._clock)
 
-    async def change_invisible_duration(self, message: ReceivedMessage, seconds: float) -> None:
+    async def change_invisible_duration(
+        self, message: ReceivedMessage, seconds: float, *, extend: bool = False
+    ) -> None:
         """Make a message's lease expire `seconds` from now; 0 releases it immediately.
 
         `seconds` may be at most 3 days. The message object gets a new receipt handle, so earlier
         copies of the object become stale.
 
-        For an inbox, a duration below the previous one gives the message back. Any other extends
-        the lease.
+        For an inbox, the call gives the message back, so that its open record is not committed.
+        Pass `extend=True` and a duration above 0 if the handler keeps working on the message.
 
         The errors are those of `ack`. After an error with an unknown outcome, the handle may be
         stale.
         """
-        duration_ms, lease = lease_ms(seconds), message.lease
-        if lease is not None and duration_ms < max(1, lease.duration_ms):
+        duration_ms = lease_ms(seconds)
+        if not (extend and duration_ms):
             mark_given_back(message)
         await self._popper.change(message, duration_ms)
-        if lease is not None:
-            lease.duration_ms = duration_ms
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
         """Move a message to the group's dead-letter queue and acknowledge it.
@@ -258,13 +257,12 @@ class LeasingConsumer(AsyncLifetime):
             message.lease.is_dead_letter = True
         await self._popper.ack(message)
 
-    def _delivered(self, messages: list[ReceivedMessage], invisible_s: float) -> None:
+    def _delivered(self, messages: list[ReceivedMessage]) -> None:
         """Start to follow the messages of a pop."""
         self._nacks.watch(messages)
         self._unsent.discard(messages)
-        duration_ms = lease_ms(invisible_s)
         for message in messages:
-            message.lease = Lease(duration_ms)
+            message.lease = Lease()
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:

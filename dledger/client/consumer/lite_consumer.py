@@ -299,7 +299,7 @@ class AsyncLiteConsumer(LeasingConsumer):
                 await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
                 continue
             failures = 0
-            self._delivered(found, invisible_s)
+            self._delivered(found)
             found = self._apply_hooks(found) if self._hooks else found
             if found or self._closed or loop.time() >= deadline:
                 return found

@@ -254,7 +254,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
         hint: PopSource | None = None
         while True:
             found, error = await self._pop_once(max_messages, invisible_s, hint, retry_deadline)
-            self._delivered(found, invisible_s)
+            self._delivered(found)
             if found and self._hooks:
                 found = self._apply_hooks(found)
             if found:

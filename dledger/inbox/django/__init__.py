@@ -46,7 +46,8 @@ def atomic(
 
     If an open transaction has recorded a copy, this waits for that transaction to end. The block
     is rolled back, with the record, if it raises or if it gives the message back: with `nack`,
-    `suspend`, `reject` or a shorter lease. The message can then no longer be acknowledged.
+    `suspend`, `reject`, or `change_invisible_duration` without `extend`. The message can then no
+    longer be acknowledged.
 
     Args:
         message: The received message.

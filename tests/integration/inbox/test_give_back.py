@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import itertools
+import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -34,6 +35,11 @@ WAYS = {
     "reject": lambda consumer, message: consumer.reject(message),
     "failed reject": fail_to_reject,
     "shorter": lambda consumer, message: consumer.change_invisible_duration(message, 29),
+    "equal": lambda consumer, message: consumer.change_invisible_duration(message, 30),
+    "longer": lambda consumer, message: consumer.change_invisible_duration(message, 60),
+    "zero": lambda consumer, message: consumer.change_invisible_duration(message, 0, extend=True),
+    "deep copy": lambda consumer, message: consumer.suspend(copy.deepcopy(message), 60),
+    "pickled": lambda consumer, message: consumer.suspend(pickle.loads(pickle.dumps(message)), 60),
     "copy": lambda consumer, message: consumer.change_invisible_duration(copy.copy(message), 0),
     "outputs": fail_to_send,
 }
@@ -77,7 +83,7 @@ def record():
 
 
 @pytest.mark.parametrize(
-    ("kind", "way"), [*(("lite", way) for way in WAYS), ("simple", "reject"), ("simple", "shorter")]
+    ("kind", "way"), [*(("lite", way) for way in WAYS), ("simple", "reject"), ("simple", "longer")]
 )
 def test_the_record_is_not_committed(cluster, record, kind, way):
     with delivery(cluster, kind) as (consumer, message):
@@ -89,7 +95,7 @@ def test_the_record_is_not_committed(cluster, record, kind, way):
 def test_an_extension_or_an_earlier_change_keeps_the_record(cluster, record):
     with delivery(cluster, "simple") as (consumer, message):
         consumer.change_invisible_duration(message, 20)
-        assert record(message, lambda: consumer.change_invisible_duration(message, 20))
+        assert record(message, lambda: consumer.change_invisible_duration(message, 10, extend=True))
         assert not record(message)
         consumer.ack(message)
 
