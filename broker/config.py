@@ -292,9 +292,10 @@ class TimingSection:
             up to date for this long.
         retention_check_s: Time between checks for messages to delete.
         retention_wait_s: Old messages are kept for a connected replica that still needs them until
-            it makes no progress for this long. It then gets a snapshot. If disk space is low, they
-            are kept for at most this long. A replica that is down counts as having disk space for
-            this long.
+            it makes no progress for this long. It then gets a snapshot. The wait ends at once if
+            sends are about to be refused for lack of disk space, or if space is short and the
+            replica's own disk is full. A replica that is down counts as having disk space for this
+            long.
         drain_s: How long a stopping broker waits for in-flight requests.
     """
 

@@ -131,6 +131,31 @@ class DiskBudget:
         own = self._own_report()
         return own.free_bytes < self._reserves([own, *self._peer_reports().values()]).wanted
 
+    def unaffordable_followers(self) -> set[str]:
+        """Return the followers for which this leader has no space to keep old segments.
+
+        None while the disks have space. Once the leader or a majority is short, those that report
+        a full disk. All of them shortly before sends are refused, so that a minority stops nothing.
+        """
+        followers = set(self._context.raft.peer_progress())
+        if not followers:
+            return followers
+        space = self.measure()
+        own, reserves = space.own, space.reserves
+        if own.free_bytes >= reserves.wanted and not space.bytes_short():
+            return set()
+        # Sends continue into this margin until the next pass has freed space.
+        margin_bytes = max(reserves.unit_bytes, own.segment_bytes // 2)
+        # The limit for new data is cautious: it lies halfway to the point of refusal.
+        if 2 * (space.limits().new_data.offset - own.offset_end) <= margin_bytes:
+            return followers
+        return {
+            name
+            for name, report in space.peers.items()
+            if report is not None
+            and report.free_bytes + (report.preallocated_bytes or 0) < reserves.for_new_data
+        }
+
     def reserve_for(self, kept_bytes: int, *, has_policies: bool) -> None:
         """Update the reserves. Followers do too, so that a new leader's sends leave them free.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 logger = logging.getLogger(__name__)
@@ -14,12 +14,11 @@ class _FollowerWait:
     """The progress of a follower that delays the deletion of segments.
 
     Attributes:
-        begun: The time at which the wait started.
         moved: The time at which the follower last made progress.
         goal: The index that the follower must pass to end the wait.
+        is_over: Whether the wait has been given up. The follower's next progress resumes it.
     """
 
-    begun: float
     moved: float
     goal: int
     match_index: int = 0
@@ -39,7 +38,7 @@ class _FollowerWait:
         if snapshot and snapshot != self.snapshot_index:
             self.snapshot_index, self.snapshot_bytes = snapshot, 0
         if match > self.match_index or received > self.snapshot_bytes:
-            self.moved = now
+            self.moved, self.is_over = now, False
             self.match_index = max(self.match_index, match)
             self.snapshot_bytes = max(self.snapshot_bytes, received)
 
@@ -50,8 +49,8 @@ class FollowerRetention:
     Segments are kept for a follower that makes progress, however slowly. If the log were truncated
     during a snapshot transfer or the following catch-up, the follower would need a new snapshot,
     and might never catch up. They are not kept for a follower that makes no progress for `wait_s`
-    (a full or failed disk, a paused process, a lost connection). If this replica is low on space,
-    the follower gets only `wait_s` per segment, and otherwise has to start over.
+    (a full or failed disk, a paused process, a lost connection), or if the broker group needs
+    their space for sends. The follower then has to start over.
     """
 
     def __init__(self, wait_s: float) -> None:
@@ -61,26 +60,26 @@ class FollowerRetention:
     def needed_index(
         self,
         now: float,
-        oldest: int | None,
+        due: int | None,
         progress: Mapping[str, Mapping[str, int]],
         *,
-        is_short: bool = False,
+        unaffordable: Collection[str] = (),
     ) -> int | None:
         """Return the oldest log index that must be retained for lagging followers, or None.
 
         Args:
             now: The monotonic time.
-            oldest: The last index of the oldest segment, if that is to be deleted.
+            due: The last index of the segments that may be deleted now, if any.
             progress: The result of `RaftNode.peer_progress`. A disconnected follower counts only
                 if the wait for it began while it was connected. Otherwise it gets a snapshot if it
                 returns too late.
-            is_short: Whether this replica is low on disk space.
+            unaffordable: The followers for which there is no space to keep segments.
         """
         needed = [
             theirs["match_index"]
             for peer, theirs in progress.items()
             if (theirs["connected"] or peer in self._waits)
-            and not self._is_over(peer, now, oldest, theirs, is_short=is_short)
+            and not self._is_over(peer, now, due, theirs, lacks_space=peer in unaffordable)
         ]
         for peer in self._waits.keys() - progress.keys():
             del self._waits[peer]
@@ -90,10 +89,10 @@ class FollowerRetention:
         self,
         peer: str,
         now: float,
-        oldest: int | None,
+        due: int | None,
         theirs: Mapping[str, int],
         *,
-        is_short: bool,
+        lacks_space: bool,
     ) -> bool:
         """Return whether to stop keeping segments for a follower."""
         match = theirs["match_index"]
@@ -102,20 +101,19 @@ class FollowerRetention:
             wait = None
         if wait is None:
             self._waits.pop(peer, None)
-            if oldest is None or match > oldest:
+            if due is None or match > due:
                 return not theirs["connected"]
-            wait = self._waits[peer] = _FollowerWait(now, now, oldest, match)
+            wait = self._waits[peer] = _FollowerWait(now, due, match)
         wait.update(now, theirs)
-        waited_s = now - (wait.begun if is_short else wait.moved)
-        is_over = waited_s >= self._wait_s
-        if is_over and not wait.is_over:
+        waited_s = now - wait.moved
+        if not wait.is_over and (lacks_space or waited_s >= self._wait_s):
+            wait.is_over = True
             logger.warning(
                 "retention stops waiting for a lagging replica, which may need a snapshot "
                 "to catch up: replica=%s match_index=%d waited_s=%.1f disk_nearly_full=%s",
                 peer,
                 match,
                 waited_s,
-                is_short,
+                lacks_space,
             )
-        wait.is_over = is_over
-        return is_over
+        return wait.is_over

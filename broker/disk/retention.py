@@ -287,7 +287,7 @@ class Retention:
     def _releasable_ends(self, target: int) -> list[int]:
         """Return the ends up to `target` of the segments that no replica is about to read."""
         log = self._stores.log
-        needed_index = self._deleter.needed_index(is_due=target > log.offset_min)
+        needed_index = self._deleter.needed_index(target)
         return [s.end for s in log.segments() if s.end <= target and s.last_index < needed_index]
 
     async def _reviewed(self, minimums: Sequence[tuple[Queue, int]]) -> Sequence[tuple[Queue, int]]:

@@ -33,18 +33,19 @@ class SegmentDeleter:
         self._budget = budget
         self._followers = FollowerRetention(context.config.timing.retention_wait_s)
 
-    def needed_index(self, *, is_due: bool = True) -> int:
+    def needed_index(self, target: int) -> int:
         """Return the oldest index that must be kept for applying and for followers.
 
-        With `is_due`, the oldest segment should go now, so a follower that needs it is timed.
+        A follower is timed if it needs any segment up to the physical offset `target`, not only the
+        oldest: deleting the earlier ones alone may free nothing, so that it is never reached.
         """
-        oldest = self._stores.log.oldest_segment() if is_due else None
         applied_index = self._stores.store.applied_index
+        indexes = (each.last_index for each in self._stores.log.segments() if each.end <= target)
         needed = self._followers.needed_index(
             self._context.clock.monotonic(),
-            None if oldest is None else oldest.last_index,
+            max((index for index in indexes if index < applied_index), default=None),
             self._context.raft.peer_progress(),
-            is_short=self._budget.is_short(),
+            unaffordable=self._budget.unaffordable_followers(),
         )
         return applied_index if needed is None else min(needed, applied_index)
 
@@ -85,7 +86,7 @@ class SegmentDeleter:
                 error,
             )
             newest = stores.snapshots.newest
-        index_max = min(newest.applied_index, self.needed_index())
+        index_max = min(newest.applied_index, self.needed_index(limit))
         removal = stores.log.detach_old_segments(limit, index_max)
         if removal is None:
             return

@@ -1,6 +1,7 @@
 """Brokers at their size limit or on small volumes: what they delete, refuse and still accept."""
 
 import contextlib
+import itertools
 import json
 import os
 from dataclasses import replace
@@ -146,6 +147,90 @@ async def test_a_short_leader_hands_over_for_good_and_nothing_is_deleted(running
         assert group.lost("history") == [0]
         group.volumes.clear()
         await until(lambda: group.brokers[preferred].raft.is_serving, "it has space again")
+
+
+def report_lag(group, monkeypatch, name, match_index):
+    """Make the leader's retention see a follower at the index that `match_index` returns."""
+    progress = group.leader.raft.peer_progress
+
+    def lagging():
+        return {
+            peer: {**theirs, "match_index": match_index()} if peer == name else theirs
+            for peer, theirs in progress().items()
+        }
+
+    monkeypatch.setattr(group.leader.raft, "peer_progress", lagging)
+
+
+async def report_space(group):
+    for broker in group.brokers.values():
+        broker._services.context.gate.measure()
+    await group.leader._retention._retention._budget.poll_peers()
+    group.context.gate.measure()
+
+
+async def leave_free_and_report(group, free_bytes, *names):
+    await until(lambda: len({each.log.offset_end for each in group.brokers.values()}) == 1)
+    group.leave_free(free_bytes, *names)
+    await report_space(group)
+
+
+@pytest.mark.parametrize("short", ["all", "followers"])
+@pytest.mark.parametrize("lag", ["unknown position", "behind kept messages", "progressing"])
+async def test_a_lagging_follower_does_not_stop_sends(running, monkeypatch, short, lag):
+    async with running(3, timing={"disk_check_s": 3600}) as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 14)
+        position = group.leader.log.segments()[0].last_index + 1
+        await group.send("clicks", 100)
+        kept = bodies(group.leader, "jobs")
+        await group.run_retention(1)
+        match_index = {
+            "unknown position": lambda: 0,  # a full follower acknowledges nothing to a new leader
+            "behind kept messages": lambda: position,
+            "progressing": itertools.count().__next__,
+        }[lag]
+        names = group.followers() if short == "followers" else list(group.brokers)
+        await leave_free_and_report(group, group.reserves().for_new_data - SEGMENT, *names)
+        assert not await is_stored(group, "clicks")
+        report_lag(group, monkeypatch, group.followers()[0], match_index)
+        await group.run_retention(2)
+        await report_space(group)
+        assert await is_stored(group, "clicks")
+        assert bodies(group.leader, "jobs") == kept
+
+
+async def test_short_disks_with_room_for_sends_wait_for_a_follower_unless_it_is_full(
+    running, monkeypatch
+):
+    async with running(3, timing={"disk_check_s": 3600}) as group:
+        await group.send("clicks", 40)
+        await group.run_retention(1)
+        lagging = group.followers()[0]
+        report_lag(group, monkeypatch, lagging, lambda: 1)
+        await leave_free_and_report(group, group.reserves().wanted - SEGMENT, *group.brokers)
+        await group.run_retention(1)
+        assert group.lost("clicks") == [0]
+        await leave_free_and_report(group, group.reserves().for_log, lagging)
+        await group.run_retention(1)
+        assert group.leader.log.offset_min > 0
+
+
+async def test_a_stalled_follower_is_timed_although_it_has_the_oldest_segment(running, monkeypatch):
+    async with running(3, timing={"retention_wait_s": 0.1}) as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 14)
+        position = group.leader.log.segments()[0].last_index + 1
+        await group.send("ticks", 60)
+        report_lag(group, monkeypatch, group.followers()[0], lambda: position)
+        await group.skip(2 * HOUR)
+
+        async def has_shrunk():
+            await group.run_retention(1)
+            return group.leader.log.offset_min > 50 * BODY
+
+        await until(has_shrunk)
+        assert group.lost("jobs") == [0]
 
 
 async def test_a_short_follower_counts_only_after_the_third_replica_has_stayed_away(running):

@@ -228,13 +228,21 @@ def test_a_brief_disconnect_does_not_invalidate_a_snapshot_transfer() -> None:
     assert patience.needed_index(61, 10, progress) is None
 
 
-def test_low_disk_space_limits_the_wait_for_a_progressing_follower() -> None:
+def test_a_lack_of_space_ends_the_wait_for_a_progressing_follower() -> None:
     patience = FollowerRetention(60)
     for turn in range(10):
         progress = {"b": follower(1, snapshot_index=20, snapshot_bytes=turn)}
         assert patience.needed_index(10 * turn, 10, progress) == 1
-    assert patience.needed_index(91, 10, progress, is_short=True) is None
-    assert patience.needed_index(92, 10, progress) == 1, "there is space again"
+    assert patience.needed_index(91, 10, progress, unaffordable={"b"}) is None
+    assert patience.needed_index(92, 10, progress) is None, "it has made no progress since"
+    progress = {"b": follower(1, snapshot_index=30, snapshot_bytes=1)}
+    assert patience.needed_index(93, 10, progress) == 1, "there is space again"
+
+
+def test_a_lack_of_space_leaves_no_wait_for_a_follower_that_is_new_to_the_leader() -> None:
+    patience = FollowerRetention(60)
+    progress = {"full": follower(0), "slow": follower(7)}
+    assert patience.needed_index(0, 10, progress, unaffordable={"full"}) == 7
 
 
 class Leader:
