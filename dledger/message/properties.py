@@ -99,6 +99,11 @@ RESERVED_PROPERTIES = frozenset(
 }
 
 
+def property_text(value: object) -> str:
+    """Return the text to store. Formatting a `(str, Enum)` would give its name, not its value."""
+    return str.__str__(value if isinstance(value, str) else f"{value}")
+
+
 def encode_properties(properties: Mapping[str, str]) -> bytes:
     """Encode a properties string, which ends in 0x02 unless it is empty.
 
@@ -109,8 +114,11 @@ def encode_properties(properties: Mapping[str, str]) -> bytes:
     if not properties:
         return b""
     try:
-        text = "".join([f"{name}\x01{value}\x02" for name, value in properties.items()])
-        raw = text.encode()
+        pairs = list(map("\x01".join, properties.items()))
+    except TypeError:  # not all are strings
+        pairs = ["\x01".join(map(property_text, pair)) for pair in properties.items()]
+    try:
+        raw = "\x02".join(pairs).encode() + b"\x02"
     except UnicodeEncodeError as exc:
         raise MessageRejectedError(
             "message properties contain a lone surrogate, which UTF-8 cannot encode"

@@ -22,12 +22,16 @@ class Envelope(Message):
             is the row's.
         queue, shard_key: As for `AsyncProducer.send`.
         hooks: The `hook_name` of each global hook that has already run.
+        is_rewritten: The global hooks have done more than add properties.
+        original: The message before they did, if it is valid and no other hook has run.
     """
 
     inserted_ms: int = 0
     queue: MessageQueue | int | None = None
     shard_key: str | None = None
     hooks: tuple[str, ...] = ()
+    is_rewritten: bool = False
+    original: Message | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(Envelope | tuple[Envelope])

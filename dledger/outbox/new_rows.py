@@ -7,6 +7,7 @@ back.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 import os
@@ -34,6 +35,7 @@ from dledger.message import (
     message_properties,
     validate_topic,
 )
+from dledger.message.properties import property_text
 from dledger.message.records import DELAY_PROPERTIES
 from dledger.message.send_rules import (
     FORBIDDEN_SEND_TOPICS,
@@ -43,10 +45,11 @@ from dledger.message.send_rules import (
 )
 from dledger.model import MessageQueue
 from dledger.outbox.envelope import Envelope, encode
-from dledger.outbox.hooks import hook_name
+from dledger.outbox.hooks import hook_name, is_rewritten, snapshot
 
 _GROUP: Final = "outbox"  # the producer group that hooks and warnings see
 _BROKER_PROPERTIES_BYTES: Final = 512  # for the cluster's name and the target of a delayed message
+_BODIES_BYTES_MAX: Final = 7 << 20  # escaped, they must fit a MariaDB packet of 16 MiB
 _DEFAULT_CONFIG: Final = ProducerConfig()
 _ignored = IgnoredOptions(_GROUP)
 
@@ -95,27 +98,37 @@ def prepare_row(
         seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
         deliver_at = time.time() + seconds
     message = prioritized(delayed(message, None, deliver_at), priority, queue, shard_key)
-    body, everywhere = message.body, EVERYWHERE.send
+    everywhere, config = EVERYWHERE.send, config or _DEFAULT_CONFIG
+    original = snapshot(message) if everywhere else None
     outcome: Future[list[object]] = Future()
     [message] = SendHookRunner(hooks, _GROUP, everywhere).begin([message], "", outcome)
+    has_changed = original is not None and is_rewritten(original, message)
     try:
         message, dedup_id = split_dedup_id(message, dedup_id)
         _, shard_key = placement((message,), queue, shard_key, _ignored)
-        envelope = _checked(message, queue, shard_key, config or _DEFAULT_CONFIG)
+        envelope = _checked(message, queue, shard_key, config)
         own_id = {} if dedup_id is None else {"dedup_id": _plain(check_dedup_id(dedup_id))}
     except BaseException as error:
         outcome.set_exception(error)
         raise
     outcome.set_result([])
     envelope.hooks = tuple(map(hook_name, everywhere))
+    envelope.is_rewritten = has_changed
+    if has_changed and original is not None and not hooks:
+        envelope.original = _fallback(original, envelope, config)
     key = _key(envelope)
     # An older relay ignores the queue, passes the key as the shard key, and runs all hooks again.
-    needs_new_relay = (
-        queue is not None
-        or envelope.shard_key not in (None, key)
-        or (bool(everywhere) and message.body is not body)
-    )
+    needs_new_relay = queue is not None or envelope.shard_key not in (None, key) or has_changed
     return NewRow({"topic": envelope.topic, "shard_key": key, **own_id}, envelope, needs_new_relay)
+
+
+def _fallback(original: Message, envelope: Envelope, config: ProducerConfig) -> Message | None:
+    """Return the message from which a relay can start again, if a row could hold it."""
+    with contextlib.suppress(InvalidParameterError, MessageRejectedError):
+        plain = snapshot(_checked(split_dedup_id(original, None)[0], None, None, config))
+        if len(plain.body) + len(envelope.body) <= _BODIES_BYTES_MAX:
+            return plain
+    return None
 
 
 def _key(envelope: Envelope) -> str | None:
@@ -141,9 +154,9 @@ def _checked(
     envelope = Envelope(
         _plain(message.topic),
         encoder.check(message, shard_key or ""),
-        _plain(f"{message.tags or ''}"),
+        property_text(message.tags or ""),
         [_plain(key) for key in ([keys] if isinstance(keys, str) else keys)],
-        {_plain(f"{name}"): _plain(f"{value}") for name, value in message.properties.items()},
+        {property_text(name): property_text(value) for name, value in message.properties.items()},
         int(message.flag),
         queue=queue,
         shard_key=shard_key and _plain(shard_key),

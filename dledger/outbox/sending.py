@@ -16,7 +16,7 @@ from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue
 from dledger.outbox.envelope import Envelope
-from dledger.outbox.hooks import hooks_left, id_keeper
+from dledger.outbox.hooks import RewrittenTwiceError, hooks_left, id_keeper, restarted
 from dledger.outbox.rows import Origin, Row
 
 _TIMERS_FULL: Final = re.compile(r"timers\.pending(_bytes)?_max")
@@ -41,10 +41,19 @@ class RelayProducer(AsyncProducer):
     ) -> Sequence[Message]:
         if self._sends is None:
             return messages
-        done = messages[0].hooks if isinstance(messages[0], Envelope) else ()
-        left = hooks_left(self._global_hooks, done)
-        runner = SendHookRunner((*self._own_hooks, id_keeper(messages)), self.group, left)
-        return runner.begin(messages, self.session.client_id, future)
+        own = (*self._own_hooks, id_keeper(messages))
+        rows = [each for each in messages if isinstance(each, Envelope)]
+        rewritten = messages if any(row.is_rewritten for row in rows) else ()
+        left = hooks_left(self._global_hooks, rows[0].hooks if rows else (), rewritten)
+        client_id = self.session.client_id
+        try:
+            return SendHookRunner(own, self.group, left).begin(messages, client_id, future)
+        except RewrittenTwiceError:
+            originals = [restarted(row.original, row) for row in rows if row.original is not None]
+            if len(originals) < len(messages):
+                raise
+        runner = SendHookRunner(own, self.group, self._global_hooks)
+        return runner.begin(originals, client_id, future)
 
 
 @dataclass

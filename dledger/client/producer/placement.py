@@ -52,7 +52,7 @@ def stored_shard_key(shard_key: str | None, ignored: IgnoredOptions) -> str:
     if not isinstance(shard_key, str):
         return ""
     if 0 < len(shard_key) <= SHARD_KEY_LENGTH_MAX and shard_key.isprintable():
-        return shard_key
+        return str.__str__(shard_key)  # of a `(str, Enum)`, the value
     reason = (
         "the key selects the queue, but 5.x consumers get no message group; "
         f"use 1 to {SHARD_KEY_LENGTH_MAX} printable characters"

@@ -3,6 +3,8 @@
 import enum
 import json
 import os
+import sys
+import types
 
 import msgspec
 import pytest
@@ -22,6 +24,7 @@ from dledger.errors import (
 )
 from dledger.message import Property
 from dledger.outbox import envelope
+from dledger.outbox.hooks import hook_name
 from dledger.outbox.rows import new_row
 from dledger.outbox.sqlalchemy import Outbox
 from tests.support.stored import messages_in
@@ -183,22 +186,71 @@ def sign_as(module, name):
 
 
 @pytest.mark.parametrize(
-    ("inserting", "relaying", "is_sent"),
+    ("inserting", "relaying"),
     [
-        (("__main__", "sign"), ("shop", "sign"), True),
-        (("shop", "sign"), ("__main__", "sign"), True),
-        (("shop", "sign"), ("shop", "seal"), False),
-        (("shop", "sign"), ("shop.hooks", "sign"), False),
+        (("__main__", "sign"), ("shop", "sign")),
+        (("shop", "sign"), ("__main__", "sign")),
+        (("shop", "sign"), ("shop", "seal")),
+        (("shop", "sign"), ("shop.hooks", "sign")),
     ],
 )
-def test_a_hook_with_two_names_never_runs_twice(shop, monkeypatch, inserting, relaying, is_sent):
+def test_a_hook_with_two_names_never_runs_twice(shop, monkeypatch, inserting, relaying):
     monkeypatch.setattr(EVERYWHERE, "send", (sign_as(*inserting),))
     shop.commit(*[shop.insert(b"pay", shard_key="k")] * 2)
+    ids = [envelope.decode(row.message).properties[Property.UNIQUE_KEY] for row in shop.rows()]
     monkeypatch.setattr(EVERYWHERE, "send", (sign_as(*relaying),))
     with shop.relay() as relay:
         relay.drain()
-    assert shop.bodies() == ([b"pay signed"] * 2 if is_sent else [])
-    assert is_sent or "may have run at the insert" in shop.store.stuck()[0].error
+    stored = messages_in(shop.cluster, shop.topic)
+    assert [(it.body, it.message_id) for it in stored] == [(b"pay signed", each) for each in ids]
+
+
+def stamp(work):
+    work.messages = [msgspec.structs.replace(it, properties={"by": "app"}) for it in work.messages]
+
+
+def count_sends(work):
+    yield
+
+
+def shout(work):
+    replace_bodies(work, bytes.upper)
+
+
+@pytest.mark.parametrize(
+    ("inserting", "relaying", "expected"),
+    [
+        ((stamp,), (sign,), (b"pay signed", "app")),
+        ((stamp, sign), (count_sends,), (b"pay signed", "app")),
+        ((count_sends, shout), (shout, sign), (b"PAY signed", None)),
+        ((sign,), (shout,), (b"PAY", None)),
+    ],
+)
+def test_each_side_may_have_its_own_global_hook(shop, monkeypatch, inserting, relaying, expected):
+    monkeypatch.setattr(EVERYWHERE, "send", inserting)
+    shop.commit(shop.insert(b"pay"))
+    monkeypatch.setattr(EVERYWHERE, "send", relaying)
+    with shop.relay() as relay:
+        assert relay.drain() == 1
+    [stored] = messages_in(shop.cluster, shop.topic)
+    assert (stored.body, stored.properties.get("by")) == expected
+
+
+@pytest.mark.parametrize(("body", "hooks"), [([1], ()), (b"pay", [shout])])
+def test_a_row_without_an_original_is_not_rewritten_twice(shop, monkeypatch, body, hooks):
+    monkeypatch.setattr(EVERYWHERE, "send", (sign if hooks else serialize,))
+    shop.commit(shop.table.insert().values(new_row(Message(shop.topic, body), hooks=hooks)))
+    monkeypatch.setattr(EVERYWHERE, "send", (sign_as("shop", "renamed"),))
+    with shop.relay() as relay:
+        assert relay.drain() == 0
+    assert "may have run at the insert" in shop.store.stuck()[0].error
+
+
+def test_hooks_of_two_scripts_have_different_names(monkeypatch):
+    script = types.ModuleType("__main__")
+    script.__file__ = "/srv/shop.py"
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    assert hook_name(sign_as("__main__", "sign")) == "shop:sign"
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -269,6 +321,24 @@ def test_strings_and_numbers_of_a_subclass_are_accepted(shop):
         assert relay.drain() == 3
     for stored in messages_in(shop.cluster, shop.topic):
         assert (stored.tags, stored.keys, stored.properties["name"]) == ("tag", ["key"], "value")
+
+
+@pytest.mark.parametrize("more", [{}, {"n": 1}])
+def test_a_string_enum_is_stored_as_its_value(shop, more):
+    Word = enum.Enum("Word", {"TOPIC": shop.topic, "A": "a", "B": "b", "C": "c"}, type=str)
+    message = Message(Word.TOPIC, b"", Word.A, [Word.B], {Word.A: Word.C, **more})
+    tagged, with_id = Message(Word.TOPIC, b"", Word.A), message.with_dedup_id(Word.B)
+    with Producer("p", nameserver=shop.cluster.nameserver) as producer:
+        for each in (message, tagged, tagged, Message(shop.topic, b"", "a"), with_id):
+            producer.send(each, shard_key=Word.C)
+        producer.send(message, shard_key="c", dedup_id="b")  # a duplicate
+    shop.commit(*(shop.outbox.insert(each, shard_key=Word.C) for each in (message, with_id)))
+    with shop.relay() as relay:
+        assert relay.drain() == 2
+    stored = messages_in(shop.cluster, shop.topic)
+    assert {(it.tags, it.properties[Property.SHARDING_KEY]) for it in stored} == {("a", "c")}
+    full, bare = (["b"], "c"), ([], None)
+    assert [(it.keys, it.properties.get("a")) for it in stored] == [full, *[bare] * 3, full, full]
 
 
 @pytest.mark.parametrize("error", [InvalidParameterError, FlowControlError])
