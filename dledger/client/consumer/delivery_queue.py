@@ -287,6 +287,8 @@ class DeliveryQueue:
             other.is_open = True
             if other.message.sys_flag & _COMPRESSED:
                 other.unpack()
+        if delivery.window.calls is not None:
+            delivery.window.calls.begin_batch([other.message for other in found])
         return found
 
     def requeue_following(self, deliveries: list[Delivery]) -> None:

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
+from dledger.client.consumer.call_order import CallOrder
 from dledger.errors import invariant
 from dledger.model import MessageQueue
 
@@ -53,6 +54,7 @@ class ProcessQueue:
         self.moved = False  # the offset was reset: nothing may be committed either
         self.released = False  # revoked, and what finishes from now on is not committed
         self.unsent: set[int] = set()  # offsets of deliveries whose `ack_and_send` failed
+        self.calls: CallOrder | None = None  # of an ordered queue, from its first `ack_and_send` on
         self.singles_end = 0  # messages below this offset are no longer batched
         self.skipped_end = 0  # messages below this offset were skipped by an operator
         self.failures: dict[int, LocalFailure] = {}  # by offset; may include finished messages

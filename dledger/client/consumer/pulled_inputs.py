@@ -17,7 +17,6 @@ import functools
 import logging
 from collections.abc import Coroutine
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.ack_and_send import (
@@ -69,7 +68,6 @@ class PulledInputs:
         self._deliveries = member.deliveries
         self._is_ordered = ordered
         self._is_manual = isinstance(member.deliveries, ManualAckQueue)
-        self._orders: WeakKeyDictionary[ProcessQueue, CallOrder] = WeakKeyDictionary()
 
     def complete(self, call: Call, sender: OutputSender) -> Coroutine[Any, Any, list[SendResult]]:
         """Store an input's outputs and acknowledge it. See `AsyncPushConsumer.ack_and_send`.
@@ -126,7 +124,7 @@ class PulledInputs:
         order = self._order_of(ordered)
         order.add(offset)
         async with order.turn:
-            if (blocker := order.blocker(offset)) is not None:
+            if (blocker := order.blocker(offset, message)) is not None:
                 kind = LocalProtocolError if self._queues.owns(ordered) else _TakenOverError
                 raise kind(
                     f"ack_and_send has failed for offset {blocker} of this ordered queue: "
@@ -138,9 +136,9 @@ class PulledInputs:
             return results
 
     def _order_of(self, window: ProcessQueue) -> CallOrder:
-        if window not in self._orders:
-            self._orders[window] = CallOrder(window.unfinished)
-        return self._orders[window]
+        if window.calls is None:
+            window.calls = CallOrder(window.unfinished)
+        return window.calls
 
     async def _send(self, work: _Work, outputs: list[Message]) -> list[SendResult]:
         call, _, queue, window = work

@@ -249,6 +249,36 @@ async def test_concurrent_calls_of_an_ordered_batch_do_not_pass_a_failed_one(sta
     assert sizes[0] > 1 and stage.outputs(stage.near) == BODIES
 
 
+async def test_a_failed_call_holds_back_its_own_batch_but_not_a_later_one(stage):
+    stage.put(b"0", b"1", b"2")
+    first, refused = [], []
+    async with stage.push(AsyncPushConsumer, ordered=True, config=IMPATIENT_PUSH) as consumer:
+
+        async def send(message, topic):
+            try:
+                await consumer.ack_and_send(message, Message(topic, message.body))
+            except DLedgerError:
+                refused.append(message.body)
+
+        async def handle(messages):
+            if not first:
+                first.extend(messages)
+                for message, topic in zip(messages, ("no such name!", stage.near), strict=False):
+                    await send(message, topic)
+                return
+            if messages[0].body == b"0":
+                await send(first[2], stage.near)  # a late call of the first batch
+            for message in messages:
+                if message.body != b"1":  # this time it needs no output
+                    await send(message, stage.near)
+            if messages[-1].body == b"2":
+                consumer.stop()
+
+        await asyncio.wait_for(consumer.run_batches(handle), 30)
+    assert refused == [b"0", b"1", b"2"]
+    assert stage.outputs(stage.near) == [b"0", b"2"]
+
+
 async def test_an_ordered_batch_keeps_its_order_while_its_queue_is_handed_over(stage):
     stage.put(b"0", b"1", b"2", b"3")
     config = dataclasses.replace(configured(client_id="z"), drain_timeout_s=30)
