@@ -22,6 +22,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any, Final
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
@@ -32,7 +33,13 @@ from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
 from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
 from dledger.client.workqueue.receiver import QueueReceiver
 from dledger.codes import TASK_PROPERTY
-from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
+from dledger.errors import (
+    ConfigError,
+    DLedgerError,
+    InvalidParameterError,
+    MessageRejectedError,
+    PermissionDeniedError,
+)
 from dledger.message import Message
 from dledger.tls.config import TlsConfig
 
@@ -40,6 +47,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_PRIORITY_MAX: Final = 9
 _CLOSE_S: Final = 10.0
+_current_run: Final[ContextVar[_Run | None]] = ContextVar("dledger_taskiq_run", default=None)
 
 
 class DLedgerBroker(AsyncBroker):
@@ -139,6 +147,24 @@ class DLedgerBroker(AsyncBroker):
             InvalidParameterError: A label is invalid.
             DLedgerError: As for `AsyncProducer.send`.
         """
+        run = _current_run.get()
+        if run is None:
+            await self._send(message, None)
+            return
+        try:
+            await self._send(message, run.topic)
+        except DLedgerError as error:
+            is_final = isinstance(error, MessageRejectedError | InvalidParameterError)
+            run.unsent[message.task_id] = (
+                Disposition.DEAD_LETTER if is_final else Disposition.REQUEUE
+            )
+            raise
+        run.unsent.pop(message.task_id, None)
+        if run.unsent:
+            run.sent.add(message.task_id)
+
+    async def _send(self, message: BrokerMessage, input_topic: str | None) -> None:
+        """Send a task, as an output if a task from `input_topic` sends it."""
         labels = message.labels
         queue = _label(labels, "queue_name") or self.queue_name
         delay_s, level = _number(labels, "delay"), _number(labels, "priority")
@@ -150,11 +176,13 @@ class DLedgerBroker(AsyncBroker):
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
-        await client.producer.send(
-            Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
-            delay=delay_s or None,
-            priority=min(int(level), PRIORITY_MAX) if has_priority else None,
-        )
+        output = client.producer.sending_output(queue, is_own_topic=queue == input_topic)
+        with contextlib.nullcontext() if input_topic is None else output:
+            await client.producer.send(
+                Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
+                delay=delay_s or None,
+                priority=min(int(level), PRIORITY_MAX) if has_priority else None,
+            )
 
     # --- receiving ----------------------------------------------------------------------------
 
@@ -281,6 +309,29 @@ class _Listener:
             self._leases.end(self._buffer.popleft(), Disposition.REQUEUE)
 
 
+class _Run:
+    """The sends of one execution of a task, including those of middlewares.
+
+    Attributes:
+        topic: The task's queue.
+        sent: The ids of the tasks that it has sent after a failed send.
+        unsent: How the task must end because of each failed send, by the id of the unsent task.
+    """
+
+    def __init__(self, topic: str) -> None:
+        self.topic = topic
+        self.sent: set[str] = set()
+        self.unsent: dict[str, Disposition] = {}
+
+    def disposition(self, task_id: str) -> Disposition:
+        """Return how the task must end. A retry, which has the task's id, repeats its sends."""
+        if not self.unsent or task_id in self.sent:
+            return Disposition.ACK
+        logger.warning("task could not send another task, not acknowledged: task=%s", task_id)
+        is_final = Disposition.DEAD_LETTER in self.unsent.values()
+        return Disposition.DEAD_LETTER if is_final else Disposition.REQUEUE
+
+
 class _Ack:
     """Callable that acknowledges one task.
 
@@ -293,21 +344,22 @@ class _Ack:
         self._leases = leases
         self._lease = lease
         self._loop = asyncio.get_running_loop()
+        self._run = _Run(lease.receiver.group)
 
     async def __call__(self) -> None:
         """Acknowledge the task and wait for the broker's confirmation."""
-        await self._leases.acknowledge(
-            self._lease, Disposition.ACK if self._is_runnable() else Disposition.DEAD_LETTER
-        )
+        await self._leases.acknowledge(self._lease, self._disposition())
 
-    def _is_runnable(self) -> bool:
+    def _disposition(self) -> Disposition:
         """Repeat the checks that Taskiq's receiver makes before it runs a task."""
         try:
             task = self._broker.formatter.loads(self._lease.message.body)
             task.parse_labels()
         except Exception:  # Taskiq has already logged the error
-            return False
-        return self._broker.find_task(task.task_name) is not None
+            return Disposition.DEAD_LETTER
+        if self._broker.find_task(task.task_name) is None:
+            return Disposition.DEAD_LETTER
+        return self._run.disposition(task.task_id)
 
     def started(self) -> None:
         """Record that the current asyncio task processes the message.
@@ -317,6 +369,7 @@ class _Ack:
         leases, lease = self._leases, self._lease
         if not lease.is_started:
             lease.is_started = True
+            _current_run.set(self._run)
             with contextlib.suppress(RuntimeError):  # not on an event loop
                 if (task := asyncio.current_task()) is not None:
                     task.add_done_callback(lambda _: leases.forget(lease))

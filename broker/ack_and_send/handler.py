@@ -119,7 +119,8 @@ class AckAndSendProcessor:
             raise TopicNotFoundError(f"topic {name} does not exist")
         [mark] = digests_of(f"consumer group {group}", [check_dedup_id(request.input_id).encode()])
         here = [output for output in request.outputs if not output.broker_name]
-        local = OutputSet(group, mark, request.born_timestamp_ms, here)
+        origin = self._origin(topic, request)
+        local = OutputSet(group, mark, request.born_timestamp_ms, here, origin.name)
         host = self._writer.born_host(connection, command)
         work = partial(self._complete, topic, request, local, host)
         start = partial(self._start, connection, command, work)

@@ -172,7 +172,8 @@ class OutputWriter:
             raise TopicNotFoundError(f"topic {output.topic} does not exist")
         queue_id = checked_queue(topic, output.queue_id)
         ids = [check_dedup_id(output.dedup_id).encode()]
-        return Send(topic, queue_id, _header(outputs, output), output.body, ids)
+        header, is_feedback = _header(outputs, output), topic.name == outputs.input_topic
+        return Send(topic, queue_id, header, output.body, ids, is_feedback=is_feedback)
 
 
 def _locations(sends: Sequence[Send], found: Found) -> Locations:

@@ -50,13 +50,21 @@ class Send:
     """The messages of a request for one queue, with their ids and, once stored, their offsets.
 
     Attributes:
+        is_feedback: The sender consumes the topic; see `broker.send.backlog_limits`.
         digests: The digest of each message's id.
         rows: The records of the new messages' ids, relative to the first of these messages.
         queue_offset, physical_offsets: The offsets of the new messages.
     """
 
     def __init__(
-        self, topic: TopicConfig, queue_id: int, header: Header, body: bytes, ids: list[bytes]
+        self,
+        topic: TopicConfig,
+        queue_id: int,
+        header: Header,
+        body: bytes,
+        ids: list[bytes],
+        *,
+        is_feedback: bool = False,
     ) -> None:
         """`header.batch` says whether `body` is a batch. The messages must not contain their ids.
 
@@ -76,6 +84,7 @@ class Send:
         self.queue_id = queue_id
         self.header = header
         self.body = body
+        self.is_feedback = is_feedback
         self.digests = digests_of(topic.name, ids)
         self.rows: list[IdRow] = []
         self.queue_offset = 0
@@ -357,7 +366,10 @@ class DeduplicatedSends:
         backlogs, costs = [], []
         for parts in by_topic.values():
             topic = parts[0].send.topic
-            backlog = self._backlogs.check(topic, *_size(parts), is_output=is_output)
+            is_feedback = any(each.send.is_feedback for each in parts)
+            backlog = self._backlogs.check(
+                topic, *_size(parts), is_output=is_output, is_feedback=is_feedback
+            )
             body_bytes = sum(
                 len(each.send.body) * len(each.digests) // len(each.send.digests) for each in parts
             )

@@ -45,9 +45,11 @@ from dledger.codes import (
     DEAD_LETTER_PREFIX,
     DEDUP_ID_PROPERTY,
     EXT_DEDUPLICATED,
+    EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
     LANGUAGE,
+    OUTPUT_TO_OWN_TOPIC,
     RETRY_PREFIX,
     Permission,
     RequestCode,
@@ -120,19 +122,22 @@ _SEQUENCE_MAX = 1 << 62
 
 
 class SendHeader(SendMessageHeaderV2, kw_only=True):
-    """A send header with the extra field that replicas add for gRPC clients.
+    """A send header with the extra fields of dledger's clients and replicas.
 
     Attributes:
         once: The unique key is the same in every retry, so it can be used to deduplicate.
+        output: Not empty if a consumer needs the send to finish a message; see `EXT_OUTPUT`.
     """
 
     once: bool = field(name=EXT_ONCE, default=False)
+    output: str = field(name=EXT_OUTPUT, default="")
 
 
 class LongSendHeader(SendMessageHeader, kw_only=True):
     """The equivalent of `SendHeader` with long field names."""
 
     once: bool = field(name=EXT_ONCE, default=False)
+    output: str = field(name=EXT_OUTPUT, default="")
 
 
 _Header = LongSendHeader | SendHeader
@@ -207,6 +212,11 @@ class SendProcessor:
         if header.topic.startswith(RETRY_PREFIX):
             self._context.gate.check()  # a consumer's copy of a stored message
             self._divert_dead(header)
+        elif header.output:  # counts as a copy: a backlog that fills the disk has no other way out
+            context = self._context
+            context.gate.check()
+            unwritten_bytes = max(context.appender.pending_bytes, context.raft.pending_bytes)
+            context.gate.check_later_copies(unwritten_bytes + len(command.body))
         else:
             self._context.gate.check_new_data()
         topic = self._context.store.topic(header.topic)
@@ -282,7 +292,7 @@ class SendProcessor:
         target, target_queue = topic, queue_id
         if parking is not None:
             if not topic.name.startswith(RETRY_PREFIX):
-                self._context.gate.check_kept_data(DELAYED)
+                self._context.gate.check_kept_data(DELAYED, is_output=bool(header.output))
             target, target_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:
@@ -313,7 +323,13 @@ class SendProcessor:
             identity is not None
             and context.appender.has_seen(target.topic_id, target_queue, identity)
         ):
-            backlog = self.backlogs.check(topic, count, encoder.size_bytes)
+            backlog = self.backlogs.check(
+                topic,
+                count,
+                encoder.size_bytes,
+                is_output=bool(header.output),
+                is_feedback=header.output == OUTPUT_TO_OWN_TOPIC,
+            )
         if encoder.has_ttl:
             self._ttl_topics.mark(topic)
         if parking is not None:
@@ -377,7 +393,9 @@ class SendProcessor:
             queue_id = checked_queue(topic, header.queue_id)
         else:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
-        send, writer = Send(topic, queue_id, header, body, ids), self.deduplicated
+        is_feedback = header.output == OUTPUT_TO_OWN_TOPIC
+        send = Send(topic, queue_id, header, body, ids, is_feedback=is_feedback)
+        writer = self.deduplicated
 
         def stored(found: Found, error: DLedgerError | None) -> None:
             if error is not None:
@@ -395,7 +413,14 @@ class SendProcessor:
         def proceed(found: Found) -> None:
             host = self.born_host(connection, command)
             callback = partial(stored, found)
-            if not writer.append([send], found, host, callback, flush_response=connection.flush):
+            if not writer.append(
+                [send],
+                found,
+                host,
+                callback,
+                flush_response=connection.flush,
+                is_output=bool(header.output),
+            ):
                 stored(found, None)
 
         writer.look_up([send], proceed, partial(self._fail, connection, command))

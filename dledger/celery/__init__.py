@@ -8,7 +8,8 @@ is needed.
 `transport` and `channel` implement kombu's interfaces on `dledger.client.workqueue`. `routing`,
 `options` and `payload` convert names, settings and messages without I/O. `cluster_client` runs the
 event loop on which `shared_queues` and `mailboxes` receive messages, and `prefetch` and `inbox`
-pass them to kombu's thread. `outbox` writes tasks to a database instead of sending them.
+pass them to kombu's thread. `follow_ups` keeps a task unacknowledged if its sends fail. `outbox`
+writes tasks to a database instead of sending them.
 """
 
 from __future__ import annotations

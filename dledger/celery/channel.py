@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +15,7 @@ from uuid import uuid4
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
 
-from dledger.celery import worker
+from dledger.celery import follow_ups, worker
 from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import CLOSE_S
 from dledger.celery.delayed_tasks import revoke
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from dledger.celery.transport import Transport
 
 logger = logging.getLogger(__name__)
+
+_Outgoing = tuple[dict[str, Any], Destination]
 
 
 class PublishBatch:
@@ -62,7 +64,9 @@ class PublishBatch:
         waiting, self._waiting = self._waiting, []
         if waiting:
             try:
-                self.channel.cluster_client.run(self._send(waiting))
+                self.channel.send_confirmed(
+                    waiting, lambda: self.channel.cluster_client.run(self._send(waiting))
+                )
             except DLedgerError as error:
                 from kombu.exceptions import BatchPublishError  # absent in kombu without batches
 
@@ -163,15 +167,41 @@ class Channel(RoutingChannel):
             self.cluster_client.begin(
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
-        elif self.connection.options.is_confirmed:
-            message, deliver_at = to_message(payload, destination)
-            self.cluster_client.send_and_wait(
-                message, deliver_at, is_exchange=destination.is_shared
-            )
+        elif self.connection.options.is_confirmed or follow_ups.current_run() is not None:
+            send = partial(self._send_and_wait, payload, destination)
+            self.send_confirmed([(payload, destination)], send)
         else:
             self.cluster_client.send_later(
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
+
+    def _send_and_wait(self, payload: dict[str, Any], destination: Destination) -> None:
+        message, deliver_at = to_message(payload, destination)
+        self.cluster_client.send_and_wait(message, deliver_at, is_exchange=destination.is_shared)
+
+    def send_confirmed(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
+        """Call a function that sends messages and waits, on behalf of the running task if any."""
+        run = follow_ups.current_run()
+        if run is None:
+            send()
+            return
+        task_ids = {
+            payload["properties"].get("correlation_id")
+            for payload, destination in messages
+            if not destination.topic.endswith("%replies") and not self._is_event(payload)
+        }
+        with self._as_outputs(messages, run):
+            run.send(send, task_ids)
+
+    @contextlib.contextmanager
+    def _as_outputs(self, messages: Sequence[_Outgoing], run: follow_ups.Run) -> Iterator[None]:
+        producer = self.cluster_client.queues.producer
+        with contextlib.ExitStack() as stack:
+            for topic in {destination.topic for _, destination in messages}:
+                # Only the brokers know whether an exchange leads to the worker's own queues.
+                is_own = topic in run.own_topics or topic.endswith("%exchange")
+                stack.enter_context(producer.sending_output(topic, is_own_topic=is_own))
+            yield
 
     def _is_event(self, payload: dict[str, Any]) -> bool:
         """Return whether a message is like Celery's events, of which every task causes several.
@@ -195,7 +225,7 @@ class Channel(RoutingChannel):
             size = super().queue_declare(queue, passive=True, **kwargs).message_count
             return queue_declare_ok_t(queue, size, self._consumer_count(queue))
         queue = queue or f"amq.gen-{uuid4()}"
-        self._new_queue(queue, **kwargs)
+        follow_ups.prepare_send(partial(self._new_queue, queue, **kwargs))
         return queue_declare_ok_t(queue, 0, 0)
 
     def _new_queue(self, queue: str, **kwargs: Any) -> None:
@@ -269,8 +299,9 @@ class Channel(RoutingChannel):
             mailbox.bind(binding)
             return
         topic = binding.destination.topic
-        with self.cluster_client.failing_fast(topic):
-            self.cluster_client.run(self._exchange(queue, topic).add([binding.rule]))
+        exchange_bindings, client = self._exchange(queue, topic), self.cluster_client
+        with client.failing_fast(topic):
+            follow_ups.prepare_send(lambda: client.run(exchange_bindings.add([binding.rule])))
         declared = self.connection.bindings.setdefault(queue, {}).setdefault(topic, [])
         if binding not in declared:
             declared.append(binding)
@@ -392,6 +423,7 @@ class Channel(RoutingChannel):
         """Remember Celery's `Request` for a delivered task, which knows whether it started."""
         if request.message.delivery_tag in self._unacked:
             self._requests[request.message.delivery_tag] = request
+            follow_ups.prepare(request, [queue.name for queue in self._queues.values()])
 
     def confirm_early_ack(self, delivery_tag: str) -> None:
         """Wait until the broker has the ack of a task that is about to run in this process.
@@ -441,6 +473,11 @@ class Channel(RoutingChannel):
         return lease
 
     def _end(self, delivery_tag: str, disposition: Disposition) -> None:
+        request = self._requests.get(delivery_tag)
+        if request is not None and (required := follow_ups.take_marker(request)):
+            text = "task is %s because it could not send another task: task=%s"
+            logger.warning(text, required.value, request.id)
+            disposition = required
         lease = self._take(delivery_tag)
         try:
             if isinstance(lease, Lease):
@@ -459,6 +496,8 @@ class Channel(RoutingChannel):
             return
         super().close()
         queues, self._queues = list(self._queues.values()), {}
+        for request in list(self._requests.values()):
+            follow_ups.take_marker(request)
         for tag in list(self._unacked):
             self._take(tag)
         try:

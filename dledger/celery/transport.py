@@ -10,6 +10,7 @@ from typing import Any, Final
 from kombu.transport import virtual
 from kombu.utils.url import parse_url
 
+from dledger.celery import follow_ups
 from dledger.celery.channel import Channel
 from dledger.celery.cluster_client import CLUSTER_CLIENTS, ClusterClient
 from dledger.celery.inbox import Inbox
@@ -61,7 +62,8 @@ class Transport(virtual.Transport):
         self.cluster_client = CLUSTER_CLIENTS.take(_cluster(client, self.options))
         self._is_open = True
         try:
-            self.cluster_client.run(self._check_reachable(client.connect_timeout or _CONNECT_S))
+            wait_s = client.connect_timeout or _CONNECT_S
+            follow_ups.prepare_send(lambda: self.cluster_client.run(self._check_reachable(wait_s)))
             super().establish_connection()
         except BaseException:
             self.close_connection(self)

@@ -10,6 +10,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
+from dledger.celery import follow_ups
+
 _workers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 before_process_exit: Final[list[Callable[[], None]]] = []  # run as a pool process exits
 
@@ -76,4 +78,5 @@ with contextlib.suppress(ImportError):  # kombu can be used without Celery
     signals.worker_init.connect(_worker_init)
     signals.task_received.connect(_task_received)
     signals.task_prerun.connect(_task_prerun)
+    signals.task_postrun.connect(follow_ups.task_ended)
     signals.worker_process_shutdown.connect(_process_shutdown)

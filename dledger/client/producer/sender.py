@@ -49,6 +49,7 @@ from dledger.codes import (
     AUTO_CREATE_TOPIC,
     EXT_DEDUPLICATED,
     EXT_NO_FORWARD,
+    EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
     RequestCode,
@@ -321,6 +322,8 @@ class BatchSender:
         self.hindrance = ""  # the last attempt's error, cleared on success
         # Chooses further refusals, by their remark and message count, that are not retried.
         self.is_final: Callable[[str, int], bool] | None = None
+        # The outputs in flight: a token, and the topic and the value of `EXT_OUTPUT`.
+        self.outputs: dict[object, tuple[str, str]] = {}
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
         """Start the first attempt without a task, if the leader is known and connected.
@@ -502,6 +505,8 @@ class BatchSender:
         code = RequestCode.SEND_BATCH_MESSAGE if is_batch else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
         header[EXT_NO_FORWARD] = "1"
+        if self.outputs and (kind := self._output_kind(queue.topic)):
+            header[EXT_OUTPUT] = kind
         if batch[0].dedup_ids:
             ids = chain.from_iterable(map(_dedup_ids, batch))
             return RequestCode.SEND_DEDUPLICATED, header, join_ids(ids, body)
@@ -509,6 +514,10 @@ class BatchSender:
             header[EXT_PRODUCER_ID] = self.producer_id
             header[EXT_SEQUENCE] = self._take_sequence(queue, total_messages(batch))
         return code, header, body
+
+    def _output_kind(self, topic: str) -> str:
+        outputs = self.outputs.copy().values()  # other threads change it
+        return next((kind for name, kind in outputs if name == topic), "")
 
     async def _run_attempt(
         self,

@@ -15,7 +15,7 @@ from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.subscription_check import to_subscription_data
-from dledger.client.producer.producer import AsyncProducer
+from dledger.client.producer.outputs import OutputProducer
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
 from dledger.errors import RouteNotFoundError
@@ -49,7 +49,7 @@ class WorkQueueClient:
     ) -> None:
         session = SessionConfig(operation_timeout_s=timeout_s, heartbeat_s=_HEARTBEAT_S)
         sending = ProducerConfig(send_timeout_s=timeout_s, session=session)
-        self.producer = AsyncProducer(producer_group, config=sending, **identity)
+        self.producer = OutputProducer(producer_group, config=sending, **identity)
         self.admin = AsyncAdmin(config=AdminConfig(session=session), **identity)
         self.session = self.producer.session
         self._declaring = asyncio.Lock()

@@ -127,12 +127,14 @@ class OutputSet(Struct, frozen=True, array_like=True):
 
     Attributes:
         mark: The digest that marks the input as completed.
+        input_topic: The topic of the input; for a retry, its original topic.
     """
 
     group: str
     mark: bytes
     born_timestamp_ms: _Offset
     outputs: list[Output]
+    input_topic: str = ""
 
 
 class Action(Enum):

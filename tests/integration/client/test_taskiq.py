@@ -18,7 +18,7 @@ from taskiq.exceptions import SendTaskError
 from taskiq.receiver import Receiver
 
 from dledger import AsyncAdmin, AsyncProducer, Message, SimpleConsumer
-from dledger.errors import ConfigError
+from dledger.errors import ConfigError, ConnectFailedError
 from dledger.model import GroupConfig
 from dledger.taskiq import DLedgerBroker
 from dledger.testing import LocalCluster
@@ -242,3 +242,48 @@ def test_a_task_that_blocks_the_event_loop_is_not_redelivered(cluster):
     ) as rival:
         asyncio.run(main())
     assert stolen == [[]]
+
+
+def test_a_task_can_send_to_its_own_full_queue(cluster):
+    async def main():
+        broker, ran = DLedgerBroker(cluster.nameserver, queue_name="full"), []
+
+        @broker.task
+        async def step(number):
+            ran.append(number)
+            if number == 1:
+                await step.kiq(2)
+
+        await step.kiq(1)
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            await admin.retention().set("full", backlog_messages_max=1)
+        async with working(broker):
+            await until(lambda: ran == [1, 2])
+
+    asyncio.run(main())
+
+
+def test_a_task_whose_follow_up_was_not_sent_runs_again(cluster, monkeypatch):
+    async def main():
+        broker, ran = DLedgerBroker(cluster.nameserver, queue_name="pipeline"), []
+
+        def refuse(*_, **__):
+            monkeypatch.undo()
+            raise ConnectFailedError("no leader")
+
+        class NextStep(TaskiqMiddleware):
+            async def post_save(self, message, result):
+                if message.args == [1]:
+                    await step.kiq(2)
+
+        @broker.task
+        async def step(number):
+            ran.append(number)
+
+        broker.add_middlewares(NextStep())
+        await step.kiq(1)
+        monkeypatch.setattr(AsyncProducer, "send", refuse)
+        async with working(broker, ack_time=AcknowledgeType.WHEN_SAVED):
+            await until(lambda: ran == [1, 1, 2])
+
+    asyncio.run(main())

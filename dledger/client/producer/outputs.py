@@ -1,0 +1,27 @@
+"""The producer of task workers, whose sends may be outputs: sends that finish a message."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from dledger.client.producer.producer import AsyncProducer
+from dledger.codes import OUTPUT_TO_OTHER_TOPIC, OUTPUT_TO_OWN_TOPIC
+
+
+class OutputProducer(AsyncProducer):
+    """A producer that can mark sends as outputs, which brokers accept beyond the usual limits."""
+
+    @contextlib.contextmanager
+    def sending_output(self, topic: str, *, is_own_topic: bool) -> Iterator[None]:
+        """Mark the requests to a topic as outputs until the block ends. Thread-safe.
+
+        Messages share requests, so concurrent sends to the topic are marked too. `is_own_topic`
+        says that the sender consumes the topic.
+        """
+        outputs, token = self._sender.outputs, object()
+        outputs[token] = topic, OUTPUT_TO_OWN_TOPIC if is_own_topic else OUTPUT_TO_OTHER_TOPIC
+        try:
+            yield
+        finally:
+            del outputs[token]

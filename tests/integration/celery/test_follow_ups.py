@@ -1,0 +1,175 @@
+"""Tests for the tasks that a Celery worker sends to full queues."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from celery import Celery
+from kombu.exceptions import OperationalError
+
+from dledger import Admin, Message, Producer
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+TASKS = """
+import os
+from celery import Celery, chord
+
+app = Celery("tasks", backend="cache+memory://")
+app.conf.update(
+    task_acks_late=True,
+    task_publish_retry=False,
+    worker_pool_start_method=os.environ["START"],
+    broker_transport_options={"send_timeout": 0.5, "delivery_limit": 99, "confirm_publish": False},
+)
+
+@app.task(name="note")
+def note(word):
+    with open("notes", "a") as file:
+        file.write(f"{word}\\n")
+    return f"after-{word}"
+
+@app.task(name="replaced", bind=True)
+def replaced(self):
+    note("replace")
+    return self.replace(note.si("after-replace").set(queue="full"))
+
+@app.task(name="retried", bind=True)
+def retried(self):
+    note("after-retry" if self.request.retries else "retry")
+    if not self.request.retries:
+        raise self.retry(countdown=0, queue="full")
+
+@app.task(name="careful")
+def careful():
+    try:
+        note.apply_async(["never"], queue="full")
+    except Exception:
+        note("handled")
+
+@app.task(name="huge")
+def huge():
+    note("huge")
+    return "x" * 5_000_000
+
+@app.task(name="gather")
+def gather():
+    chord([note.si("head"), note.si("head")])(note.si("body").set(queue="full"))
+"""
+
+
+class Shop:
+    """A Celery application with its own queues and worker processes."""
+
+    def __init__(self, cluster, folder, stack):
+        (folder / "tasks.py").write_text(TASKS)
+        (folder / "notes").touch()
+        self.folder, self.stack, self.cluster = folder, stack, cluster
+        self.url = f"dledger://{cluster.nameserver}/{folder.name}"
+        self.app = stack.enter_context(Celery(broker=self.url, set_as_current=False))
+        self.app.conf.update(task_publish_retry=False, broker_transport_options={"send_timeout": 1})
+        self.admin = stack.enter_context(Admin(nameserver=cluster.nameserver))
+
+    def task(self, name, *args, **options):
+        return self.app.signature(name, args, **options)
+
+    def topic(self, queue):
+        return f"{self.folder.name}|{queue}"
+
+    def limit(self, queue, messages_max):
+        self.cluster.create_topic(self.topic(queue))
+        self.admin.retention().set(self.topic(queue), backlog_messages_max=messages_max)
+
+    def fill(self):
+        self.limit("full", 1)
+        with Producer(nameserver=self.cluster.nameserver) as producer:
+            producer.send(Message(self.topic("full"), b"filler"))
+
+    def open(self):
+        self.admin.retention().set(self.topic("full"), backlog_messages_max=1000)
+        self.app.control.add_consumer("full")
+
+    def start_worker(self, pool, start="fork"):
+        arguments = ["-A", "tasks", "-b", self.url, "worker", "-c", "2", "-P", pool, "-Q", "celery"]
+        worker = subprocess.Popen(
+            [sys.executable, "-m", "celery", *arguments, "--without-mingle", "--without-gossip"],
+            cwd=self.folder,
+            env={**os.environ, "START": start},
+            start_new_session=True,
+            stderr=self.stack.enter_context((self.folder / "log").open("w")),
+        )
+        self.stack.callback(worker.wait)
+        self.stack.callback(os.killpg, worker.pid, signal.SIGKILL)
+
+    def notes(self):
+        return Counter((self.folder / "notes").read_text().split())
+
+    def wait_for(self, words, times=1):
+        wait_until(
+            lambda: all(self.notes()[word] >= times for word in words), self.notes, within_s=60
+        )
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def shop(cluster, tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Shop(cluster, tmp_path, stack)
+
+
+def test_chains_drain_a_queue_that_is_at_its_limit(shop):
+    shop.limit("celery", 4)
+    for word in "abcd":
+        (shop.task("note", word) | shop.task("note")).delay()
+    with pytest.raises(OperationalError, match="BACKLOG"):
+        shop.task("note", "refused").delay()
+    shop.start_worker("prefork")
+    shop.wait_for([f"after-{word}" for word in "abcd"])
+    assert set(shop.notes().values()) == {1}
+
+
+@pytest.mark.parametrize(
+    ("pool", "start"),
+    [("prefork", "fork"), ("prefork", "spawn"), ("solo", "fork"), ("threads", "fork")],
+)
+def test_a_task_runs_again_until_its_follow_up_is_sent(shop, pool, start):
+    shop.fill()
+    shop.task("careful").delay()
+    (shop.task("note", "chain") | shop.task("note", queue="full")).delay()
+    shop.task("note", "link").apply_async(link=shop.task("note", queue="full"))
+    shop.task("replaced").delay()
+    shop.task("retried").delay()
+    shop.start_worker(pool, start)
+    words = ["chain", "link", "replace", "retry"]
+    shop.wait_for(words, times=2)
+    shop.open()
+    shop.wait_for(["handled", *(f"after-{word}" for word in words)])
+    assert shop.notes()["handled"] == 1
+
+
+def test_the_body_of_a_chord_is_sent_when_its_queue_has_room(shop):
+    shop.fill()
+    shop.task("gather").delay()
+    shop.start_worker("threads")
+    wait_until(lambda: "follow-up, retrying" in (shop.folder / "log").read_text(), within_s=60)
+    shop.open()
+    shop.wait_for(["body"])
+    assert shop.notes() == {"head": 2, "body": 1}
+
+
+def test_a_task_whose_follow_up_is_too_large_becomes_a_dead_letter(shop):
+    (shop.task("huge") | shop.task("note")).delay()
+    shop.start_worker("solo")
+    shop.wait_for(["huge"])
+    letters = shop.admin.dead_letters()
+    wait_until(lambda: any(each.offset_max for each in letters.queues(shop.topic("celery"))))
+    assert shop.notes() == {"huge": 1}

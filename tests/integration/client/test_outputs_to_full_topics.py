@@ -1,0 +1,96 @@
+"""Tests that the outputs of consumers pass the limits that stop producers."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from broker.append.kept_share import DELAYED, KeptShare
+from dledger import Admin, Message, Producer, ProducerConfig, SessionConfig, SimpleConsumerConfig
+from dledger.client.producer.outputs import OutputProducer
+from dledger.errors import DLedgerError
+from dledger.testing import LocalCluster
+from tests.support.stages import Stage
+
+IMPATIENT = ProducerConfig(send_timeout_s=0.5)
+SHORT_CALLS = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1.0))
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1, settings={"timing": {"retention_check_s": 3600}}) as cluster:
+        cluster.add_group(replicas=1)
+        yield cluster
+
+
+@pytest.fixture
+def stage(cluster):
+    return Stage(cluster)
+
+
+@pytest.fixture
+def gate(cluster, monkeypatch):
+    """The write gate of broker-a, whose `kept` only the test changes."""
+    gate = cluster._hosts["broker-a-0"]._broker._services.context.gate
+    pinned = SimpleNamespace(kept=KeptShare())
+    kept = property(lambda _: pinned.kept, lambda *_: None)
+    monkeypatch.setattr(gate, "__class__", type("PinnedGate", (type(gate),), {"kept": kept}))
+    return pinned
+
+
+def send_output(stage, message, *, is_own_topic=False, **options):
+    async def main():
+        async with OutputProducer(config=IMPATIENT, **stage.place) as producer:
+            with producer.sending_output(message.topic, is_own_topic=is_own_topic):
+                await producer.send(message, **options)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["kept", "delayed"])
+def test_outputs_pass_between_two_thirds_and_five_sixths_of_the_disk(stage, gate, kind):
+    stage.put(b"1", b"2")
+    output = Message(stage.near, b"out")
+    if kind == "delayed":
+        output = output.with_delay(60)
+    else:
+        with Admin(**stage.place) as admin:
+            admin.retention().set(stage.near, keep_until_consumed=True)
+    holders = {stage.near: 35, DELAYED: 35}
+    with stage.simple(config=SHORT_CALLS) as consumer:
+        first, second = consumer.receive(2)
+        gate.kept = KeptShare(100, 75, holders)
+        with (
+            Producer(config=IMPATIENT, **stage.place) as producer,
+            pytest.raises(DLedgerError, match="nearly full"),
+        ):
+            producer.send(output)
+        assert len(consumer.ack_and_send(first, [output])) == 1
+        send_output(stage, output)
+        send_output(stage, output, dedup_id="once")
+        gate.kept = KeptShare(100, 85, holders)
+        with pytest.raises(DLedgerError, match="nearly full"):
+            consumer.ack_and_send(second, [output])
+        with pytest.raises(DLedgerError, match="nearly full"):
+            send_output(stage, output)
+
+
+def test_ack_and_send_fills_its_own_topic_to_twice_the_limit(stage):
+    stage.limit(stage.name, 2)
+    stage.put(b"1", b"2")
+    output = Message(stage.name, b"out")
+    with stage.simple(config=SHORT_CALLS) as consumer:
+        first, second = consumer.receive(2)
+        assert len(consumer.ack_and_send(first, [output] * 2)) == 2
+        with pytest.raises(DLedgerError, match="exceed 2 times backlog"):
+            consumer.ack_and_send(second, [output] * 2)
+
+
+def test_only_outputs_for_the_senders_own_topic_pass_the_backlog_limit(stage):
+    stage.fill(stage.near)
+    output = Message(stage.near, b"out")
+    with pytest.raises(DLedgerError, match="exceed backlog"):
+        send_output(stage, output)
+    send_output(stage, output, is_own_topic=True)
+    with pytest.raises(DLedgerError, match="exceed 2 times backlog"):
+        send_output(stage, output, is_own_topic=True)
