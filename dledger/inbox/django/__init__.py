@@ -12,9 +12,12 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from django.db import connections, transaction
 
+from dledger.errors import InvalidParameterError
 from dledger.inbox.identity import row_id
 from dledger.inbox.table import (
     CLEAN_UP_ROWS,
@@ -38,6 +41,38 @@ _OLDEST = "SELECT id FROM {table} WHERE recorded_at_s < %s ORDER BY recorded_at_
 _DELETE = "DELETE FROM {table} WHERE id = %s AND recorded_at_s + 0 < %s"
 
 
+@dataclass(slots=True)
+class _Block:
+    """An open `atomic` block.
+
+    Attributes:
+        is_shared: It encloses a block of another message, or is enclosed by one.
+        error: Why it must not commit.
+    """
+
+    message: ReceivedMessage
+    is_shared: bool = False
+    error: InvalidParameterError | None = None
+
+
+_open_blocks: WeakKeyDictionary[object, list[_Block]] = WeakKeyDictionary()  # by connection
+
+
+@contextmanager
+def _block(connection: object, message: ReceivedMessage) -> Iterator[_Block]:
+    blocks = _open_blocks.setdefault(connection, [])
+    blocks.append(_Block(message))
+    if any(each.message is not message for each in blocks):
+        for each in blocks:
+            each.is_shared = True
+    try:
+        yield blocks[-1]
+    finally:
+        error = blocks.pop().error
+        for each in blocks:  # also if the handler catches the error
+            each.error = each.error or error
+
+
 @contextmanager
 def atomic(
     message: ReceivedMessage, *, scope: str, key: str | None = None, using: str = "default"
@@ -47,7 +82,8 @@ def atomic(
     If an open transaction has recorded a copy, this waits for that transaction to end. The block
     is rolled back, with the record, if it raises or if it gives the message back: with `nack`,
     `suspend`, `reject`, or `change_invisible_duration` without `extend`. The message can then no
-    longer be acknowledged.
+    longer be acknowledged. Nested blocks of different messages share their work, so if one of
+    these messages is given back, its block and the enclosing ones raise instead.
 
     Args:
         message: The received message.
@@ -56,8 +92,9 @@ def atomic(
         using: The database that the handler changes.
 
     Raises:
-        InvalidParameterError: An argument is invalid, the database has no transactions, or an
-            `ack_and_send` in the block has not succeeded.
+        InvalidParameterError: An argument is invalid, the database has no transactions, an
+            `ack_and_send` in the block has not succeeded, or a message of nested blocks was given
+            back.
         django.db.Error: An error of the database, such as a deadlock. Let it fail the handler, so
             that the message is delivered again.
     """
@@ -66,12 +103,20 @@ def atomic(
     insert = _INSERT.format(table=TABLE_NAME, now=now_sql(connection.vendor), if_known=if_known)
     if not connection.features.supports_transactions:
         raise no_transaction_error("use the storage engine InnoDB")
-    with transaction.atomic(using):
+    with _block(connection, message) as block, transaction.atomic(using):
         with connection.cursor() as cursor:
             cursor.execute(insert, [identity])
             affected_rows = cursor.rowcount
         watch = Watch(message)
         yield is_new(affected_rows)
+        if watch.is_given_back and block.is_shared:
+            block.error = InvalidParameterError(
+                f"cannot give back message {message.message_id} in nested inbox.atomic blocks, "
+                "because that would undo the work of other messages: use the blocks one after "
+                "another, or give the message back before its block"
+            )
+        if block.error is not None:
+            raise block.error
         if watch.is_given_back:
             transaction.set_rollback(True, using)
             if message.lease is not None and is_new(affected_rows):

@@ -1,5 +1,6 @@
 """Checks of `inbox.atomic` with messages that a lite consumer gives back. Takes a nameserver."""
 
+import contextlib
 import sys
 
 import django
@@ -49,3 +50,34 @@ with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]
         consumer.reject(message)
     consumer.ack(message)
 assert rows.count() == 0
+
+with Producer(nameserver=sys.argv[1]) as producer:
+    for name in "abc":
+        producer.send(Message("back_django", b"pay").with_lite_topic(name))
+
+
+def handle_nested(consumer, batch, position):
+    with contextlib.ExitStack() as stack:
+        for message in batch:
+            stack.enter_context(inbox.atomic(message, scope="bank"))
+        consumer.suspend(batch[position], 600)
+
+
+with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]) as consumer:
+    batch = []
+    while len(batch) < 3:
+        batch += consumer.receive(3)
+    with pytest.raises(InvalidParameterError, match="nested"):
+        handle_nested(consumer, batch, 0)
+    with pytest.raises(InvalidParameterError, match="nested"):
+        handle_nested(consumer, batch, 2)
+    with (  # a handler that catches the error does not commit either
+        pytest.raises(InvalidParameterError, match="nested"),
+        inbox.atomic(batch[0], scope="bank"),
+        contextlib.suppress(InvalidParameterError),
+    ):
+        handle_nested(consumer, batch[1:], 0)
+    assert rows.count() == 0
+    with inbox.atomic(batch[0], scope="bank"), inbox.atomic(batch[1], scope="bank"):
+        pass
+assert rows.count() == 2
