@@ -269,8 +269,8 @@ class Permission(IntFlag):
 # EXT_WALL_MS: the broker's wall time, in the response to GET_MAX_OFFSET.
 # EXT_LINGER_MS: how long acknowledgements may wait to share a log entry with others.
 # EXT_EXTEND_IF_BLOCKED: extend this lease while the connection is open but silent.
-# EXT_OUTPUT: a consumer needs this send to finish a message. The value is OUTPUT_TO_OWN_TOPIC if
-# the send goes to a topic that the sender consumes, otherwise OUTPUT_TO_OTHER_TOPIC.
+# EXT_OUTPUT: a running task makes this send. It may use the outputs' share of the disk, and no
+# backlog limit refuses it.
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_OUTCOME = "dlOutcome"
@@ -287,7 +287,6 @@ EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 EXT_EXTEND_IF_BLOCKED = "dlExtendIfBlocked"
 EXT_OUTPUT = "dlOutput"
-OUTPUT_TO_OWN_TOPIC, OUTPUT_TO_OTHER_TOPIC = "own", "other"
 # The user and client address on whose behalf a replica forwards a request. Trusted only if the
 # sender is one of the cluster's own servers.
 EXT_PRINCIPAL = "dlAsker"

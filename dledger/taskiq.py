@@ -149,10 +149,10 @@ class DLedgerBroker(AsyncBroker):
         """
         run = _current_run.get()
         if run is None:
-            await self._send(message, None)
+            await self._send(message, is_output=False)
             return
         try:
-            await self._send(message, run.topic)
+            await self._send(message, is_output=True)
         except DLedgerError as error:
             is_final = isinstance(error, MessageRejectedError | InvalidParameterError)
             run.unsent[message.task_id] = (
@@ -163,8 +163,8 @@ class DLedgerBroker(AsyncBroker):
         if run.unsent:
             run.sent.add(message.task_id)
 
-    async def _send(self, message: BrokerMessage, input_topic: str | None) -> None:
-        """Send a task, as an output if a task from `input_topic` sends it."""
+    async def _send(self, message: BrokerMessage, *, is_output: bool) -> None:
+        """Send a task, which is an output if a running task sends it."""
         labels = message.labels
         queue = _label(labels, "queue_name") or self.queue_name
         delay_s, level = _number(labels, "delay"), _number(labels, "priority")
@@ -176,8 +176,7 @@ class DLedgerBroker(AsyncBroker):
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
-        output = client.producer.sending_output(queue, is_own_topic=queue == input_topic)
-        with contextlib.nullcontext() if input_topic is None else output:
+        with client.producer.sending_output(queue) if is_output else contextlib.nullcontext():
             await client.producer.send(
                 Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
                 delay=delay_s or None,
@@ -313,13 +312,11 @@ class _Run:
     """The sends of one execution of a task, including those of middlewares.
 
     Attributes:
-        topic: The task's queue.
         sent: The ids of the tasks that it has sent after a failed send.
         unsent: How the task must end because of each failed send, by the id of the unsent task.
     """
 
-    def __init__(self, topic: str) -> None:
-        self.topic = topic
+    def __init__(self) -> None:
         self.sent: set[str] = set()
         self.unsent: dict[str, Disposition] = {}
 
@@ -344,7 +341,7 @@ class _Ack:
         self._leases = leases
         self._lease = lease
         self._loop = asyncio.get_running_loop()
-        self._run = _Run(lease.receiver.group)
+        self._run = _Run()
 
     async def __call__(self) -> None:
         """Acknowledge the task and wait for the broker's confirmation."""

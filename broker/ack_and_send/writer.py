@@ -172,8 +172,8 @@ class OutputWriter:
             raise TopicNotFoundError(f"topic {output.topic} does not exist")
         queue_id = checked_queue(topic, output.queue_id)
         ids = [check_dedup_id(output.dedup_id).encode()]
-        header, is_feedback = _header(outputs, output), topic.name == outputs.input_topic
-        return Send(topic, queue_id, header, output.body, ids, is_feedback=is_feedback)
+        header, is_exempt = _header(outputs, output), topic.name == outputs.input_topic
+        return Send(topic, queue_id, header, output.body, ids, is_exempt=is_exempt)
 
 
 def _locations(sends: Sequence[Send], found: Found) -> Locations:

@@ -9,8 +9,9 @@ Delayed and transactional messages are checked when they are sent, and count onc
 topic. Retries and dead letters are never refused, because consumers need them to make progress.
 Tasks from an exchange are not refused either: the router waits until the queue has room.
 
-A consumer that sends to its own topic frees its input only after that send. Such *feedback* is
-accepted up to twice the limit, so that a full topic can drain.
+A consumer frees its input only after it has sent its outputs, so any limit on them can keep a full
+topic from draining. Outputs for the input's own topic, and all sends of a running Celery or Taskiq
+task, are therefore *exempt*: they count toward the backlog, but its limit never refuses them.
 """
 
 from __future__ import annotations
@@ -44,7 +45,6 @@ REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last r
 LOG_INTERVAL_S: Final = 10.0
 UNITS_PER_STEP: Final = 16_384  # about 10 ms
 IN_FLIGHT_MAX: Final = 4096  # messages in flight that one measurement looks at individually
-FEEDBACK_FACTOR: Final = 2
 _COST_SHARE: Final = 20
 _EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
@@ -136,9 +136,7 @@ class Backlog:
             (policy.backlog_bytes_max or sys.maxsize) - self.size_bytes - self.sending_bytes,
         )
 
-    def exceeded(
-        self, policy: RetentionPolicy, count: int, size_bytes: int, factor: int = 1
-    ) -> str | None:
+    def exceeded(self, policy: RetentionPolicy, count: int, size_bytes: int) -> str | None:
         """Describe the limit that a send would exceed, if any. An empty backlog takes any send."""
         for name, limit, held, added in (
             (
@@ -154,9 +152,8 @@ class Backlog:
                 size_bytes,
             ),
         ):
-            if limit is not None and held and held + added > factor * limit:
-                times = "" if factor == 1 else f"{factor} times "
-                return f"its backlog of {held} plus {added} would exceed {times}{name} = {limit}"
+            if limit is not None and held and held + added > limit:
+                return f"its backlog of {held} plus {added} would exceed {name} = {limit}"
         return None
 
 
@@ -178,12 +175,12 @@ class BacklogLimits:
         size_bytes: int,
         *,
         is_output: bool = False,
-        is_feedback: bool = False,
+        is_exempt: bool = False,
     ) -> Backlog | None:
         """Check that a topic can take a send. Return its backlog if that is limited.
 
         The caller must report the send to that backlog. `is_output` says that a consumer needs the
-        send to finish a message, and `is_feedback` that it also consumes this topic.
+        send to finish a message, and `is_exempt` that the backlog limit does not apply.
 
         Raises:
             DiskFullError: The topic is kept until consumed, and the disk is short of space.
@@ -202,11 +199,11 @@ class BacklogLimits:
             self._refusals.pop(topic.name, None)
             return None
         backlog = self.backlog_for(topic, count, size_bytes)
-        factor = FEEDBACK_FACTOR if is_feedback else 1
-        if reason := backlog.exceeded(policy, count, size_bytes, factor):
+        if is_exempt:
+            return backlog
+        if reason := backlog.exceeded(policy, count, size_bytes):
             raise BacklogFullError(self._refusal(topic, reason))
-        if not is_feedback:  # otherwise producers may still be refused
-            self._refusals.pop(topic.name, None)
+        self._refusals.pop(topic.name, None)
         return backlog
 
     def backlog_for(self, topic: TopicConfig, count: int, size_bytes: int) -> Backlog:

@@ -50,7 +50,7 @@ class Send:
     """The messages of a request for one queue, with their ids and, once stored, their offsets.
 
     Attributes:
-        is_feedback: The sender consumes the topic; see `broker.send.backlog_limits`.
+        is_exempt: No backlog limit refuses the send; see `broker.send.backlog_limits`.
         digests: The digest of each message's id.
         rows: The records of the new messages' ids, relative to the first of these messages.
         queue_offset, physical_offsets: The offsets of the new messages.
@@ -64,7 +64,7 @@ class Send:
         body: bytes,
         ids: list[bytes],
         *,
-        is_feedback: bool = False,
+        is_exempt: bool = False,
     ) -> None:
         """`header.batch` says whether `body` is a batch. The messages must not contain their ids.
 
@@ -84,7 +84,7 @@ class Send:
         self.queue_id = queue_id
         self.header = header
         self.body = body
-        self.is_feedback = is_feedback
+        self.is_exempt = is_exempt
         self.digests = digests_of(topic.name, ids)
         self.rows: list[IdRow] = []
         self.queue_offset = 0
@@ -366,9 +366,9 @@ class DeduplicatedSends:
         backlogs, costs = [], []
         for parts in by_topic.values():
             topic = parts[0].send.topic
-            is_feedback = any(each.send.is_feedback for each in parts)
+            is_exempt = any(each.send.is_exempt for each in parts)
             backlog = self._backlogs.check(
-                topic, *_size(parts), is_output=is_output, is_feedback=is_feedback
+                topic, *_size(parts), is_output=is_output, is_exempt=is_exempt
             )
             body_bytes = sum(
                 len(each.send.body) * len(each.digests) // len(each.send.digests) for each in parts

@@ -49,7 +49,6 @@ from dledger.codes import (
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
     LANGUAGE,
-    OUTPUT_TO_OWN_TOPIC,
     RETRY_PREFIX,
     Permission,
     RequestCode,
@@ -126,18 +125,18 @@ class SendHeader(SendMessageHeaderV2, kw_only=True):
 
     Attributes:
         once: The unique key is the same in every retry, so it can be used to deduplicate.
-        output: Not empty if a consumer needs the send to finish a message; see `EXT_OUTPUT`.
+        output: A running task makes the send; see `EXT_OUTPUT`.
     """
 
     once: bool = field(name=EXT_ONCE, default=False)
-    output: str = field(name=EXT_OUTPUT, default="")
+    output: bool = field(name=EXT_OUTPUT, default=False)
 
 
 class LongSendHeader(SendMessageHeader, kw_only=True):
     """The equivalent of `SendHeader` with long field names."""
 
     once: bool = field(name=EXT_ONCE, default=False)
-    output: str = field(name=EXT_OUTPUT, default="")
+    output: bool = field(name=EXT_OUTPUT, default=False)
 
 
 _Header = LongSendHeader | SendHeader
@@ -292,7 +291,7 @@ class SendProcessor:
         target, target_queue = topic, queue_id
         if parking is not None:
             if not topic.name.startswith(RETRY_PREFIX):
-                self._context.gate.check_kept_data(DELAYED, is_output=bool(header.output))
+                self._context.gate.check_kept_data(DELAYED, is_output=header.output)
             target, target_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:
@@ -327,8 +326,8 @@ class SendProcessor:
                 topic,
                 count,
                 encoder.size_bytes,
-                is_output=bool(header.output),
-                is_feedback=header.output == OUTPUT_TO_OWN_TOPIC,
+                is_output=header.output,
+                is_exempt=header.output,
             )
         if encoder.has_ttl:
             self._ttl_topics.mark(topic)
@@ -393,8 +392,7 @@ class SendProcessor:
             queue_id = checked_queue(topic, header.queue_id)
         else:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
-        is_feedback = header.output == OUTPUT_TO_OWN_TOPIC
-        send = Send(topic, queue_id, header, body, ids, is_feedback=is_feedback)
+        send = Send(topic, queue_id, header, body, ids, is_exempt=header.output)
         writer = self.deduplicated
 
         def stored(found: Found, error: DLedgerError | None) -> None:
@@ -419,7 +417,7 @@ class SendProcessor:
                 host,
                 callback,
                 flush_response=connection.flush,
-                is_output=bool(header.output),
+                is_output=header.output,
             ):
                 stored(found, None)
 

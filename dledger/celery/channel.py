@@ -190,17 +190,15 @@ class Channel(RoutingChannel):
             for payload, destination in messages
             if not destination.topic.endswith("%replies") and not self._is_event(payload)
         }
-        with self._as_outputs(messages, run):
+        with self._as_outputs(messages):
             run.send(send, task_ids)
 
     @contextlib.contextmanager
-    def _as_outputs(self, messages: Sequence[_Outgoing], run: follow_ups.Run) -> Iterator[None]:
+    def _as_outputs(self, messages: Sequence[_Outgoing]) -> Iterator[None]:
         producer = self.cluster_client.queues.producer
         with contextlib.ExitStack() as stack:
             for topic in {destination.topic for _, destination in messages}:
-                # Only the brokers know whether an exchange leads to the worker's own queues.
-                is_own = topic in run.own_topics or topic.endswith("%exchange")
-                stack.enter_context(producer.sending_output(topic, is_own_topic=is_own))
+                stack.enter_context(producer.sending_output(topic))
             yield
 
     def _is_event(self, payload: dict[str, Any]) -> bool:
@@ -423,7 +421,7 @@ class Channel(RoutingChannel):
         """Remember Celery's `Request` for a delivered task, which knows whether it started."""
         if request.message.delivery_tag in self._unacked:
             self._requests[request.message.delivery_tag] = request
-            follow_ups.prepare(request, [queue.name for queue in self._queues.values()])
+            follow_ups.prepare(request)
 
     def confirm_early_ack(self, delivery_tag: str) -> None:
         """Wait until the broker has the ack of a task that is about to run in this process.

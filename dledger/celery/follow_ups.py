@@ -18,7 +18,7 @@ import secrets
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from typing import Any, Final
 
 from dledger.client.consumer.pop_requests import is_permanent
@@ -53,15 +53,15 @@ def _marker_prefix(_pid: int) -> str:
     return f"{os.path.abspath(folder)}/dledger-unsent-{secrets.token_hex(16)}-"
 
 
-def prepare(request: Any, own_topics: Sequence[str]) -> None:
-    """Tell a received task which topics its worker consumes, and where its marker belongs."""
+def prepare(request: Any) -> None:
+    """Tell a received task where its marker belongs."""
     marker = f"{_marker_prefix(os.getpid())}{next(_numbers)}" if request.task.acks_late else ""
-    request.request_dict.setdefault("properties", {})[_PROPERTY] = marker, own_topics
+    request.request_dict.setdefault("properties", {})[_PROPERTY] = marker
 
 
 def take_marker(request: Any) -> Disposition | None:
     """Return how a prepared task must end because a send failed, or None if none did."""
-    marker = request.request_dict["properties"][_PROPERTY][0]
+    marker = request.request_dict["properties"][_PROPERTY]
     if not marker or not os.access(marker, os.F_OK):
         return None
     disposition = Disposition.REQUEUE
@@ -77,15 +77,10 @@ def take_marker(request: Any) -> Disposition | None:
 
 
 class Run:
-    """One execution of a task that was received from dledger.
+    """One execution of a task that was received from dledger."""
 
-    Attributes:
-        own_topics: The topics that the task's worker consumes.
-    """
-
-    def __init__(self, task: Any, marker: str, own_topics: Sequence[str]) -> None:
+    def __init__(self, task: Any, marker: str) -> None:
         request = task.request
-        self.own_topics = own_topics
         self._marker = marker
         self._chord = request.chord
         self._has_follow_ups = bool(
@@ -206,8 +201,8 @@ def current_run() -> Run | None:
         return None
     request = task.request
     run: Run | None = request.get(_RUN)
-    if run is None and (delivery := (request.get("properties") or {}).get(_PROPERTY)):
-        run = Run(task, *delivery)
+    if run is None and (marker := (request.get("properties") or {}).get(_PROPERTY)) is not None:
+        run = Run(task, marker)
         setattr(request, _RUN, run)
     return run
 

@@ -58,11 +58,6 @@ class SharedQueue:
         self._receiver: QueueReceiver | None = None
         self._consuming: tuple[Fetcher, asyncio.Task[None]] | None = None
 
-    @property
-    def name(self) -> str:
-        """The name of the queue's topic and consumer group."""
-        return self._name
-
     # --- consuming ------------------------------------------------------------------------------
 
     def consume(self, reader: Reader, delivery_limit: int) -> None:
@@ -176,7 +171,7 @@ class SharedQueue:
         address_to_queue(payload["properties"]["delivery_info"], self._queue)
         message, deliver_at = to_message(payload, Destination(self._name))
         try:
-            with self._client.producer.sending_output(self._name, is_own_topic=True):
+            with self._client.producer.sending_output(self._name):
                 await self._cluster_client.send(message, deliver_at)
         except DLedgerError as error:
             text = "cannot reschedule a task that arrived before its ETA, retrying: id=%s error=%s"

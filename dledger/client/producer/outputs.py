@@ -6,21 +6,19 @@ import contextlib
 from collections.abc import Iterator
 
 from dledger.client.producer.producer import AsyncProducer
-from dledger.codes import OUTPUT_TO_OTHER_TOPIC, OUTPUT_TO_OWN_TOPIC
 
 
 class OutputProducer(AsyncProducer):
     """A producer that can mark sends as outputs, which brokers accept beyond the usual limits."""
 
     @contextlib.contextmanager
-    def sending_output(self, topic: str, *, is_own_topic: bool) -> Iterator[None]:
+    def sending_output(self, topic: str) -> Iterator[None]:
         """Mark the requests to a topic as outputs until the block ends. Thread-safe.
 
-        Messages share requests, so concurrent sends to the topic are marked too. `is_own_topic`
-        says that the sender consumes the topic.
+        Messages share requests, so concurrent sends to the topic are marked too.
         """
         outputs, token = self._sender.outputs, object()
-        outputs[token] = topic, OUTPUT_TO_OWN_TOPIC if is_own_topic else OUTPUT_TO_OTHER_TOPIC
+        outputs[token] = topic
         try:
             yield
         finally:

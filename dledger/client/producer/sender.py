@@ -322,8 +322,8 @@ class BatchSender:
         self.hindrance = ""  # the last attempt's error, cleared on success
         # Chooses further refusals, by their remark and message count, that are not retried.
         self.is_final: Callable[[str, int], bool] | None = None
-        # The outputs in flight: a token, and the topic and the value of `EXT_OUTPUT`.
-        self.outputs: dict[object, tuple[str, str]] = {}
+        # The topics of the outputs in flight, by a token. Other threads change it.
+        self.outputs: dict[object, str] = {}
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
         """Start the first attempt without a task, if the leader is known and connected.
@@ -505,8 +505,8 @@ class BatchSender:
         code = RequestCode.SEND_BATCH_MESSAGE if is_batch else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
         header[EXT_NO_FORWARD] = "1"
-        if self.outputs and (kind := self._output_kind(queue.topic)):
-            header[EXT_OUTPUT] = kind
+        if self.outputs and queue.topic in self.outputs.copy().values():
+            header[EXT_OUTPUT] = "true"
         if batch[0].dedup_ids:
             ids = chain.from_iterable(map(_dedup_ids, batch))
             return RequestCode.SEND_DEDUPLICATED, header, join_ids(ids, body)
@@ -514,10 +514,6 @@ class BatchSender:
             header[EXT_PRODUCER_ID] = self.producer_id
             header[EXT_SEQUENCE] = self._take_sequence(queue, total_messages(batch))
         return code, header, body
-
-    def _output_kind(self, topic: str) -> str:
-        outputs = self.outputs.copy().values()  # other threads change it
-        return next((kind for name, kind in outputs if name == topic), "")
 
     async def _run_attempt(
         self,

@@ -1,4 +1,4 @@
-"""Tests for the tasks that a Celery worker sends to full queues."""
+"""Tests for the tasks that a Celery worker sends to full queues and full disks."""
 
 import contextlib
 import os
@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from dledger import Admin, Message, Producer
+from dledger import Admin
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
 
@@ -51,6 +51,12 @@ def careful():
     except Exception:
         note("handled")
 
+@app.task(name="fan")
+def fan():
+    note("fan")
+    for queue in ["other", "celery"] * 5:
+        note.apply_async(["part"], queue=queue)
+
 @app.task(name="huge")
 def huge():
     note("huge")
@@ -69,6 +75,7 @@ class Shop:
         (folder / "tasks.py").write_text(TASKS)
         (folder / "notes").touch()
         self.folder, self.stack, self.cluster = folder, stack, cluster
+        self.refused = set()
         self.url = f"dledger://{cluster.nameserver}/{folder.name}"
         self.app = stack.enter_context(Celery(broker=self.url, set_as_current=False))
         self.app.conf.update(task_publish_retry=False, broker_transport_options={"send_timeout": 1})
@@ -85,12 +92,13 @@ class Shop:
         self.admin.retention().set(self.topic(queue), backlog_messages_max=messages_max)
 
     def fill(self):
-        self.limit("full", 1)
-        with Producer(nameserver=self.cluster.nameserver) as producer:
-            producer.send(Message(self.topic("full"), b"filler"))
+        """Have the broker refuse all sends to the queue `full`, as if it had filled the disk."""
+        self.cluster.create_topic(self.topic("full"))
+        self.admin.retention().set(self.topic("full"), keep_until_consumed=True)
+        self.refused.add(self.topic("full"))
 
     def open(self):
-        self.admin.retention().set(self.topic("full"), backlog_messages_max=1000)
+        self.refused.clear()
         self.app.control.add_consumer("full")
 
     def start_worker(self, pool, start="fork"):
@@ -121,9 +129,12 @@ def cluster():
 
 
 @pytest.fixture
-def shop(cluster, tmp_path):
+def shop(cluster, tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
-        yield Shop(cluster, tmp_path, stack)
+        shop = Shop(cluster, tmp_path, stack)
+        share = type(cluster._hosts["broker-a-0"]._broker._services.context.gate.kept)
+        monkeypatch.setattr(share, "accepts", lambda _, name, **__: name not in shop.refused)
+        yield shop
 
 
 def test_chains_drain_a_queue_that_is_at_its_limit(shop):
@@ -135,6 +146,15 @@ def test_chains_drain_a_queue_that_is_at_its_limit(shop):
     shop.start_worker("prefork")
     shop.wait_for([f"after-{word}" for word in "abcd"])
     assert set(shop.notes().values()) == {1}
+
+
+def test_a_task_fans_out_beyond_the_limits_of_all_queues(shop):
+    shop.limit("celery", 1)
+    shop.limit("other", 1)
+    shop.task("fan").delay()
+    shop.start_worker("solo")
+    shop.wait_for(["part"], times=5)
+    assert shop.notes() == {"fan": 1, "part": 5}
 
 
 @pytest.mark.parametrize(

@@ -38,10 +38,10 @@ def gate(cluster, monkeypatch):
     return pinned
 
 
-def send_output(stage, message, *, is_own_topic=False, **options):
+def send_output(stage, message, **options):
     async def main():
         async with OutputProducer(config=IMPATIENT, **stage.place) as producer:
-            with producer.sending_output(message.topic, is_own_topic=is_own_topic):
+            with producer.sending_output(message.topic):
                 await producer.send(message, **options)
 
     asyncio.run(main())
@@ -75,22 +75,25 @@ def test_outputs_pass_between_two_thirds_and_five_sixths_of_the_disk(stage, gate
             send_output(stage, output)
 
 
-def test_ack_and_send_fills_its_own_topic_to_twice_the_limit(stage):
+def test_only_the_limit_of_another_topic_refuses_ack_and_send(stage):
     stage.limit(stage.name, 2)
     stage.put(b"1", b"2")
-    output = Message(stage.name, b"out")
+    stage.fill(stage.near)
     with stage.simple(config=SHORT_CALLS) as consumer:
         first, second = consumer.receive(2)
-        assert len(consumer.ack_and_send(first, [output] * 2)) == 2
-        with pytest.raises(DLedgerError, match="exceed 2 times backlog"):
-            consumer.ack_and_send(second, [output] * 2)
+        assert len(consumer.ack_and_send(first, [Message(stage.name, b"out")] * 10)) == 10
+        with pytest.raises(DLedgerError, match="exceed backlog"):
+            consumer.ack_and_send(second, [Message(stage.near, b"out")])
 
 
-def test_only_outputs_for_the_senders_own_topic_pass_the_backlog_limit(stage):
-    stage.fill(stage.near)
+def test_the_sends_of_tasks_pass_the_backlog_limit_and_hold_back_producers(stage):
+    stage.limit(stage.near, 1)
     output = Message(stage.near, b"out")
-    with pytest.raises(DLedgerError, match="exceed backlog"):
+    for number in range(3):
         send_output(stage, output)
-    send_output(stage, output, is_own_topic=True)
-    with pytest.raises(DLedgerError, match="exceed 2 times backlog"):
-        send_output(stage, output, is_own_topic=True)
+        send_output(stage, output, dedup_id=str(number))
+    with (
+        Producer(config=IMPATIENT, **stage.place) as producer,
+        pytest.raises(DLedgerError, match="backlog of 6 plus 1"),
+    ):
+        producer.send(output)
