@@ -69,6 +69,10 @@ class RaftView(Protocol):
         """Propose a command and wait until it is applied."""
         ...
 
+    async def hold_commits(self, duration_s: float) -> int:
+        """Commit nothing for a while, or end such a hold with 0. Return the commit index."""
+        ...
+
     async def transfer_leadership(
         self, target: str | None = None, *, timeout_s: float = ...
     ) -> str | None:

@@ -1,6 +1,8 @@
-"""Handlers for TRANSFER_LEADER, ADD_REPLICA, REMOVE_REPLICA and GET_REPLICAS."""
+"""Handlers for TRANSFER_LEADER, HOLD_COMMITS, ADD_REPLICA, REMOVE_REPLICA and GET_REPLICAS."""
 
 from __future__ import annotations
+
+from typing import Final
 
 from broker.access.permissions import ANY_USER, UPDATE, on_cluster
 from broker.cluster.raft_setup import describe
@@ -11,9 +13,11 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import ConfigError, InvalidParameterError
 from dledger.raft.member_configuration import Configuration
 from dledger.remoting.bodies.membership import encode_group_configuration
+from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (
     AddReplicaHeader,
+    HoldCommitsHeader,
     RemoveReplicaHeader,
     TransferLeaderHeader,
     TransferLeaderResponse,
@@ -21,9 +25,11 @@ from dledger.remoting.headers import (
 )
 from dledger.remoting.server import Connection
 
+HOLD_MAX_MS: Final = 1000
+
 
 class ReplicaProcessor:
-    """Handlers for leadership transfers and membership changes. Leader only."""
+    """Handlers for leadership, commits and membership. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -44,6 +50,15 @@ class ReplicaProcessor:
             await self._context.raft.read_barrier()
         response = TransferLeaderResponse(replica_id=leader or "")
         connection.reply(command, 0, to_ext(response))
+
+    @handles(Code.HOLD_COMMITS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def hold_commits(self, connection: Connection, command: Command) -> None:
+        """Respond with the commit index, and keep it for a moment, for a backup's cut."""
+        hold_ms = command.header(HoldCommitsHeader).hold_ms
+        if not 0 <= hold_ms <= HOLD_MAX_MS:
+            raise InvalidParameterError(f"holdMs must be from 0 to {HOLD_MAX_MS}, not {hold_ms}")
+        commit_index = await self._context.raft.hold_commits(hold_ms / 1000)
+        connection.reply(command, body=encode_body(commit_index))
 
     @handles(Code.ADD_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def add(self, connection: Connection, command: Command) -> None:

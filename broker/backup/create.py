@@ -94,7 +94,8 @@ def take_backup(
         progress: Called after each segment.
 
     Returns:
-        The manifest of the backup.
+        The manifest of the backup. It keeps the previous cut, so that a run which fails after this
+        copy leaves a consistent backup. The caller replaces the cut with `amend_manifest`.
 
     Raises:
         BackupError: The directory holds other data, or the replica's data is corrupt, incomplete
@@ -127,7 +128,8 @@ def take_backup(
         window_ms = int(config.store.retention_hours * 3_600_000)
         with store_errors(target):
             kept = {snapshot.applied_index: _facts(target, snapshot, previous)} if snapshot else {}
-            if previous is not None and _continues(target, log, previous):
+            continued = previous if previous and _continues(target, log, previous) else None
+            if previous is not None and continued is not None:
                 held = _held_snapshots(target, previous) | kept
                 kept = {i: held[i] for i in snapshots_to_keep(held, log.first_index, window_ms)}
                 if kept:
@@ -147,6 +149,8 @@ def take_backup(
             segments=log.segments,
             snapshots={index: kept[index] for index in kept if index >= log.first_index},
         )
+        if continued and continued.cut and manifest.reaches(continued.cut.index, continued):
+            manifest = msgspec.structs.replace(manifest, cut=continued.cut)
         with store_errors(target):
             _publish(target, manifest)
             generations.prune(target, window_ms)
@@ -156,22 +160,23 @@ def take_backup(
         lock.release()
 
 
-def record_cluster_time(target: Path, manifest: Manifest, cluster_taken_ms: int) -> None:
-    """Record how far the backups of all broker groups reach, unless `manifest` has been replaced.
+def amend_manifest(target: Path, manifest: Manifest, **changes: object) -> Manifest:
+    """Change fields of a manifest, unless another backup has replaced it. Return the changed one.
 
     Raises:
         StoreError: A disk is full or has failed, or another backup is writing to the directory.
 
     Durability: synced on return.
     """
+    amended = msgspec.structs.replace(manifest, **changes)
     with store_errors(target):
         lock = OsFileSystem().lock(target / LOCK_NAME)
         try:
             if read_manifest(target) == manifest:
-                dated = msgspec.structs.replace(manifest, cluster_taken_ms=cluster_taken_ms)
-                write_manifest(target, dated)
+                write_manifest(target, amended)
         finally:
             lock.release()
+    return amended
 
 
 def _check_target(target: Path, config: BrokerConfig) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,11 @@ class BackupError(StoreError):
     """A backup cannot be taken or restored."""
 
     definite = True
+
+
+def moment_text(time_ms: int) -> str:
+    """Format a time in the local time zone, as `restore --until` accepts it."""
+    return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(timespec="milliseconds")
 
 
 def copy_file(source: Path, target: Path, size_bytes: int | None = None) -> None:

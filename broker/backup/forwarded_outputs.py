@@ -1,20 +1,19 @@
 """Recovery of the outputs of ack-and-send that the backups of other broker groups may lack.
 
-Broker groups are copied one after another. One backup can therefore say that an output was
-forwarded, while the backup of its broker group ends before it arrived. A restore makes the outputs
-that were forwarded since the earliest backup pending again. Their ids are in the same backup as
-they are, so those that did arrive are not stored twice.
+A restore to a point in time cuts each log by its own leaders' clocks. One log can therefore say
+that an output was forwarded, while the log of its broker group ends before it arrived. So the
+outputs that were forwarded just before that time become pending again. Those that did arrive have
+their ids, and are not stored twice.
 
 The result depends only on one broker group's backup and the time, so all replicas get the same log.
 """
 
 from __future__ import annotations
 
-from datetime import datetime
 from itertools import groupby, takewhile
 from typing import Final
 
-from broker.backup.files import BackupError
+from broker.backup.files import BackupError, moment_text
 from broker.backup.manifest import Manifest
 from broker.backup.point_in_time import OutOfReachError
 from broker.backup.replay import Replay, batches
@@ -25,7 +24,7 @@ from broker.replicated.pending_outputs import CompleteInput, Destination, Output
 from broker.replicated.state_machine import Entry
 from store.log.commit_log import CommitLog
 
-SKEW_MAX_MS: Final = 10_000  # between the wall clocks of the leaders and of the backup's host
+SKEW_MAX_MS: Final = 2000  # between the wall clocks of the leaders
 
 
 class UnknownCopyTimeError(BackupError):
@@ -38,8 +37,8 @@ class UnknownCopyTimeError(BackupError):
         )
 
 
-def last_usable_index(manifest: Manifest, since_ms: int | None) -> int:
-    """Return the index up to which a snapshot still has the outputs forwarded after a time.
+def last_usable_index(manifest: Manifest, until_ms: int | None) -> int:
+    """Return the index up to which a snapshot has the outputs that a restore to a time resends.
 
     Raises:
         UnknownCopyTimeError: The time is None, and outputs were forwarded.
@@ -48,33 +47,28 @@ def last_usable_index(manifest: Manifest, since_ms: int | None) -> int:
     times = {index: facts.forwarded_ms for index, facts in manifest.snapshots.items()}
     if not any(times.values()):
         return manifest.last_index
-    if since_ms is None:
+    if until_ms is None:
         raise UnknownCopyTimeError(manifest.broker_name)
-    oldest = min(times)
-    if times[oldest] <= since_ms:
-        early = (index for index, at_ms in times.items() if at_ms <= since_ms - SKEW_MAX_MS)
-        return max(early, default=oldest)
-    if manifest.first_index == 1:
-        return 0
-    at = datetime.fromtimestamp(times[oldest] / 1000).astimezone()
+    early = [index for index, at_ms in times.items() if at_ms <= until_ms - SKEW_MAX_MS]
+    if early or manifest.first_index == 1:
+        return max(early, default=0)
     raise OutOfReachError(
-        f"the backup of {manifest.broker_name} no longer has the outputs of ack-and-send that it "
-        f"forwarded up to {at.isoformat(timespec='milliseconds')}, which the backups of the other "
-        "broker groups may lack: choose that time or a later one"
+        "the backup no longer has the outputs of ack-and-send from the requested time: choose "
+        f"{moment_text(min(times.values()) + SKEW_MAX_MS)} or later"
     )
 
 
-def has_forwarded(log: CommitLog, first: int, since_ms: int) -> bool:
+def has_forwarded(log: CommitLog, first: int, until_ms: int) -> bool:
     """Return whether the entries from `first` on delete outputs that must be sent again."""
     entries = (entry for batch in batches(log, first, log.last_index) for entry in batch)
-    return any(_is_recent(entry, since_ms) for entry in entries)
+    return any(_is_recent(entry, until_ms) for entry in entries)
 
 
-def resend(replay: Replay, since_ms: int) -> None:
-    """Append entries that make the outputs forwarded after a time pending, in their order."""
+def resend(replay: Replay, until_ms: int) -> None:
+    """Append entries that make the outputs forwarded just before a time pending, in order."""
     rows, destinations = replay.store.rows, set[Destination]()
     for batch in replay.unapplied():
-        for is_recent, entries in groupby(batch, lambda entry: _is_recent(entry, since_ms)):
+        for is_recent, entries in groupby(batch, lambda entry: _is_recent(entry, until_ms)):
             if not is_recent:
                 replay.apply([*entries])
                 continue
@@ -98,8 +92,8 @@ def _append_sets(replay: Replay, destination: Destination, last: int) -> None:
         replay.append(encode_entry(CompleteInput(0, pieces)))
 
 
-def _is_recent(entry: Entry, since_ms: int) -> bool:
+def _is_recent(entry: Entry, until_ms: int) -> bool:
     if entry.body[0] != CommandType.OUTPUTS_FORWARDED:
         return False
     command: OutputsForwarded = decode_entry(entry.body)
-    return command.wall_ms > max(0, since_ms - SKEW_MAX_MS)
+    return command.wall_ms > max(0, until_ms - SKEW_MAX_MS)

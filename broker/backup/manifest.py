@@ -45,6 +45,19 @@ class SnapshotFacts(msgspec.Struct, frozen=True):
     forwarded_ms: int = 0
 
 
+class Cut(msgspec.Struct, frozen=True):
+    """The entry at which a restore ends by default; see `broker.backup.consistent_cut`.
+
+    Attributes:
+        taken_ms: The log up to `index` contains every write acknowledged before this time.
+        groups: The broker groups that are cut together. Empty for the copy of a survivor.
+    """
+
+    taken_ms: int
+    index: int
+    groups: list[str]
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The description of one broker group's backup.
 
@@ -58,8 +71,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         log_end: The physical offset of the end of the log.
         segments: The source file of each segment, by segment name.
         snapshots: The snapshots, by applied index. Released versions did not list them.
-        cluster_taken_ms: The backups of all broker groups contain every write acknowledged before
-            this time. None unless the same run has copied them all.
+        cut: From the latest complete run, if that has copied all broker groups of the cluster.
+        retired_ms: The time of the first backup of the cluster without this broker group.
     """
 
     version: int = VERSION
@@ -74,7 +87,20 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     log_end: int
     segments: dict[str, SourceFile]
     snapshots: dict[int, SnapshotFacts] = {}
-    cluster_taken_ms: int | None = None
+    cut: Cut | None = None
+    retired_ms: int | None = None
+
+    def reaches(self, index: int, earlier: Manifest) -> bool:
+        """Return whether this update of an `earlier` copy can be restored to an entry."""
+        if self.first_index == 1:
+            return index <= self.last_index
+        start = max((each for each in self.snapshots if each <= index), default=None)
+        if start is None or index > self.last_index:
+            return False
+        needed = max(
+            self.snapshots[start].retained_offset or 0, int(min(earlier.segments, default=0))
+        )
+        return int(min(self.segments)) <= needed
 
 
 def read_manifest(directory: Path) -> Manifest | None:

@@ -1,7 +1,7 @@
 """The cut of a restored log at a point in time.
 
-Only *dated* entries can end a restored log: those with messages, and those of ack-and-send, whose
-outputs may be messages in another broker group.
+Only *dated* entries can end a log at a time: those with messages, those of ack-and-send, whose
+outputs may be messages in another broker group, and the leader's periodic readings of its clock.
 """
 
 from __future__ import annotations
@@ -20,28 +20,27 @@ from store.log.commit_log import CommitLog
 from store.state.snapshots import Snapshots
 
 _NEAR_ENTRIES, _NEAR_BYTES = 1000, 16 * 1024 * 1024
-_ACK_AND_SEND = (CommandType.COMPLETE_INPUT, CommandType.OUTPUTS_FORWARDED)
+_WITH_WALL_MS = (CommandType.COMPLETE_INPUT, CommandType.OUTPUTS_FORWARDED, CommandType.TIME_SEEN)
 
 
 class OutOfReachError(BackupError):
     """A backup cannot be restored to the requested time."""
 
 
-def has_entries_after(log: CommitLog, until_ms: int) -> bool:
-    """Return whether a log has a dated entry from after a time."""
-    return _stored_ms(log, _cut_index(log, until_ms)) is not None
+def is_dated_from(log: CommitLog, index: int) -> bool:
+    """Return whether a log has a dated entry at or after an index."""
+    return _stored_ms(log, index) is not None
 
 
-def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
-    """Drop what follows the last dated entry up to a time, and the snapshots that include it.
+def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:
+    """Drop the entries from the index `low` on, and the snapshots that include them.
 
     Returns:
         Whether the log had such entries.
 
     Raises:
-        OutOfReachError: The log or the snapshots begin after that time.
+        OutOfReachError: The log or the snapshots begin after that index.
     """
-    low = _cut_index(log, until_ms)
     snapshots.keep_only(lambda info: info.applied_index < low)
     if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
         raise OutOfReachError(
@@ -61,7 +60,7 @@ def cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> bool:
     return True
 
 
-def _cut_index(log: CommitLog, until_ms: int) -> int:
+def index_after(log: CommitLog, until_ms: int) -> int:
     """Return the index after the last dated entry up to a time. Assumes little clock skew."""
     low, high = log.first_index, log.last_index + 1
     while low < high:
@@ -96,7 +95,7 @@ def _stored_ms(log: CommitLog, index: int) -> int | None:
             messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
             if messages is not None:
                 return int(HEAD.unpack_from(messages)[6])
-            if entry.body[0] in _ACK_AND_SEND and (wall_ms := decode_entry(entry.body).wall_ms):
+            if entry.body[0] in _WITH_WALL_MS and (wall_ms := decode_entry(entry.body).wall_ms):
                 return int(wall_ms)
         index += len(entries)
     return None

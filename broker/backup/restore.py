@@ -23,7 +23,7 @@ from broker.backup.files import (
 )
 from broker.backup.generations import Generation, generations
 from broker.backup.manifest import Manifest
-from broker.backup.point_in_time import OutOfReachError, cut, has_entries_after
+from broker.backup.point_in_time import OutOfReachError, cut, index_after, is_dated_from
 from broker.backup.replay import replaying
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
@@ -40,24 +40,20 @@ from store.state.lmdb_env import store_errors
 from store.state.snapshots import SnapshotInfo, Snapshots
 
 
-def restore_replica(
-    backup: Path, config: BrokerConfig, *, until_ms: int | None = None, resend_ms: int | None = None
-) -> Manifest:
+def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
     """Restore a backup into an empty data directory, and return the backup's manifest.
 
     All replicas of the new broker group must be restored from the same backup with the same
-    `until_ms` and `resend_ms`.
+    `until_ms`.
 
     Args:
         backup: The broker group's backup directory.
         config: The new replica's configuration.
-        until_ms: Omit entries stored after this time. If None, restore everything.
-        resend_ms: The time up to which the other broker groups have the forwarded outputs of
-            ack-and-send. If None, it follows from the backup and `until_ms`.
+        until_ms: Omit entries stored after this time. If None, restore the whole backup.
 
     Raises:
-        BackupError: There is no backup, the data directory is in use, a time is too early, or
-            `resend_ms` is needed.
+        BackupError: There is no backup, the data directory is in use, or `until_ms` is too
+            early or is needed.
         StoreError: The backup is corrupt, or a disk is full or has failed.
 
     Durability: synced on return. After an error the directory holds no data. The log is moved into
@@ -72,7 +68,7 @@ def restore_replica(
         raise BackupError(f"{directory} already holds data ({', '.join(held)}): move it away first")
     is_new = not directory.exists()
     try:
-        manifest = _stage(found, config, until_ms, resend_ms)
+        manifest = _stage(found, config, until_ms)
         _publish(found[-1].manifest, config, is_new=is_new)
     except BaseException as error:
         discard_restored(config)
@@ -92,18 +88,17 @@ def discard_restored(config: BrokerConfig) -> None:
         (config.data_directory / JOIN_FILE).unlink()
 
 
-def _stage(
-    found: list[Generation], config: BrokerConfig, until_ms: int | None, resend_ms: int | None
-) -> Manifest:
+def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) -> Manifest:
     """Stage the generation that covers a time, or else the newest, and return its manifest."""
-    if until_ms is None:
-        _stage_generation(found[-1], config, None, resend_ms)
-        return found[-1].manifest
+    newest = found[-1].manifest
+    if until_ms is None or (newest.cut is not None and until_ms >= newest.cut.taken_ms):
+        _stage_generation(found[-1], config, None)
+        return newest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
     errors = []
     for generation in reversed(found[: next(later, len(found)) + 1]):
         try:
-            has_later = _stage_generation(generation, config, until_ms, resend_ms)
+            has_later = _stage_generation(generation, config, until_ms)
         except OutOfReachError as error:
             errors.append(error)
             continue
@@ -114,18 +109,15 @@ def _stage(
     raise errors[-1]
 
 
-def _stage_generation(
-    generation: Generation, config: BrokerConfig, until_ms: int | None, resend_ms: int | None
-) -> bool:
+def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: int | None) -> bool:
     """Copy a generation to the staging directory and check it.
 
     Returns:
         Whether the generation has a dated entry from after `until_ms`.
     """
     (backup, manifest), staging = generation, config.data_directory / STAGING
-    times = (until_ms, manifest.cluster_taken_ms if resend_ms is None else resend_ms)
-    since_ms = min((each for each in times if each is not None), default=None)
-    last_usable = forwarded_outputs.last_usable_index(manifest, since_ms)
+    exact = manifest.cut if until_ms is None else None
+    last_usable = exact.index if exact else forwarded_outputs.last_usable_index(manifest, until_ms)
     with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
         snapshots = _copy_snapshots(backup, staging)
@@ -147,20 +139,24 @@ def _stage_generation(
     with contextlib.closing(log):
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
-        has_later = until_ms is not None and has_entries_after(log, until_ms)
-        is_cut = until_ms is not None and cut(log, snapshots, until_ms)
+        if until_ms is not None:
+            low = index_after(log, until_ms)
+        else:
+            low = (exact.index if exact else log.last_index) + 1
+        has_later = is_dated_from(log, low)
+        is_cut = (until_ms is not None or low <= log.last_index) and cut(log, snapshots, low)
         snapshot = _keep_newest_usable(snapshots, log)
         if snapshot is None and log.first_index > 1:
             raise BackupError(f"the state in {backup / 'snapshots'} is missing or damaged")
         retained = 0 if snapshot is None else read_facts(snapshot).retained_offset or 0
         may_lack_messages = is_cut and retained < log.offset_min
         first = 1 if snapshots.newest is None else snapshots.newest.applied_index + 1
-        has_forwarded = forwarded_outputs.has_forwarded(log, first, since_ms or 0)
+        has_forwarded = not exact and forwarded_outputs.has_forwarded(log, first, until_ms or 0)
     if has_forwarded:
-        if since_ms is None:
+        if until_ms is None:
             raise forwarded_outputs.UnknownCopyTimeError(manifest.broker_name)
         with replaying(staging, config) as replay:
-            forwarded_outputs.resend(replay, since_ms)
+            forwarded_outputs.resend(replay, until_ms)
     if may_lack_messages:
         complete(staging, config)
     return has_later

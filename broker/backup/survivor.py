@@ -10,9 +10,9 @@ import os
 import time
 from pathlib import Path
 
-from broker.backup.create import Progress, record_cluster_time, take_backup
+from broker.backup.create import Progress, amend_manifest, take_backup
 from broker.backup.files import BackupError
-from broker.backup.manifest import Manifest
+from broker.backup.manifest import Cut, Manifest
 from broker.cluster.raft_setup import describe
 from broker.config import BrokerConfig
 from dledger.raft.membership import stored_configuration
@@ -43,8 +43,7 @@ def back_up_survivor(
     found = describe(stored_configuration(members))
     taken_ms = int(time.time() * 1000)
     manifest = take_backup(config, target, found, taken_ms=taken_ms, progress=progress)
-    record_cluster_time(target, manifest, taken_ms)  # the other broker groups keep their data
-    return manifest
+    return amend_manifest(target, manifest, cut=Cut(taken_ms, manifest.last_index, []))
 
 
 def last_written_s(config: BrokerConfig) -> float:

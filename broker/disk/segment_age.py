@@ -131,7 +131,9 @@ class SegmentAges:
             gone = complete_by(store.rows, now_ms - retentions[0]) - 1
         else:
             gone = min(store.retained_offset, complete_by(store.rows, now_ms - max(retentions)) - 1)
-        await self._context.raft.submit(encode_entry(TimeSeen(now_ms, complete, max(0, gone))))
+        wall_ms = self._context.clock.wall_ms() if store.level >= Level.FIFTH_RELEASE else 0
+        command = TimeSeen(now_ms, complete, max(0, gone), wall_ms)
+        await self._context.raft.submit(encode_entry(command))
 
     @property
     def _thins_marks(self) -> bool:

@@ -57,18 +57,21 @@ EXTRAPOLATION_MAX_MS: Final = 120_000
 _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
-class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
+class TimeSeen(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Command that advances the broker group's replicated clock. Result: None.
 
     Attributes:
         now_ms: The leader's reading of the group clock.
         complete: The log is complete up to this physical offset.
         gone: The marks up to this physical offset are old, so they need not all be kept.
+        wall_ms: The leader's wall clock, which dates an idle log for a restore to a point in time.
+            0 below `Level.FIFTH_RELEASE`.
     """
 
     now_ms: _U62
     complete: _U62
     gone: _U62
+    wall_ms: _U62 = 0
 
 
 def apply_time(batch: WriteBatch, command: TimeSeen) -> None:

@@ -160,12 +160,14 @@ def nameserver_layouts(hosts: Sequence[str], ports: Sequence[int]) -> tuple[Name
     )
 
 
-def group_layout(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupLayout:
-    """Return the layout of a broker group with one replica per host.
+def group_name(number: int) -> str:
+    """Return the name of a broker group: 0 is broker-a, 1 is broker-b, and so on."""
+    return f"broker-{string.ascii_lowercase[number]}"
 
-    `number` determines the name: 0 is broker-a, 1 is broker-b, and so on.
-    """
-    name = f"broker-{string.ascii_lowercase[number]}"
+
+def group_layout(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupLayout:
+    """Return the layout of a broker group with one replica per host, named by its number."""
+    name = group_name(number)
     return GroupLayout(
         name=name,
         replicas=tuple(

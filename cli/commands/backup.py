@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cli.cluster import probe
-from cli.cluster.layout import ClusterSpec, plan
+from cli.cluster.layout import GROUPS_MAX, ClusterSpec, group_name, plan, without_group
 from cli.cluster.local_files import layout_path, load_layout, save_layout
 from cli.errors import CommandError, UsageError
 from cli.options import (
@@ -22,7 +23,6 @@ from cli.options import (
     use_replica_credentials,
 )
 from cli.output import print_json, print_line, print_notice
-from cli.runner import run_admin
 from cli.shell_quoting import command_line
 from dledger.config import expand_path
 
@@ -95,24 +95,19 @@ def backup(
     if survivor is not None:
         _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
         return
-    from broker.backup.create import record_cluster_time
-    from broker.backup.rounds import copy_in_rounds
+    from broker.backup.files import moment_text
+    from cli.cluster.backup_run import back_up_groups
 
     groups = _by_group(_configs(data, config, cluster, None))
-    first = next(iter(groups.values()))[0]
-    is_whole = _cluster_groups(first) <= groups.keys()
-    manifests = copy_in_rounds(
+    manifests = back_up_groups(
+        target,
         [*groups],
+        ";".join(next(iter(groups.values()))[0].nameservers),
         lambda name: _back_up_group(name, groups[name], target / name),
-        lambda: run_admin(
-            ";".join(first.nameservers), lambda admin: admin.migration().unrouted(), needs=()
-        ),
     )
-    earliest_ms = min(manifest.taken_ms for manifest in manifests.values())
     done = []
     for name, manifest in manifests.items():
-        if is_whole:
-            record_cluster_time(target / name, manifest, earliest_ms)
+        taken_ms = (manifest.cut or manifest).taken_ms
         done.append(
             {
                 "group": name,
@@ -121,11 +116,11 @@ def backup(
                 "bytes": sum(
                     path.stat().st_size for path in (target / name).rglob("*") if path.is_file()
                 ),
-                "taken_ms": manifest.taken_ms,
+                "taken_ms": taken_ms,
             }
         )
         if not json_output:
-            at = _moment_text(manifest.taken_ms)
+            at = moment_text(taken_ms)
             print_line(f"{name}: everything acknowledged before {at} is in {target / name}")
     if json_output:
         print_json(done)
@@ -152,11 +147,6 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     )
 
 
-def _cluster_groups(settings: BrokerConfig) -> set[str]:
-    """Return the names of the broker groups that the nameservers know."""
-    return {name for each in settings.nameservers for name in probe.cluster_addresses(each) or ()}
-
-
 Replica = Annotated[
     str | None,
     typer.Option(
@@ -173,17 +163,6 @@ Until = Annotated[
         ),
     ),
 ]
-ResendSince = Annotated[
-    str | None,
-    typer.Option(
-        "--resend-outputs-since",
-        metavar="TIME",
-        help=(
-            "The time of the earliest broker group's backup. Needed for ack-and-send across broker "
-            "groups that were backed up separately."
-        ),
-    ),
-]
 PortBase = Annotated[
     int | None, typer.Option("--port-base", help="With --data: the nameserver's port.")
 ]
@@ -196,7 +175,6 @@ def restore(
     cluster: PlanFile = None,
     replica: Replica = None,
     until: Until = None,
-    resend_since: ResendSince = None,
     replicas: Annotated[int, typer.Option(help="With --data: replicas per broker group.")] = 3,
     port_base: PortBase = None,
     json_output: JsonOption = False,
@@ -204,9 +182,11 @@ def restore(
     """Create the data of a new cluster from a backup.
 
     Run it for every replica of the new cluster before its first start, with the same FOLDER and
-    times. The new cluster may have different addresses. With --data it also sets up the directory
+    --until. The new cluster may have different addresses. With --data it also sets up the directory
     for `dledger up`.
     """
+    from broker.backup import selection
+    from broker.backup.files import moment_text
     from broker.backup.forwarded_outputs import UnknownCopyTimeError
     from broker.backup.generations import newest_manifest
     from broker.backup.point_in_time import OutOfReachError
@@ -216,31 +196,39 @@ def restore(
     groups = [*manifests]
     if not groups:
         raise UsageError(f"{source} holds no backup")
-    until_ms = None if until is None else _moment_ms(until, "--until")
-    resend_ms = None if resend_since is None else _moment_ms(resend_since, "--resend-outputs-since")
+    until_ms = None if until is None else _moment_ms(until)
+    unfinished = [path for path in folders if path.name not in groups]
+    if data is not None and unfinished:
+        raise CommandError(
+            f"{unfinished[0]} is an unfinished backup: take it again, or move it "
+            "away to restore the other broker groups without it"
+        )
+    existing = {
+        n: manifests[n] for n in selection.existing_groups(manifests, until_ms)
+    } or manifests
     if data is not None:
-        if unfinished := [path for path in folders if path.name not in groups]:
-            raise CommandError(
-                f"{unfinished[0]} is an unfinished backup: take it again, or move it "
-                "away to restore the other broker groups without it"
-            )
-        _plan_local(data, source, groups, replicas, port_base)
+        _plan_local(data, source, existing, replicas, port_base)
     configs = list(_configs(data, config, cluster, replica))
     for name, settings in ((settings.broker_name, settings) for settings in configs):
         _check_in_backup(source, groups, name)
         _check_not_running(settings)
+    common = command_line("restore", until=moment_text(selection.common_time_ms(existing)))
     try:
-        _restore_all(source, configs, until_ms, resend_ms, is_quiet=json_output)
+        _restore_all(source, configs, until_ms, is_quiet=json_output)
     except (OutOfReachError, UnknownCopyTimeError) as error:
         if data is not None:
             layout_path(data).unlink()  # so that the command can be repeated
         if isinstance(error, OutOfReachError):
             raise
-        earliest = _moment_text(min(each.taken_ms for each in manifests.values()))
-        raise CommandError(
-            f"{error}: give the time of the earliest backup with --resend-outputs-since, the same "
-            f"on every host; among {', '.join(groups)} it is {earliest}"
-        ) from error
+        raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
+    if not selection.end_together(existing, until_ms):
+        print_notice(
+            f"the copies of {', '.join(existing)} end at different times, so a message that was "
+            f"passing between them may be in none; `{common}` ends them together"
+        )
+    for name in (name for name, each in manifests.items() if each.retired_ms is not None):
+        part = "part" if name in existing else "no longer part"
+        print_notice(f"{name} has been retired: at the restored time it was {part} of the cluster")
     if json_output:
         print_json(
             [
@@ -256,11 +244,10 @@ def _restore_all(
     source: Path,
     configs: Sequence[BrokerConfig],
     until_ms: int | None,
-    resend_ms: int | None,
     *,
     is_quiet: bool,
 ) -> None:
-    """Restore the replicas. If a time is refused for one, none remains: all need the same times."""
+    """Restore the replicas. If a time is refused for one, none remains: all need the same time."""
     from broker.backup.forwarded_outputs import UnknownCopyTimeError
     from broker.backup.point_in_time import OutOfReachError
     from broker.backup.restore import discard_restored, restore_replica
@@ -268,11 +255,13 @@ def _restore_all(
     for at, settings in enumerate(configs):
         folder = source / settings.broker_name
         try:
-            restore_replica(folder, settings, until_ms=until_ms, resend_ms=resend_ms)
-        except (OutOfReachError, UnknownCopyTimeError):
+            restore_replica(folder, settings, until_ms=until_ms)
+        except (OutOfReachError, UnknownCopyTimeError) as error:
             for restored in configs[:at]:
                 discard_restored(restored)
                 print_notice(f"{restored.replica_id}: the restored data is removed again")
+            if isinstance(error, OutOfReachError):
+                raise OutOfReachError(f"{settings.broker_name}: {error}") from error
             raise
         if not is_quiet:
             print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
@@ -463,28 +452,33 @@ def _check_in_backup(source: Path, groups: Sequence[str], name: str) -> None:
 
 
 def _plan_local(
-    data: Path, source: Path, groups: Sequence[str], replicas: int, port_base: int | None
+    data: Path,
+    source: Path,
+    manifests: Mapping[str, Manifest],
+    replicas: int,
+    port_base: int | None,
 ) -> None:
     if load_layout(data) is not None:
         raise UsageError(f"{data} already holds a cluster; restore into a new folder")
-    spec = ClusterSpec(groups=len(groups), replicas=replicas)
-    if port_base is not None:
-        spec = ClusterSpec(groups=len(groups), replicas=replicas, port_base=port_base)
-    layout = plan(spec)
+    groups = sorted(manifests)
+    is_whole = all(each.cut and each.cut.groups == groups for each in manifests.values())
+    names = [group_name(number) for number in range(GROUPS_MAX)]
+    # Retired broker groups leave gaps in the names of a whole cluster.
+    count = names.index(groups[-1]) + 1 if is_whole and groups[-1] in names else len(groups)
+    spec = ClusterSpec(groups=count, replicas=replicas)
+    layout = plan(spec if port_base is None else replace(spec, port_base=port_base))
+    for name in [name for name in names[:count] if name not in groups][: count - len(groups)]:
+        layout = without_group(layout, name)
     for group in layout.groups:
         # before saving: a leftover layout would block a retry
         _check_in_backup(source, groups, group.name)
     save_layout(data, layout)
 
 
-def _moment_text(time_ms: int) -> str:
-    return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(timespec="milliseconds")
-
-
-def _moment_ms(text: str, option: str) -> int:
+def _moment_ms(text: str) -> int:
     try:
         return int(datetime.fromisoformat(text.strip()).timestamp() * 1000)
     except (ValueError, OverflowError, OSError):
         raise UsageError(
-            f"{option} must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
+            f"--until must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
         ) from None

@@ -159,6 +159,7 @@ class Engine(SyncObjAdapter):
         self._incarnations: dict[str, int] = {}
         self._deferred = DeferredFollowers(config, self._voters_outside_quorum)
         self._announced_commit_index = 0
+        self._commits_held_until = float("-inf")
         self._commit_broadcast_at = float("inf")
         self._outgoing: dict[str, OutgoingSnapshot] = {}
         self._incoming: IncomingSnapshot | None = None
@@ -1042,6 +1043,11 @@ class Engine(SyncObjAdapter):
         """Return whether the next tick would advance the commit index. Leader only."""
         return self._committable() > self.commit_index
 
+    def hold_commits(self, duration_s: float) -> None:
+        """Do not advance the commit index as leader for a while. 0 ends an earlier hold."""
+        self._freeze_time()
+        self._commits_held_until = self._time.now + duration_s
+
     def _commit(self) -> None:
         """Advance the commit index to the highest entry that a majority has stored."""
         self.commit_index = max(self.commit_index, self._committable())
@@ -1053,6 +1059,8 @@ class Engine(SyncObjAdapter):
         term can still be overwritten even if a majority stores it (figure 8). Such entries are
         committed indirectly, with the leader's no-op.
         """
+        if self._time.now < self._commits_held_until:
+            return 0
         match = self.match_index
         confirmed = [match[peer] for peer in self.other_voters]
         if confirmed:

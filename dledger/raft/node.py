@@ -640,6 +640,20 @@ class RaftNode(SnapshotHost):
         self.wake()
         await future
 
+    async def hold_commits(self, duration_s: float) -> int:
+        """Commit nothing for a while, or end such a hold with 0. Return the commit index.
+
+        The call that ends a hold confirms that no other leader has committed more. Raises like
+        `read_barrier`.
+        """
+        if self._stopped or not self.is_serving:
+            raise NotLeaderError(self.leader_id, self.term)
+        commit_index = self.commit_index
+        self._engine.hold_commits(duration_s)
+        if not duration_s:
+            await self.read_barrier()
+        return commit_index
+
     async def apply_barrier(self) -> None:
         """Wait until the reachable followers have applied everything that this leader has.
 

@@ -362,6 +362,12 @@ class TransferLeaderResponse(Struct, kw_only=True):
     replica_id: str = field(name="replicaId", default="")
 
 
+class HoldCommitsHeader(Struct, kw_only=True):
+    """HOLD_COMMITS: how long to commit nothing. The response's body is the commit index."""
+
+    hold_ms: int = field(name="holdMs", default=0)
+
+
 class AddReplicaHeader(Struct, kw_only=True):
     """ADD_REPLICA: the id and addresses of the replica to add."""
 

@@ -1,4 +1,4 @@
-"""The individual steps of adding and retiring broker groups."""
+"""The individual steps of adding, retiring and backing up broker groups."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from dledger.remoting.bodies.migration import (
     encode_body,
 )
 from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
-from dledger.remoting.headers import to_ext
+from dledger.remoting.broker_groups import remembered_groups
+from dledger.remoting.headers import HoldCommitsHeader, to_ext
 from dledger.remoting.nameserver_headers import GetKvListHeader, WritePermissionHeader
 
 TIMEOUT_S: Final = 30.0  # of one step, across failovers in both broker groups
@@ -111,6 +112,16 @@ class Migration:
         code = Code.ADD_WRITE_PERM_OF_BROKER if is_routed else Code.WIPE_WRITE_PERM_OF_BROKER
         header = WritePermissionHeader(broker_name=broker_name)
         await self._session.request_all_nameservers(code, header)
+
+    async def broker_groups(self) -> set[str]:
+        """Return the broker groups that have registered and are not forgotten, even if down."""
+        return await remembered_groups(self._session.request_nameserver)
+
+    async def hold_commits(self, broker_name: str, hold_ms: int) -> int:
+        """Return a broker group's commit index, and keep it for a moment. 0 ends such a hold."""
+        header = to_ext(HoldCommitsHeader(hold_ms=hold_ms))
+        response = await self._session.call_leader(broker_name, Code.HOLD_COMMITS, header)
+        return decode_body(response.body, int)
 
     async def unrouted(self) -> set[str]:
         """Return the broker groups that are left out of producers' routes."""

@@ -14,11 +14,13 @@ from broker.disk import stores
 from dledger.codes import RequestCode
 from dledger.message import decode_stored_batch
 from dledger.remoting.bodies.membership import decode_group_configuration
+from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.headers import UpdateConsumerOffsetHeader
 from store.log.config import StoreConfig
 from tests.support.brokers import (
     InspectableBroker,
     TestClient,
+    broker_group,
     config_for,
     replica_entries,
     serving_leader,
@@ -210,3 +212,23 @@ def test_files_restored_by_root_belong_to_the_directory_owner(tmp_path):
     found = [home / "broker-a-0", *(home / "broker-a-0").rglob("*")]
     assert len(found) > 5
     assert {(path.stat().st_uid, path.stat().st_mode & 0o077) for path in found} == {(12_345, 0)}
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_a_leader_acknowledges_nothing_while_it_holds_back_commits(tmp_path, count):
+    async with broker_group(tmp_path, count) as brokers:
+        leader = await serving_leader(brokers)
+        client = TestClient(leader.address)
+        await client.create_topic("t", 1)
+        held = await leader.raft.hold_commits(3600)
+        sending = asyncio.create_task(send(client, 0, 1))
+        await until(lambda: sum(b.log.durable_index > held for b in brokers.values()) == count)
+        await leader.raft.read_barrier()
+        assert not sending.done()
+        assert (await client.call(RequestCode.HOLD_COMMITS, {"holdMs": 1001})).code != 0
+        released = await client.call(RequestCode.HOLD_COMMITS, {"holdMs": 0})
+        assert decode_body(released.body, int) == held
+        await sending
+        assert (await client.call(RequestCode.HOLD_COMMITS, {"holdMs": 20})).code == 0
+        await send(client, 1, 2)  # the hold ends by itself
+        await client.close()

@@ -1,13 +1,18 @@
 """Backups of a pipeline whose outputs are in another broker group than its inputs."""
 
+import re
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
 import pytest
 
+from broker.backup import forwarded_outputs
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from cli.commands import backup
+from cli.errors import CommandError
 from cli.main import run
 from dledger import Admin, Message, Producer, SimpleConsumer
 from store.state.snapshots import MANIFEST
@@ -40,6 +45,10 @@ class Pipeline:
                     consumer.ack_and_send(message, Message("out", message.body))
                     count -= 1
 
+    def back_up(self, replica):
+        config = self.directory / replica / "broker.toml"
+        assert dledger("backup", self.directory.with_name("backup"), "--config", config) == 0
+
     def wait_for_snapshot(self):
         """Wait until broker-b has a snapshot that includes its entries so far."""
         replicas = backup._by_group(backup._configs(self.directory, None, None, None))["broker-b"]
@@ -69,40 +78,95 @@ def restore(tmp_path, *options):
     return dledger("restore", tmp_path / "backup", *new, *options)
 
 
-def restored_outputs(tmp_path):
-    """Return the restored outputs. Those of a new input come last, so none is still pending."""
+def restored(tmp_path):
+    """Return the restored inputs and outputs, after one more input has flushed the pending."""
     with LocalCluster(tmp_path / "new") as cluster:
         Pipeline(cluster, tmp_path / "new").process(b"last")
-        return bodies_in(cluster, "out")
+        return bodies_in(cluster, "in"), bodies_in(cluster, "out")
 
 
-def test_outputs_that_are_forwarded_between_two_copies_are_restored(old, tmp_path, monkeypatch):
-    copy, sent = backup._back_up_group, [b"before"]
-    old.process(*sent)
+def test_a_run_restores_one_instant_and_a_failed_run_keeps_it(old, tmp_path, monkeypatch):
+    copy, sent = backup._back_up_group, []
 
     def copy_while_processing(name, *arguments):
         sent.append(b"%d" % len(sent))
         old.process(sent[-1])
         old.wait_for_snapshot()
+        if len(sent) == 6:
+            raise CommandError("the second run fails after it has updated broker-a")
         return copy(name, *arguments)
 
     monkeypatch.setattr(backup, "_back_up_group", copy_while_processing)
     assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 1
     assert restore(tmp_path) == 0
-    assert restored_outputs(tmp_path) == [*sent, b"last"]
+    assert restored(tmp_path) == ([b"0", b"1", b"last"],) * 2
 
 
-def test_separate_backups_are_restored_only_with_the_earliest_time(old, tmp_path, capsys):
-    for name, body in (("broker-a-0", b"1"), ("broker-b-0", b"2")):
-        old.process(body)
-        config = old.directory / name / "broker.toml"
-        assert dledger("backup", tmp_path / "backup", "--config", config) == 0
+def test_a_cut_under_load_has_every_send_that_preceded_a_restored_one(old, tmp_path):
+    """Plain sends, which nothing in a restore could repair."""
+    stop = threading.Event()
+
+    def send_in_turn():
+        with Producer(**old.place) as producer:
+            while not stop.is_set():
+                producer.send(Message("out", b"x"))
+                producer.send(Message("in", b"x"))
+
+    with ThreadPoolExecutor(1) as pool:
+        sending = pool.submit(send_in_turn)
+        try:
+            wait_until(lambda: bodies_in(old.cluster, "in"))
+            assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+        finally:
+            stop.set()
+        sending.result()
+    assert restore(tmp_path) == 0
+    with LocalCluster(tmp_path / "new") as cluster:
+        assert len(bodies_in(cluster, "out")) - len(bodies_in(cluster, "in")) in (0, 1)
+
+
+def test_separate_backups_are_restored_only_with_a_common_time(old, tmp_path, capsys):
+    old.process(b"1")
+    old.back_up("broker-b-0")
+    old.back_up("broker-a-0")
+    old.process(b"2")
+    old.cluster.stop_one("broker-a-0")  # it still belongs to the cluster
+    old.back_up("broker-b-0")
     capsys.readouterr()
     assert restore(tmp_path) == 1
-    refusal = capsys.readouterr().err
-    assert "--resend-outputs-since" in refusal
-    assert restore(tmp_path, "--resend-outputs-since", refusal.split()[-1]) == 0
-    assert restored_outputs(tmp_path) == [b"1", b"2", b"last"]
+    until = re.search(r"--until '?([-+.:\dT]+)", capsys.readouterr().err)[1]
+    assert restore(tmp_path, "--until", until) == 0
+    assert restored(tmp_path) == ([b"1", b"last"],) * 2
+
+
+def test_an_output_survives_a_clock_that_is_behind(old, tmp_path, monkeypatch):
+    """The copy of broker-a ends before the output, as if its clock were ahead."""
+    monkeypatch.setattr(forwarded_outputs, "SKEW_MAX_MS", 600_000)  # however slow this test is
+    old.process(b"1")
+    old.back_up("broker-a-0")
+    old.process(b"2")
+    old.wait_for_snapshot()
+    until = datetime.now().astimezone()
+    old.back_up("broker-b-0")
+    assert restore(tmp_path, "--until", until) == 0
+    assert restored(tmp_path) == ([b"1", b"2", b"last"],) * 2
+
+
+def test_a_retired_broker_group_is_not_restored(old, tmp_path):
+    with Producer(**old.place) as producer:
+        producer.send(Message("out", b"moved"))
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    place = ("--nameserver", old.cluster.nameserver)
+    assert dledger("broker-group", "retire", "broker-a", "--grace", 0, *place) == 0
+    old.cluster.stop_one("broker-a-0")
+    old.cluster.drop_group("broker-a")
+    wait_until(lambda: dledger("broker-group", "forget", "broker-a", *place) == 0)
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert restore(tmp_path) == 0
+    with LocalCluster(tmp_path / "new") as cluster:
+        assert [group.name for group in cluster.layout.groups] == ["broker-b"]
+        assert bodies_in(cluster, "out") == [b"moved"]
 
 
 def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, tmp_path):

@@ -1,19 +1,22 @@
-"""Backups of several broker groups: the order of the copies, and the recovery of outputs."""
+"""Backups of several broker groups: their common cut, and the recovery of outputs."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
 
+from broker.backup.consistent_cut import HOLD_MS, take_cut
+from broker.backup.files import BackupError
 from broker.backup.forwarded_outputs import (
     SKEW_MAX_MS,
     UnknownCopyTimeError,
     last_usable_index,
     resend,
 )
-from broker.backup.manifest import SnapshotFacts
+from broker.backup.manifest import Manifest, SnapshotFacts
 from broker.backup.point_in_time import OutOfReachError
 from broker.backup.replay import replaying
-from broker.backup.rounds import copy_in_rounds
+from broker.backup.selection import existing_groups
 from broker.replicated import pending_outputs
 from broker.replicated.commands import encode_entry, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
@@ -21,20 +24,59 @@ from broker.replicated.pending_outputs import CompleteInput, Destination, Output
 from tests.support.brokers import config_for, replica_entries
 
 
-@pytest.mark.parametrize(
-    ("names", "retires_after", "order"),
-    [("a", 0, "a"), ("ab", 99, "abab"), ("ab", 0, "abba"), ("ab", 3, "ababba")],
-)
-def test_a_retiring_broker_group_is_copied_before_the_others(names, retires_after, order):
-    copied = []
+async def test_a_cut_is_repeated_until_no_commit_index_has_changed():
+    calls = []
 
-    def copy(name):
-        copied.append(name)
-        return len(copied) - 1
+    async def hold_commits(name, hold_ms):
+        calls.append((name, hold_ms))
+        return 7 if name == "a" else min(len(calls), 8)
 
-    last = copy_in_rounds(names, copy, lambda: {"b"} if len(copied) >= retires_after else set())
-    assert "".join(copied) == order
-    assert [*last.items()] == [(name, order.rindex(name)) for name in names]
+    assert await take_cut("ab", hold_commits) == {"a": 7, "b": 8}
+    assert calls == 2 * [(name, ms) for ms in (0, HOLD_MS, 0) for name in "ab"]
+
+
+async def test_no_cut_is_reported_while_a_commit_index_keeps_changing():
+    indexes = itertools.count()
+
+    async def hold_commits(_name, _hold_ms):
+        return next(indexes)
+
+    with pytest.raises(BackupError, match="cannot end at the same instant"):
+        await take_cut("ab", hold_commits)
+
+
+def copy(taken_ms=0, first_index=5, start=100, **more):
+    return Manifest(
+        cluster_name="c",
+        broker_name="a",
+        replica_id="a-0",
+        configuration=None,
+        taken_ms=taken_ms,
+        first_index=first_index,
+        last_index=99,
+        last_term=1,
+        log_end=1000,
+        segments={f"{start:020d}": None},
+        **more,
+    )
+
+
+def test_an_update_reaches_a_cut_only_with_an_older_snapshot_and_its_messages():
+    snapshots = {10: SnapshotFacts(retained_offset=200)}
+    assert copy(snapshots=snapshots, start=200).reaches(10, copy())
+    assert not copy(snapshots=snapshots).reaches(9, copy())
+    assert not copy(snapshots=snapshots).reaches(100, copy())
+    assert not copy(snapshots=snapshots, start=300).reaches(10, copy())
+    assert copy(snapshots=snapshots, start=300).reaches(10, copy(start=300))
+    assert copy(first_index=1).reaches(9, copy())
+
+
+def test_a_time_around_a_retirement_is_refused():
+    copies = {"a": copy(900), "b": copy(100, retired_ms=500)}
+    found = [existing_groups(copies, until_ms) for until_ms in (100, 500, None)]
+    assert found == [["a", "b"], ["a"], ["a"]]
+    with pytest.raises(OutOfReachError, match="b was retired after its last backup"):
+        existing_groups(copies, 101)
 
 
 def manifest(first_index, forwarded):
@@ -45,19 +87,25 @@ def manifest(first_index, forwarded):
 
 
 @pytest.mark.parametrize(
-    ("since_ms", "index"),
-    [(99_999, 0), (100_000, 10), (200_000, 10), (200_000 + SKEW_MAX_MS, 20), (10**6, 30)],
+    ("until_ms", "index"),
+    [
+        (100_000, 0),
+        (100_000 + SKEW_MAX_MS, 10),
+        (200_000, 10),
+        (200_000 + SKEW_MAX_MS, 20),
+        (10**6, 30),
+    ],
 )
-def test_a_restore_starts_before_the_outputs_that_it_sends_again(since_ms, index):
+def test_a_restore_starts_before_the_outputs_that_it_sends_again(until_ms, index):
     backup = manifest(1, {10: 100_000, 20: 200_000, 30: 300_000})
-    assert last_usable_index(backup, since_ms) == index
+    assert last_usable_index(backup, until_ms) == index
 
 
 def test_a_restore_that_would_lose_outputs_is_refused():
     assert last_usable_index(manifest(5, {10: 0}), None) == 99
     with pytest.raises(UnknownCopyTimeError):
         last_usable_index(manifest(5, {10: 100_000}), None)
-    with pytest.raises(OutOfReachError, match="choose that time or a later one"):
+    with pytest.raises(OutOfReachError, match="no longer has the outputs"):
         last_usable_index(manifest(5, {10: 100_000}), 99_999)
 
 
@@ -81,7 +129,7 @@ def test_outputs_that_are_sent_again_precede_those_that_were_still_pending(tmp_p
             replay.log.append(index, 1, body)
         for command in history:
             replay.append(encode_entry(command))
-        resend(replay, since_ms=100_000)
+        resend(replay, until_ms=100_000)
         for batch in replay.unapplied():
             replay.apply(batch)
         found = [

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.backup import create, generations, survivor
+from cli.cluster import backup_run
 from cli.commands import backup
 from cli.errors import CommandError
 from dledger.client.sync import admin
@@ -107,12 +108,13 @@ def back_up(monkeypatch, tmp_path):
 
         def take_backup(*_, **options):
             taken.update(options)
-            return SimpleNamespace(replica_id="b", last_index=7, taken_ms=options["taken_ms"])
+            return SimpleNamespace(replica_id="b", last_index=7, cut=None, taken_ms=0)
 
         client = SimpleNamespace(replicas=lambda _: None)
         monkeypatch.setattr(admin, "Admin", lambda **_: nullcontext(client))
         monkeypatch.setattr(create, "take_backup", take_backup)
-        monkeypatch.setattr(create, "record_cluster_time", lambda *_: None)
+        monkeypatch.setattr(backup_run, "run_admin", lambda *_, **__: {"other"})
+        monkeypatch.setattr(backup_run, "amend_manifest", lambda _, manifest, cut: manifest)
         monkeypatch.setattr(backup, "_configs", lambda *_: [settings("b")])
         backup.backup(tmp_path)
         return taken

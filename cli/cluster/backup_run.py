@@ -1,0 +1,97 @@
+"""One run of `dledger backup`: the copies of its broker groups, and the cut at which they end."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from broker.backup.consistent_cut import take_cut
+from broker.backup.create import amend_manifest
+from broker.backup.generations import newest_manifest
+from broker.backup.manifest import Cut, Manifest
+from cli.errors import CommandError
+from cli.output import print_notice
+from cli.runner import run_admin
+from dledger.codes import ResponseCode
+from dledger.errors import BrokerResponseError
+
+if TYPE_CHECKING:
+    from dledger.client.admin.partial_cluster import PartialAdmin
+
+ROUNDS_MAX: Final = 3
+
+
+def back_up_groups(
+    target: Path, names: Sequence[str], nameserver: str, copy: Callable[[str], Manifest]
+) -> dict[str, Manifest]:
+    """Copy broker groups, and record a consistent cut if they are the whole cluster.
+
+    A restore to the cut needs a snapshot from before it and the log up to it. So several broker
+    groups are copied before the cut and updated after it.
+
+    Raises:
+        CommandError: The copies do not reach the cut. The previous cut stays in force.
+    """
+    manifests = {name: copy(name) for name in names}
+    known = run_admin(nameserver, _known_groups, needs=())
+    cuts: dict[str, Cut] = {}
+    if others := sorted(known.difference(names)):
+        print_notice(f"this backup does not cover {', '.join(others)}")
+    elif len(names) == 1:
+        cuts = {
+            name: Cut(each.taken_ms, each.last_index, [name]) for name, each in manifests.items()
+        }
+    else:
+        cuts = _update_to_cut(manifests, nameserver, copy)
+    for name, manifest in manifests.items():
+        manifests[name] = amend_manifest(target / name, manifest, cut=cuts.get(name))
+    if cuts:
+        _mark_retired(target, cuts[names[0]])
+    return manifests
+
+
+async def _known_groups(admin: PartialAdmin) -> set[str]:
+    return {*(await admin.cluster()).brokers, *await admin.migration().broker_groups()}
+
+
+def _update_to_cut(
+    manifests: dict[str, Manifest], nameserver: str, copy: Callable[[str], Manifest]
+) -> dict[str, Cut]:
+    """Take a cut and update `manifests` to reach it. Return no cuts if a leader is too old."""
+    names = sorted(manifests)
+    for _ in range(ROUNDS_MAX):
+        cuts = run_admin(nameserver, lambda admin: _take_cuts(admin, names), needs=())
+        before = dict(manifests)
+        manifests.update({name: copy(name) for name in cuts})
+        if all(manifests[name].reaches(cut.index, before[name]) for name, cut in cuts.items()):
+            return cuts
+    raise CommandError(
+        "a broker group's log turned over during each update, so the copies cannot end at the "
+        "same instant; try again when there is less load"
+    )
+
+
+async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
+    taken_ms = int(time.time() * 1000)
+    try:
+        indexes = await take_cut(names, admin.migration().hold_commits)
+    except BrokerResponseError as error:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            raise
+        print_notice(f"{error.address} runs an older version, so the copies end at different times")
+        return {}
+    return {name: Cut(taken_ms, index, names) for name, index in indexes.items()}
+
+
+def _mark_retired(target: Path, cut: Cut) -> None:
+    """Mark the copies of broker groups that the cluster no longer has."""
+    for folder in sorted(target.iterdir()):
+        if folder.name not in cut.groups and (folder / "log").is_dir():
+            manifest = newest_manifest(folder)
+            if manifest is not None and manifest.retired_ms is None:
+                amend_manifest(folder, manifest, retired_ms=cut.taken_ms)
+                print_notice(
+                    f"{folder.name} is retired: only `restore --until` still uses {folder}"
+                )
