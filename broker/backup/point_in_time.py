@@ -41,7 +41,7 @@ def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:
     Raises:
         OutOfReachError: The log or the snapshots begin after that index.
     """
-    snapshots.keep_only(lambda info: info.applied_index < low)
+    snapshots.keep_only(lambda info: info.applied_index < low, warns=False)
     if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
         raise OutOfReachError(
             "the backup does not go back to the requested time: it has no snapshot from before "

@@ -121,7 +121,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
         snapshots = _copy_snapshots(backup, staging)
-        snapshots.keep_only(lambda info: info.applied_index <= last_usable)
+        snapshots.keep_only(lambda info: info.applied_index <= last_usable, warns=False)
         names = sorted(manifest.segments)
         if until_ms is None:
             names = _needed_segments(generation, snapshots)
@@ -224,7 +224,7 @@ def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> Path | None:
 def _keep_newest_intact(snapshots: Snapshots) -> SnapshotInfo | None:
     while (newest := snapshots.newest) is not None and not snapshots.verify(newest.applied_index):
         pass  # `verify` has removed it
-    snapshots.keep_only(lambda info: info == newest)
+    snapshots.keep_only(lambda info: info == newest, warns=False)
     return newest
 
 

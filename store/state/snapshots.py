@@ -236,20 +236,23 @@ class Snapshots:
 
     # --- validating and restoring -----------------------------------------------------------
 
-    def keep_only(self, belongs: Callable[[SnapshotInfo], bool]) -> None:
-        """Delete the snapshots that are unreadable or for which `belongs` returns False."""
+    def keep_only(self, belongs: Callable[[SnapshotInfo], bool], *, warns: bool = True) -> None:
+        """Delete the snapshots that are unreadable or for which `belongs` returns False.
+
+        With `warns` False, only the unreadable ones are logged.
+        """
         for name in self._names():
             info = _load(self.directory / name)
-            if info is None or not belongs(info):
+            if info is not None and belongs(info):
+                continue
+            if info is None or warns:
                 logger.warning(
-                    (
-                        "snapshot removed, it is unreadable or does not match the entries in "
-                        "the log: name=%s"
-                    ),
+                    "snapshot removed, it is unreadable or does not match the entries in the log: "
+                    "name=%s",
                     name,
                 )
-                self.damaged_count += info is None
-                self._remove(name)
+            self.damaged_count += info is None
+            self._remove(name)
 
     def verify(self, applied_index: int) -> bool:
         """Return whether a snapshot's checksum matches. Delete the snapshot if it does not."""
