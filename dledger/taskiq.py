@@ -345,7 +345,10 @@ class _Ack:
 
     async def __call__(self) -> None:
         """Acknowledge the task and wait for the broker's confirmation."""
-        await self._leases.acknowledge(self._lease, self._disposition())
+        disposition = self._disposition()
+        if disposition is Disposition.REQUEUE:
+            self._lease.back_off()
+        await self._leases.acknowledge(self._lease, disposition)
 
     def _disposition(self) -> Disposition:
         """Repeat the checks that Taskiq's receiver makes before it runs a task."""

@@ -299,7 +299,9 @@ class Channel(RoutingChannel):
         topic = binding.destination.topic
         exchange_bindings, client = self._exchange(queue, topic), self.cluster_client
         with client.failing_fast(topic):
-            follow_ups.prepare_send(lambda: client.run(exchange_bindings.add([binding.rule])))
+            follow_ups.prepare_send(
+                lambda: client.run(exchange_bindings.add([binding.rule])), may_skip=False
+            )
         declared = self.connection.bindings.setdefault(queue, {}).setdefault(topic, [])
         if binding not in declared:
             declared.append(binding)
@@ -355,6 +357,8 @@ class Channel(RoutingChannel):
         """Cancel a consumer."""
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
+        if worker.is_stopping():  # Celery has no signal for a shutdown by remote control
+            follow_ups.announce_shutdown()
         if queue is None:
             return
         mailbox = self.connection.mailbox(queue)
@@ -402,6 +406,12 @@ class Channel(RoutingChannel):
         return payload
 
     def _deliver(self, callback: Any, no_ack: bool, payload: dict[str, Any], lease: Lease) -> None:
+        group_id = (payload.get("headers") or {}).get("group")
+        if lease.message.reconsume_times and (claim_s := worker.chord_claim_left_s(group_id)):
+            # The claim may be that of a dead process, and the task would skip its chord's body.
+            lease.requeue_delay_s = claim_s
+            self._prefetch.end(lease, Disposition.REQUEUE)
+            return
         self._tagged(payload, lease)
         if no_ack:
             self._end(payload["properties"]["delivery_tag"], Disposition.ACK)
@@ -476,6 +486,8 @@ class Channel(RoutingChannel):
             text = "task is %s because it could not send another task: task=%s"
             logger.warning(text, required.value, request.id)
             disposition = required
+            if isinstance(held := self._unacked.get(delivery_tag), Lease):
+                held.back_off()
         lease = self._take(delivery_tag)
         try:
             if isinstance(lease, Lease):
@@ -494,9 +506,10 @@ class Channel(RoutingChannel):
             return
         super().close()
         queues, self._queues = list(self._queues.values()), {}
-        for request in list(self._requests.values()):
-            follow_ups.take_marker(request)
         for tag in list(self._unacked):
+            request = self._requests.get(tag)
+            if request is not None and follow_ups.take_marker(request) is Disposition.DEAD_LETTER:
+                self._end(tag, Disposition.DEAD_LETTER)
             self._take(tag)
         try:
             self.cluster_client.run(self._close(queues))

@@ -5,10 +5,14 @@ chain. With `prefork`, one process publishes and another acknowledges, and Celer
 between them that a transport could use. So the consuming process gives each task the path of a
 *marker* file. The task's process creates that file when a send fails, and the consuming process
 looks for it before it acknowledges the task.
+
+A redelivery cannot undo a failure that a chord has counted, so a task in a chord repeats a failed
+send. When its worker shuts down, it *postpones* its sends: it skips them, and is delivered again.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import itertools
@@ -18,9 +22,12 @@ import secrets
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator
+from contextvars import ContextVar
+from enum import Enum
 from typing import Any, Final
 
+from dledger.celery import chords
 from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.workqueue.leases import Disposition
 from dledger.codes import ResponseCode
@@ -38,7 +45,17 @@ _RUN: Final = "_dledger_run"
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - writable in read-only containers too
 _RESEND_PAUSE_S: Final = 1.0
 _UNKNOWN: Final = object()  # stands for the id of a task whose send did not get that far
+_STOP: Final = "stop"  # in place of a marker's number: the file that announces a shutdown
 _numbers: Final = itertools.count()
+_is_optional: Final = ContextVar("dledger_optional_step", default=False)
+
+
+class _Mark(Enum):
+    """The content of a marker, from the mildest to the most severe."""
+
+    REQUEUE = "requeue"
+    REQUEUE_IF_CHORD_IS_OPEN = "requeue if the chord is open"
+    DEAD_LETTER = "dead letter"
 
 
 # --- in the consuming process -------------------------------------------------------------------
@@ -64,13 +81,39 @@ def take_marker(request: Any) -> Disposition | None:
     marker = request.request_dict["properties"][_PROPERTY]
     if not marker or not os.access(marker, os.F_OK):
         return None
-    disposition = Disposition.REQUEUE
+    mark = _Mark.REQUEUE
     with contextlib.suppress(OSError, ValueError):
         with open(marker, encoding="ascii") as file:
             text = file.read()
         os.unlink(marker)
-        disposition = Disposition(text)
-    return disposition
+        mark = _Mark(text)
+    if mark is _Mark.REQUEUE_IF_CHORD_IS_OPEN:
+        is_open = chords.is_open(request.task.backend, request.request_dict.get("group"))
+        mark = _Mark.REQUEUE if is_open else _Mark.DEAD_LETTER
+    return Disposition.REQUEUE if mark is _Mark.REQUEUE else Disposition.DEAD_LETTER
+
+
+def worker_started() -> None:
+    """Keep the shutdown of an earlier worker of this process from affecting new tasks."""
+    _marker_prefix.cache_clear()
+
+
+def announce_shutdown(**_: Any) -> None:
+    """Tell this worker's tasks to stop repeating their sends."""
+    path = _marker_prefix(os.getpid()) + _STOP
+    try:
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    except FileExistsError:
+        return
+    except OSError as error:
+        logger.warning("cannot tell the running tasks of the shutdown: error=%s", error)
+        return
+    atexit.register(_remove, path)
+
+
+def _remove(path: str) -> None:
+    with contextlib.suppress(OSError):
+        os.unlink(path)
 
 
 # --- in the task's process ----------------------------------------------------------------------
@@ -80,89 +123,150 @@ class Run:
     """One execution of a task that was received from dledger."""
 
     def __init__(self, task: Any, marker: str) -> None:
-        request = task.request
+        self._task = task
+        self._request = task.request
         self._marker = marker
-        self._chord = request.chord
-        self._has_follow_ups = bool(
-            request.chain
-            or request.callbacks
-            or request.chord
-            or task.name == "celery.chord_unlock"
-        )
-        self._failures: dict[Hashable, Disposition] = {}
+        self._failures: dict[Hashable, _Mark] = {}  # by the id of the unsent task
         self._is_marked = False
+        self._is_postponed = False
+
+    @functools.cached_property
+    def _is_in_chord(self) -> bool:
+        return self._is_unlock or chords.is_in_chord(self._request)
 
     @property
-    def acks_late(self) -> bool:
-        """Whether the task is still unacknowledged."""
-        return bool(self._marker)
+    def _is_unlock(self) -> bool:
+        return bool(self._task.name == chords.UNLOCK_TASK)
+
+    @functools.cached_property
+    def _body_keys(self) -> set[Hashable]:
+        """The keys of the sends that may be those of the body of the task's chord."""
+        return {_UNKNOWN, *chords.task_ids(self._request.chord)} if self._request.chord else set()
 
     def send(self, call: Callable[[], object], task_ids: Collection[str | None]) -> None:
         """Call a function that sends some tasks, and record whether they were sent."""
-        self._attempt(
-            call, task_ids, lambda: any(each in task_ids for each in _task_ids(self._chord))
-        )
-        if self._failures:
-            for task_id in task_ids:
-                self._failures.pop(task_id, None)
-            self._update_marker()
+        if self._attempt(call, task_ids, may_skip=True):
+            self._forget(task_ids)
 
-    def prepare_send(self, call: Callable[[], object]) -> None:
+    def prepare_send(self, call: Callable[[], object], *, may_skip: bool) -> None:
         """Call a function that precedes the send of unknown tasks, and record its failure."""
-        had_failed = _UNKNOWN in self._failures
-        self._attempt(call, [_UNKNOWN], lambda: bool(self._chord))
-        if not had_failed and _UNKNOWN in self._failures:
-            del self._failures[_UNKNOWN]
-            self._update_marker()
+        had_failed = _UNKNOWN in self._failures  # perhaps for other tasks
+        if self._attempt(call, [_UNKNOWN], may_skip=may_skip) and not had_failed:
+            self._forget([_UNKNOWN])
 
     def _attempt(
-        self,
-        call: Callable[[], object],
-        keys: Collection[Hashable],
-        is_chord_body: Callable[[], bool],
-    ) -> None:
-        """Call a function, and repeat it if a redelivery of the task would not do so.
+        self, call: Callable[[], object], keys: Collection[Hashable], *, may_skip: bool
+    ) -> bool:
+        """Call a function, repeatedly in a chord. Return False if the call was postponed."""
+        if not keys or not self._marker:
+            call()
+            return True
+        is_body = not self._body_keys.isdisjoint(keys)
+        is_claimed = is_body and chords.claim_left_s(self._task.backend, self._request.group) > 0
+        mark = _Mark.REQUEUE
+        if is_claimed:
+            mark = _Mark.REQUEUE_IF_CHORD_IS_OPEN
+        elif self._is_in_chord and not self._is_unlock:
+            mark = _Mark.DEAD_LETTER  # Celery fails the chord if the process ends here
+        if is_body:  # a time limit may end the process before the call fails
+            self._record(keys, mark)
 
-        That applies to the body of a chord, which a result backend starts only once.
-        """
+        def postpone() -> bool:
+            is_lost = is_body and not is_claimed and _UNKNOWN not in keys
+            return may_skip and not is_lost and self._postpone(keys, is_claimed=is_claimed)
+
+        if self._is_postponed and postpone():
+            return False
+        try:
+            self._repeat(call, keys, mark)
+        except Exception as error:
+            is_interrupted = _is_transient(error) or (
+                _is_soft_time_limit(error) and self._is_follow_up(keys)
+            )
+            if is_interrupted and self._is_in_chord and postpone():
+                return False
+            if _is_invalid(error):
+                self._record(keys, _Mark.DEAD_LETTER)
+            raise
+        except BaseException:  # a hard time limit or a cold shutdown ends the process
+            if is_claimed:
+                chords.release_claim(self._task.backend, self._request.group)
+            raise
+        return True
+
+    def _repeat(self, call: Callable[[], object], keys: Collection[Hashable], mark: _Mark) -> None:
+        """Call a function until it succeeds, a redelivery can repeat it, or the worker stops."""
+        stop_path = f"{self._marker.rpartition('-')[0]}-{_STOP}"
         while True:
             try:
                 call()
                 return
             except BaseException as error:
-                if not keys or not self.acks_late:
-                    raise
-                is_final = _is_invalid(error)
-                disposition = Disposition.DEAD_LETTER if is_final else Disposition.REQUEUE
-                self._failures.update(dict.fromkeys(keys, disposition))
-                self._update_marker()
-                if not _is_transient(error) or (self._is_marked and not is_chord_body()):
+                self._record(keys, mark)
+                must_repeat = self._is_in_chord or not self._is_marked
+                if not _is_transient(error) or not must_repeat or os.access(stop_path, os.F_OK):
                     raise
                 logger.warning("cannot send a task's follow-up, retrying: error=%s", error)
             time.sleep(_RESEND_PAUSE_S)
 
+    def _is_follow_up(self, keys: Collection[Hashable]) -> bool:
+        request = self._request
+        known = {request.id, *chords.task_ids([request.chain, request.chord])}
+        return not known.isdisjoint(keys)
+
+    def _postpone(self, keys: Collection[Hashable], *, is_claimed: bool) -> bool:
+        """Leave a send to the task's next delivery; return False if that would not make it."""
+        if not self._is_marked or self._task.app.conf.worker_deduplicate_successful_tasks:
+            return False
+        is_body = is_claimed and _UNKNOWN not in keys
+        if is_body and not chords.release_claim(self._task.backend, self._request.group):
+            return False
+        self._is_postponed = True
+        self._record(keys, _Mark.REQUEUE_IF_CHORD_IS_OPEN if is_claimed else _Mark.REQUEUE)
+        return True
+
+    def succeeded(self) -> None:
+        """Forget the failures that the task's own code has handled.
+
+        Celery reports a success only if it has sent all follow-ups, apart from a chord's body.
+        """
+        if not self._is_unlock:
+            self._forget(self._failures.keys() - self._body_keys)
+
     def end(self, state: str | None) -> None:
-        """Forget the failures that the task's own code has handled."""
-        is_handled = state in ("RETRY", "IGNORED") or (
-            state == "SUCCESS" and not self._has_follow_ups
-        )
-        if is_handled and self._failures:
-            self._failures.clear()
+        """Forget all failures if the task has sent its retry or its replacement."""
+        if state in ("RETRY", "IGNORED"):
+            self._forget(list(self._failures))
+
+    def _record(self, keys: Collection[Hashable], mark: _Mark) -> None:
+        self._failures.update(dict.fromkeys(keys, mark))
+        self._update_marker()
+
+    def _forget(self, keys: Collection[Hashable]) -> None:
+        if self._failures and not self._is_postponed:
+            for key in keys:
+                self._failures.pop(key, None)
             self._update_marker()
 
     def _update_marker(self) -> None:
         try:
             if self._failures:
-                is_final = Disposition.DEAD_LETTER in self._failures.values()
+                mark = max(self._failures.values(), key=list(_Mark).index)
                 flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
                 with open(os.open(self._marker, flags, 0o600), "w", encoding="ascii") as file:
                     self._is_marked = True
-                    file.write((Disposition.DEAD_LETTER if is_final else Disposition.REQUEUE).value)
+                    file.write(mark.value)
             elif self._is_marked:
                 self._is_marked = False
                 os.unlink(self._marker)
         except OSError as error:
             logger.warning("cannot record the outcome of a task's send: error=%s", error)
+
+
+def _is_soft_time_limit(error: BaseException) -> bool:
+    from celery.exceptions import SoftTimeLimitExceeded
+
+    return isinstance(error, SoftTimeLimitExceeded)
 
 
 def _is_invalid(error: BaseException) -> bool:
@@ -177,17 +281,6 @@ def _is_transient(error: BaseException) -> bool:
             _is_invalid(error) or isinstance(error, ClientClosedError) or is_permanent(error)
         )
     return isinstance(error, ConnectionError)
-
-
-def _task_ids(signature: object) -> Iterator[str]:
-    """Yield the ids of all tasks in a signature, which may be a chain, a group or a chord."""
-    if isinstance(signature, Mapping):
-        if isinstance(task_id := signature.get("task_id"), str):
-            yield task_id
-        signature = list(signature.values())
-    if isinstance(signature, list | tuple):
-        for part in signature:
-            yield from _task_ids(part)
 
 
 def current_run() -> Run | None:
@@ -207,13 +300,32 @@ def current_run() -> Run | None:
     return run
 
 
-def prepare_send(step: Callable[[], object]) -> None:
-    """Connect or declare. An error counts as a failed send of the running task, if any."""
-    run = current_run()
+def prepare_send(step: Callable[[], object], *, may_skip: bool = True) -> None:
+    """Connect or declare. An error counts as a failed send of the running task, if any.
+
+    `may_skip` says that later sends on the same connection are safe without the step.
+    """
+    run = None if _is_optional.get() else current_run()
     if run is None:
         step()
     else:
-        run.prepare_send(step)
+        run.prepare_send(step, may_skip=may_skip)
+
+
+@contextlib.contextmanager
+def optional_steps() -> Iterator[None]:
+    """Within the block, a failure to connect or declare is not repeated and is no failed send."""
+    token = _is_optional.set(True)
+    try:
+        yield
+    finally:
+        _is_optional.reset(token)
+
+
+def task_succeeded(sender: Any, **_: Any) -> None:
+    """Receive Celery's `task_success` signal."""
+    if (run := sender.request.get(_RUN)) is not None:
+        run.succeeded()
 
 
 def task_ended(task: Any, state: str | None = None, **_: Any) -> None:

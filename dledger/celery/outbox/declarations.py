@@ -7,6 +7,7 @@ queues. Only a missing binding would lose the task.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from typing import Any, Final
 from kombu.common import maybe_declare
 from kombu.exceptions import OperationalError
 
+from dledger.celery import follow_ups
 from dledger.celery.outbox.rendering import Publication
 from dledger.celery.routing import Destination
 from dledger.errors import ClientError, ReplicationError, RequestError
@@ -49,7 +51,8 @@ class Declarations:
         if key in self._made or (not is_needed and time.monotonic() < self._paused_until_s):
             return
         try:
-            self._declare(publication.destination, entities, is_needed=is_needed)
+            with contextlib.nullcontext() if is_needed else follow_ups.optional_steps():
+                self._declare(publication.destination, entities, is_needed=is_needed)
         except RequestError:
             raise
         except (ClientError, ReplicationError, OSError) as error:

@@ -27,6 +27,7 @@ _RENEWALS: Final = 3  # per lease duration
 _RETRY_TIMEOUT_S: Final = 60.0
 _PAUSE_S: Final = 0.5
 _LATE_MAX: Final = 4096
+_BACKOFF_MAX_S: Final = 60
 
 
 class Receiver(Protocol):
@@ -55,7 +56,7 @@ class Receiver(Protocol):
         """Set the remaining duration of a message's lease."""
         ...
 
-    async def release(self, message: ReceivedMessage) -> bool:
+    async def release(self, message: ReceivedMessage, delay_s: float = 0.0) -> bool:
         """Return a message without counting its delivery; return False if the broker cannot."""
         ...
 
@@ -78,6 +79,7 @@ class Lease:
     Attributes:
         is_started: Whether the message's task may have started. If not, requeueing the message does
             not count towards its delivery limit.
+        requeue_delay_s: How long the message stays hidden if it is requeued.
     """
 
     __slots__ = (
@@ -89,6 +91,7 @@ class Lease:
         "lock",
         "message",
         "receiver",
+        "requeue_delay_s",
     )
 
     def __init__(self, receiver: Receiver, message: ReceivedMessage, due_s: float) -> None:
@@ -97,6 +100,7 @@ class Lease:
         self.key = message_key(receiver.group, message)
         self.due_s = due_s  # time of the next renewal
         self.is_started = False
+        self.requeue_delay_s = 0.0
         self.disposition: Disposition | None = None
         self.ended = asyncio.Event()  # set once the broker is notified, or that has failed
         self.lock = asyncio.Lock()
@@ -110,6 +114,10 @@ class Lease:
     def is_lost(self) -> bool:
         """Whether the lease has expired, so that another worker may have the message."""
         return self.due_s == math.inf
+
+    def back_off(self) -> None:
+        """Delay a requeue by a second, doubled for each earlier delivery, up to a minute."""
+        self.requeue_delay_s = min(2**self.message.reconsume_times, _BACKOFF_MAX_S)
 
 
 def message_key(group: str, message: ReceivedMessage) -> MessageKey:
@@ -255,14 +263,14 @@ class LeaseManager:
         loop = asyncio.get_running_loop()
         retry_deadline = loop.time() + _RETRY_TIMEOUT_S
         while True:
-            message = lease.message
+            message, delay_s = lease.message, lease.requeue_delay_s
             try:
                 if disposition is Disposition.ACK:
                     await lease.receiver.ack(message)
                 elif disposition is Disposition.DEAD_LETTER:
                     await lease.receiver.reject(message, "rejected by a worker")
-                elif lease.is_started or not await lease.receiver.release(message):
-                    await lease.receiver.change_invisible_duration(message, 0)
+                elif lease.is_started or not await lease.receiver.release(message, delay_s):
+                    await lease.receiver.change_invisible_duration(message, delay_s)
                 return
             except ReceiptHandleError:
                 if message is lease.message:

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections import Counter
@@ -17,7 +18,10 @@ from tests.support.waiting import wait_until
 
 TASKS = """
 import os
+from types import SimpleNamespace
 from celery import Celery, chord
+from dledger.celery.outbox.declarations import Declarations
+from dledger.celery.routing import Destination
 
 app = Celery("tasks", backend="cache+memory://")
 app.conf.update(
@@ -50,6 +54,19 @@ def careful():
         note.apply_async(["never"], queue="full")
     except Exception:
         note("handled")
+    return "careful"
+
+@app.task(name="nested")
+def nested():
+    first = note.si("head") | note.si("tail").set(queue="full")
+    chord([first, retried.si()])(note.si("body"))
+
+@app.task(name="offline")
+def offline():
+    other = Celery(broker=os.environ["SILENT"], set_as_current=False)
+    publication = SimpleNamespace(destination=Destination("mail"), needs_binding=False)
+    Declarations(other.connection_for_write).ensure(publication, [])
+    note("offline")
 
 @app.task(name="fan")
 def fan():
@@ -66,6 +83,11 @@ def huge():
 def gather():
     chord([note.si("head"), note.si("head")])(note.si("body").set(queue="full"))
 """
+
+
+def kill_group(pid):
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
 
 
 class Shop:
@@ -101,17 +123,26 @@ class Shop:
         self.refused.clear()
         self.app.control.add_consumer("full")
 
-    def start_worker(self, pool, start="fork"):
+    def start_worker(self, pool, start="fork", **env):
         arguments = ["-A", "tasks", "-b", self.url, "worker", "-c", "2", "-P", pool, "-Q", "celery"]
         worker = subprocess.Popen(
             [sys.executable, "-m", "celery", *arguments, "--without-mingle", "--without-gossip"],
             cwd=self.folder,
-            env={**os.environ, "START": start},
+            env={**os.environ, "START": start, **env},
             start_new_session=True,
             stderr=self.stack.enter_context((self.folder / "log").open("w")),
         )
         self.stack.callback(worker.wait)
-        self.stack.callback(os.killpg, worker.pid, signal.SIGKILL)
+        self.stack.callback(kill_group, worker.pid)
+        return worker
+
+    def wait_for_repeats(self, times=1):
+        log = self.folder / "log"
+        wait_until(lambda: log.read_text().count("follow-up, retrying") >= times, within_s=60)
+
+    def wait_for_dead_letter(self):
+        letters = self.admin.dead_letters()
+        wait_until(lambda: any(each.offset_max for each in letters.queues(self.topic("celery"))))
 
     def notes(self):
         return Counter((self.folder / "notes").read_text().split())
@@ -180,7 +211,7 @@ def test_the_body_of_a_chord_is_sent_when_its_queue_has_room(shop):
     shop.fill()
     shop.task("gather").delay()
     shop.start_worker("threads")
-    wait_until(lambda: "follow-up, retrying" in (shop.folder / "log").read_text(), within_s=60)
+    shop.wait_for_repeats()
     shop.open()
     shop.wait_for(["body"])
     assert shop.notes() == {"head": 2, "body": 1}
@@ -190,6 +221,74 @@ def test_a_task_whose_follow_up_is_too_large_becomes_a_dead_letter(shop):
     (shop.task("huge") | shop.task("note")).delay()
     shop.start_worker("solo")
     shop.wait_for(["huge"])
-    letters = shop.admin.dead_letters()
-    wait_until(lambda: any(each.offset_max for each in letters.queues(shop.topic("celery"))))
+    shop.wait_for_dead_letter()
     assert shop.notes() == {"huge": 1}
+
+
+def test_a_caught_error_does_not_repeat_a_chain(shop):
+    shop.fill()
+    (shop.task("careful") | shop.task("note") | shop.task("note")).delay()
+    shop.start_worker("solo")
+    shop.wait_for(["after-careful"])
+    assert "could not send" not in (shop.folder / "log").read_text()
+
+
+def test_an_optional_declaration_of_the_outbox_is_not_repeated_in_a_chord(shop):
+    body = {"task": "note", "args": ["body"], "kwargs": {}, "options": {}}
+    shop.task("offline").apply_async(chord=body)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        shop.start_worker("solo", SILENT=f"dledger://127.0.0.1:{silent.getsockname()[1]}")
+        shop.wait_for(["offline"])
+    assert "follow-up, retrying" not in (shop.folder / "log").read_text()
+
+
+def test_a_chord_survives_refused_sends_in_its_header(shop):
+    shop.fill()
+    shop.task("nested").delay()
+    shop.start_worker("threads")
+    shop.wait_for(["head", "retry"])
+    shop.wait_for_repeats(2)
+    shop.open()
+    shop.wait_for(["body"])
+    assert shop.notes() == dict.fromkeys(["head", "tail", "retry", "after-retry", "body"], 1)
+
+
+def send_header_chain(shop):
+    """Send the first task of a chain in a chord's header, whose next step is refused."""
+    shop.fill()
+    step = shop.task("note", queue="full", chord=shop.task("note"))
+    shop.task("note", "head").apply_async(chain=[step])
+
+
+@pytest.mark.parametrize(("pool", "how"), [("prefork", "remote"), ("solo", "signal")])
+def test_a_shutdown_ends_a_repeated_send_and_keeps_the_task(shop, pool, how):
+    send_header_chain(shop)
+    worker = shop.start_worker(pool)
+    shop.wait_for_repeats()
+    if how == "signal":
+        worker.terminate()
+    else:
+        shop.app.control.shutdown()
+    worker.wait(30)
+    log = (shop.folder / "log").read_text()
+    assert "task is requeued" in log
+    assert "raised" not in log
+
+
+def test_a_body_that_no_redelivery_would_send_leaves_a_dead_letter(shop):
+    shop.fill()
+    shop.task("gather").delay()
+    worker = shop.start_worker("threads")
+    shop.wait_for_repeats()
+    worker.terminate()
+    shop.wait_for_dead_letter()
+
+
+def test_a_time_limit_that_fails_a_chord_leaves_a_dead_letter(shop):
+    shop.fill()
+    step = shop.task("note", queue="full", chord=shop.task("note"))
+    shop.task("note", "head").apply_async(chain=[step], time_limit=3)
+    shop.start_worker("prefork")
+    shop.wait_for_repeats()
+    shop.wait_for_dead_letter()
+    assert shop.notes() == {"head": 1}

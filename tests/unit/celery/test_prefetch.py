@@ -40,7 +40,7 @@ class Receiver:
         self.done += [message.queue_offset for message in messages]
         return [None] * len(messages)
 
-    async def release(self, message):
+    async def release(self, message, delay_s=0.0):
         return False  # as a broker of an earlier release
 
     async def change_invisible_duration(self, message, seconds):

@@ -38,7 +38,7 @@ class Receiver:
     async def reject(self, message, reason=""):
         await self._record("reject", message.queue_id)
 
-    async def release(self, message):
+    async def release(self, message, delay_s=0.0):
         if self.can_release:
             await self._record("release", message.queue_id)
         return self.can_release

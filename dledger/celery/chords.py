@@ -1,0 +1,83 @@
+"""What the transport needs to know about chords, whose progress a result backend records.
+
+From Celery 5.7 on, the process that completes a chord's header *claims* the chord in Redis while it
+sends the body. Once a claim has ended without that send, a redelivered header task sends the body.
+Other backends that count a chord's parts start its body only once.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+logger = logging.getLogger(__name__)
+
+UNLOCK_TASK: Final = "celery.chord_unlock"  # polls the header if the backend does not count parts
+_CLAIM_KEY: Final = ".c"
+_SIZE_KEY: Final = ".s"  # deleted when the chord has ended
+_RELEASED_MS: Final = 3000
+_ENDED: Final = (b"done", "done")  # replaces the claim
+
+
+def _mappings(signature: object) -> Iterator[Mapping[str, Any]]:
+    if isinstance(signature, Mapping):
+        yield signature
+        signature = list(signature.values())
+    if isinstance(signature, list | tuple):
+        for part in signature:
+            yield from _mappings(part)
+
+
+def task_ids(signature: object) -> set[str]:
+    """Return the ids of all tasks in a signature, which may be a chain, a group or a chord."""
+    found = (each.get("task_id") for each in _mappings(signature))
+    return {each for each in found if isinstance(each, str)}
+
+
+def is_in_chord(request: Any) -> bool:
+    """Return whether a failure of a task would fail a chord, directly or through its chain."""
+    options = (each.get("options") for each in _mappings(request.chain))
+    return bool(request.chord) or any(
+        isinstance(each, Mapping) and each.get("chord") for each in options
+    )
+
+
+def claim_left_s(backend: Any, group_id: str | None) -> float:
+    """Return for how long a chord stays claimed, or 0 if it has no known claim."""
+
+    def read(client: Any, key: bytes) -> int:
+        return 0 if client.get(key) in _ENDED else max(0, int(client.pttl(key)))
+
+    return _ask_redis(backend, group_id, _CLAIM_KEY, read) / 1000
+
+
+def release_claim(backend: Any, group_id: str | None) -> bool:
+    """Give up a chord's claim, so that Celery keeps the chord open. Return whether it is open.
+
+    A short claim without an owner keeps Celery's handling of a time limit from ending the chord.
+    """
+
+    def release(client: Any, key: bytes) -> int:
+        client.set(key, "released", px=_RELEASED_MS)
+        return 1
+
+    return is_open(backend, group_id) and bool(_ask_redis(backend, group_id, _CLAIM_KEY, release))
+
+
+def is_open(backend: Any, group_id: str | None) -> bool:
+    """Return whether Redis is known to hold a chord that has neither failed nor sent its body."""
+    return bool(_ask_redis(backend, group_id, _SIZE_KEY, lambda client, key: client.exists(key)))
+
+
+def _ask_redis(
+    backend: Any, group_id: str | None, suffix: str, call: Callable[[Any, bytes], int]
+) -> int:
+    """Call a function with the client and one of a chord's keys; return 0 if that is impossible."""
+    if not group_id or getattr(backend, "redis", None) is None:
+        return 0
+    try:
+        return call(backend.client, backend.get_key_for_group(group_id, suffix))
+    except (backend.redis.RedisError, OSError) as error:
+        logger.warning("cannot reach a chord's state: group=%s error=%s", group_id, error)
+        return 0
