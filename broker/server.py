@@ -40,6 +40,7 @@ from broker.repair.repairer import Repairer
 from broker.repair.scrubber import Scrubber
 from broker.repair.startup import repair_closed_log
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.command_levels import check_proposal
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.runtime.statistics import Counters
@@ -441,6 +442,7 @@ class Broker:
         machine = BrokerStateMachine(store, self._on_applied, digest_entries=config.digest_entries)
         installer = self._make_installer(stores)
         raft = self._make_raft(log, machine, installer)
+        raft.check_command = partial(check_proposal, store)
         context = make_context(
             config,
             clock,

@@ -27,7 +27,7 @@ from broker.runtime.bulk_changes import change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
-from broker.topics.consumption import waits_for
+from broker.topics.consumption import has_group_table, waits_for
 from broker.topics.history_recorder import HistoryRecorder, is_skip
 from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
@@ -153,6 +153,8 @@ class ResetProcessor:
     ) -> None:
         store, source, target = self._context.store, header.source_group, header.target_group
         is_own = topic in (RETRY_PREFIX + source, DEAD_LETTER_PREFIX + source)
+        if is_own and not header.topic and not has_group_table(store):
+            return  # without the table, a topic waits for every group that has offsets in it
         is_released = store.group(source) is not None and not waits_for(store, topic, source)
         stays_released = (
             not header.topic and (is_own or is_released) and not waits_for(store, topic, target)

@@ -9,6 +9,8 @@ their old meaning:
     if batch.level >= Level.NAME: ...   # while applying
     if store.level >= Level.NAME: ...   # before proposing a command that requires the level
 
+`command_levels` lists the level of each command, and refuses a proposal that comes too early.
+
 The level never decreases. An older version stops at a state or entry that it does not support.
 """
 

@@ -333,6 +333,7 @@ class RaftNode(SnapshotHost):
         self._on_fatal = on_fatal
         self._snapshots = snapshots
         self.on_repair_message: Callable[[str, dict[str, Any]], None] | None = None
+        self.check_command: Callable[[Buffer | StampedCommand], None] | None = None
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
         self._barriers = ReadBarriers()
@@ -555,7 +556,10 @@ class RaftNode(SnapshotHost):
             FlowControlError: Too many bytes are in flight.
             ProposalRejectedError: The command is larger than `entry_bytes_max`.
             DiskFullError: There is no space in the log, or none to apply committed entries.
+            DLedgerError: Raised by `check_command`, if that is set.
         """
+        if self.check_command is not None and self.is_serving:
+            self.check_command(command)
         size = command.size_bytes if hasattr(command, "size_bytes") else len(command)
         self._propose(size, lambda: self._engine.propose(command), callback, on_committed)
 

@@ -7,11 +7,13 @@ import pytest
 from broker.admin import users
 from broker.cluster import raft_setup
 from broker.replicated import feature_levels
+from broker.replicated.commands import encode_commit_offsets, encode_entry
+from broker.replicated.topic_groups import ReleaseTopic
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.codes import RequestCode as Code
 from dledger.errors import StoreError
 from tests.integration.access.test_access import SigningClient
-from tests.support.brokers import broker_group, serving_leader
+from tests.support.brokers import broker_group, serving_leader, single_broker
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -63,3 +65,26 @@ def test_an_unsupported_feature_level_raises_an_error():
     feature_levels.check_level(feature_levels.NEWEST)
     with pytest.raises(StoreError, match="a newer program has written here"):
         feature_levels.check_level(feature_levels.NEWEST + 1)
+
+
+@pytest.fixture
+def at_older_level(older_release, monkeypatch):
+    monkeypatch.setattr("tests.support.brokers.NEWEST", older_release)
+
+
+@pytest.mark.usefixtures("at_older_level")
+async def test_a_command_of_a_higher_level_is_not_proposed(tmp_path):
+    async with single_broker(tmp_path) as (broker, _):
+        with pytest.raises(feature_levels.LevelTooLowError, match="RELEASE_TOPIC requires"):
+            await broker.raft.submit(encode_entry(ReleaseTopic("t", "g")))
+
+
+@pytest.mark.usefixtures("at_older_level")
+async def test_a_clone_at_a_lower_level_omits_the_retries_of_its_source(tmp_path):
+    async with single_broker(tmp_path) as (broker, client):
+        for topic in ("t", "%RETRY%blue"):
+            await client.create_topic(topic, queues=1)
+            await broker.raft.submit(encode_commit_offsets([("blue", topic, 0, 0)]))
+        groups = {"srcGroup": "blue", "destGroup": "green", "offline": "true"}
+        assert (await client.call(Code.CLONE_GROUP_OFFSET, groups)).code == 0
+        assert broker.store.consumer_offsets("green") == {("t", 0): 0}
