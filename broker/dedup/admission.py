@@ -105,7 +105,7 @@ class Admission:
         key = tuple(sorted({topic.topic_id for topic in lookup.topics}))
         if key in self._waiting:
             self._waiting[key].append(lookup)
-        elif self._peers.names(lookup.topics) == set():
+        elif self._peers.is_alone(lookup.topics):
             self._decide(lookup, {})
         else:
             self._waiting[key] = [lookup]

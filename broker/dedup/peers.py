@@ -11,12 +11,17 @@ it: the topic's *peers*. Before a broker group stores its first id of a topic, i
 Of two broker groups, the later to do step 1 thus reaches the other in step 2, and both know each
 other before the later one stores an id. From then on, the peers do not depend on routes, so a peer
 that is down is never overlooked. Only `broker-group retire` and `forget` remove a peer.
+
+A restore cuts the logs at different points, so one of two peers may have forgotten the other. Each
+new leader therefore repeats steps 2 and 3: in the background until all have responded, and briefly
+before it stores its first id of the topic. A silent broker group stops sends only if it is a peer.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
+import logging
+from collections.abc import Awaitable, Collection, Iterable
 from typing import Final, TypeVar
 
 from broker.context import BrokerContext
@@ -30,7 +35,15 @@ from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import FoundIds, JoinTopic
 from dledger.remoting.bodies.migration import decode_body
 
+logger = logging.getLogger(__name__)
+
+TASK: Final = "dedup-rejoin"
 TIMEOUT_S: Final = 2.0
+REJOIN_TIMEOUT_S: Final = 0.5  # sends may wait for it
+REJOIN_AGAIN_S: Final = 1.0
+TOPICS_PER_ITERATION: Final = 100
+
+_ALONE: Final = Peers((), is_complete=True)
 
 T = TypeVar("T")
 
@@ -46,11 +59,22 @@ class PeerUnavailableError(FlowControlError):
 
 
 class TopicPeers:
-    """Client for the broker groups that share the deduplication ids of topics."""
+    """Client for the broker groups that share the deduplication ids of topics. A `RaftListener`."""
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
         self._context = context
         self._others = others
+        self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest `join`
+        context.raft.add_listener(self)
+
+    def is_alone(self, topics: Iterable[TopicConfig]) -> bool:
+        """Return whether these topics have no peers, and need no `join`."""
+        rows, term = self._context.store.rows, self._context.raft.term
+        return all(
+            self._joined_terms.get(topic.topic_id) == term
+            and peers_of(rows, topic.topic_id) == _ALONE
+            for topic in topics
+        )
 
     def names(self, topics: Iterable[TopicConfig]) -> set[str] | None:
         """Return the peers of all these topics, or None if `join` is necessary first."""
@@ -63,21 +87,19 @@ class TopicPeers:
         return names
 
     async def join(self, topic: TopicConfig) -> None:
-        """Become a peer of a topic, unless this broker group already is one.
+        """Become a peer of a topic. One that already is announces itself again once per term.
 
         Raises:
             PeerUnavailableError: A broker group, or every nameserver, did not respond.
             DLedgerError: As for `RaftNode.submit`. The call can be repeated.
         """
-        known = peers_of(self._context.store.rows, topic.topic_id)
-        if known is None:
-            await self._add(topic, Peers())
-        elif known.is_complete:
-            return
-        [names] = await _all([self._others.names()])
-        responses = await _all([self._announce(name, topic) for name in names])
-        peers = tuple(name for name, is_peer in zip(names, responses, strict=True) if is_peer)
-        await self._add(topic, Peers(peers, is_complete=True))
+        known, term = peers_of(self._context.store.rows, topic.topic_id), self._context.raft.term
+        if known is None or not known.is_complete:
+            await self._join(topic, is_recorded=known is not None)
+        elif self._joined_terms.get(topic.topic_id) != term:
+            names = await _attempt(self._others.names(), TIMEOUT_S)
+            await self._rejoin(topic, names or (), REJOIN_TIMEOUT_S)
+        self._joined_terms[topic.topic_id] = term
 
     async def admit(self, request: JoinTopic) -> bool:
         """Record a broker group that joins; return whether this one stores the topic's ids."""
@@ -99,6 +121,70 @@ class TopicPeers:
         calls = [self._call(name, Code.FIND_DEDUP_IDS, digests, FoundIds) for name in sorted(names)]
         return await _all(calls)
 
+    def on_serving(self, term: int) -> None:
+        """Announce this broker group again."""
+        self._joined_terms.clear()
+        self._context.tasks.spawn(self._rejoin_all(term), TASK)
+
+    def on_stopped_serving(self) -> None:
+        """Do nothing: the announcements end with the term."""
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Ignore this Raft event: which replica is the leader does not matter here."""
+
+    async def _join(self, topic: TopicConfig, *, is_recorded: bool) -> None:
+        if not is_recorded:
+            await self._add(topic, Peers())
+        [names] = await _all([self._others.names()])
+        responses = await _all([self._announce(name, topic) for name in names])
+        peers = tuple(name for name, is_peer in zip(names, responses, strict=True) if is_peer)
+        await self._add(topic, Peers(peers, is_complete=True))
+
+    async def _rejoin_all(self, term: int) -> None:
+        raft, store = self._context.raft, self._context.store
+        heard: dict[int, set[str]] = {}  # the broker groups that have responded
+        for number, topic in enumerate(list(store.topics.values()), 1):
+            if peers_of(store.rows, topic.topic_id) is not None:
+                heard[topic.topic_id] = set()
+            if number % TOPICS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        while heard and raft.is_serving and raft.term == term:
+            try:
+                if await self._rejoin_round(heard):
+                    return
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                logger.debug("cannot announce the deduplication ids yet: reason=%s", error)
+            await asyncio.sleep(REJOIN_AGAIN_S)
+
+    async def _rejoin_round(self, heard: dict[int, set[str]]) -> bool:
+        """Make the announcements that `heard` lacks, and return whether all got a response."""
+        store, silent = self._context.store, set[str]()
+        names = await self._others.names()
+        for topic_id, done in heard.items():
+            topic, known = store.topic_by_id(topic_id), peers_of(store.rows, topic_id)
+            if topic is not None and known is not None:
+                # The nameservers of a restored cluster do not know a peer until it has started.
+                missing = {*names, *known.names} - done - silent
+                done |= await self._rejoin(topic, missing, TIMEOUT_S)
+                silent |= missing - done
+            await asyncio.sleep(0)
+        return not silent
+
+    async def _rejoin(
+        self, topic: TopicConfig, names: Collection[str], timeout_s: float
+    ) -> set[str]:
+        """Announce this broker group, record the peers, and return the names that responded."""
+        names = sorted(names)
+        calls = [_attempt(self._announce(name, topic), timeout_s) for name in names]
+        responses = dict(zip(names, await asyncio.gather(*calls), strict=True))
+        if (known := peers_of(self._context.store.rows, topic.topic_id)) is not None:
+            new = tuple(name for name in names if responses[name] and name not in known.names)
+            if new:
+                await self._add(topic, Peers(new))
+        return {name for name in names if responses[name] is not None}
+
     async def _announce(self, name: str, topic: TopicConfig) -> bool:
         request = JoinTopic(topic.name, self._context.config.broker_name)
         try:
@@ -112,6 +198,17 @@ class TopicPeers:
 
     async def _add(self, topic: TopicConfig, peers: Peers) -> None:
         await self._context.raft.submit(encode_entry(AddPeers(topic.topic_id, peers)))
+
+
+async def _attempt(call: Awaitable[T], timeout_s: float) -> T | None:
+    """Await a request to other servers, and return None if it fails or takes too long."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await call
+    except FATAL_ERRORS:
+        raise
+    except (DLedgerError, TimeoutError):
+        return None
 
 
 async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:

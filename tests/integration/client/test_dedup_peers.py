@@ -1,18 +1,20 @@
 """Tests of deduplication ids in a topic of several broker groups."""
 
 import asyncio
+from importlib import import_module
 
 import pytest
 from msgspec.structs import replace
 
 from cli.main import run
-from dledger import AsyncProducer, Message, MessageQueue, Producer, ProducerConfig
+from dledger import AsyncAdmin, AsyncProducer, Message, MessageQueue, Producer, ProducerConfig
 from dledger.errors import SendFailedError
 from dledger.testing import LocalCluster
 from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
 
 A, B, C = (MessageQueue("t", f"broker-{letter}", 0) for letter in "abc")
+TopicPeers = import_module("dledger.testing.server_loader.broker.dedup.peers").TopicPeers
 IMPATIENT = ProducerConfig(send_timeout_s=1.0, attempt_timeout_s=1.0)
 
 
@@ -95,3 +97,51 @@ def test_forgetting_a_lost_broker_group_gives_up_its_ids(cluster):
     place = ["--nameserver", cluster.nameserver]
     wait_until(lambda: run(["broker-group", "forget", "broker-b", *place]) == 0)
     assert not send(cluster, "x", A).deduplicated and send(cluster, "y", A).deduplicated
+
+
+def forget_peer(cluster, group, peer):
+    """Leave the state of a restore that cut `group`'s log before `peer` joined."""
+
+    async def main():
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            await admin.migration().remove_dedup_peer(group, peer)
+
+    asyncio.run(main())
+
+
+def restart(cluster, group):
+    stop(cluster, group)
+    cluster.mend()
+
+
+def test_a_new_leader_finds_a_forgotten_peer_before_it_stores_an_id(cluster, monkeypatch):
+    send(cluster, "first", A)
+    send(cluster, "x", B)
+    forget_peer(cluster, "broker-a", "broker-b")
+    monkeypatch.setattr(TopicPeers, "on_serving", lambda *_: None, raising=False)
+    restart(cluster, "broker-a")
+    assert send(cluster, "x", A).deduplicated
+
+
+def test_a_new_leader_reminds_a_peer_that_has_forgotten_it(cluster, monkeypatch):
+    send(cluster, "first", A)
+    send(cluster, "x", B)
+    forget_peer(cluster, "broker-a", "broker-b")
+    admit, admitted = TopicPeers.admit, []
+
+    async def observed(self, request):
+        is_peer = await admit(self, request)
+        admitted.append(request.broker_name)
+        return is_peer
+
+    monkeypatch.setattr(TopicPeers, "admit", observed)
+    restart(cluster, "broker-b")
+    wait_until(lambda: "broker-b" in admitted, within_s=10)
+    assert send(cluster, "x", A).deduplicated
+
+
+def test_a_new_leader_stores_ids_while_a_broker_group_without_any_is_down(cluster):
+    send(cluster, "x", A)
+    restart(cluster, "broker-a")
+    stop(cluster, "broker-b")
+    assert send(cluster, "x", A).deduplicated and not send(cluster, "y", A).deduplicated
