@@ -13,6 +13,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
 from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
 from broker.messages.retention_policy import policy_of
+from broker.migration.kept_room import delayed_room_bytes, grown, room_bytes
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.message_reader import real_topic
@@ -25,6 +26,7 @@ from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
     MessageRejectedError,
+    RequestError,
     TopicNotFoundError,
 )
 from dledger.message import (
@@ -59,6 +61,8 @@ class ImportProcessor:
     async def import_messages(self, connection: Connection, command: Command) -> None:
         """Store the messages. A delayed message that already waits here is skipped.
 
+        A batch is refused if it would exceed the kept share, at which sends stop.
+
         Durability: committed on a majority before the response.
         """
         request = decode_body(command.body, ImportMessages)
@@ -67,16 +71,33 @@ class ImportProcessor:
                 await self._ensure_topic(topic)
             self._context.gate.check_new_data()
             queues: dict[tuple[str, int], list[EncodedMessage]] = defaultdict(list)
+            stored_bytes = delayed_bytes = 0
             for stored, due_ms, age_ms in request.messages:
                 message = decode_stored(stored, decompress=False)
-                queue_id = queue_for(self._topic(message.topic, due_ms), message.queue_id)
+                topic = self._topic(message.topic, due_ms)
+                queue_id = queue_for(topic, message.queue_id)
                 if not (due_ms and self._is_waiting(message, stored, due_ms)):
                     copy = self._copy(message, stored, queue_id, due_ms, age_ms)
                     queues[message.topic, queue_id].append(copy)
+                    if due_ms:
+                        delayed_bytes += len(stored)
+                    elif policy_of(topic).keep_until_consumed:
+                        stored_bytes += len(stored)
             if any(due_ms for _, due_ms, _ in request.messages):
                 self._delays.check_capacity()
+            self._check_room(stored_bytes, delayed_bytes)
             await asyncio.gather(*(self._append(*queue, each) for queue, each in queues.items()))
+            gate = self._context.gate  # the next measurement may be many batches away
+            gate.kept = grown(gate.kept, stored_bytes, delayed_bytes)
         connection.reply(command)
+
+    def _check_room(self, stored_bytes: int, delayed_bytes: int) -> None:
+        needed_bytes = stored_bytes + delayed_room_bytes(delayed_bytes)
+        if needed_bytes > (left_bytes := room_bytes(self._context.gate.kept)):
+            raise RequestError(
+                f"the messages need {needed_bytes} bytes of the kept share, but {left_bytes} are "
+                "left: consume its backlog or enlarge its disks"
+            )
 
     def _topic(self, name: str, due_ms: int) -> TopicConfig:
         """Return the topic of an imported message, if such a message may be stored in it."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Set
 from typing import Final
 
 from broker.access.permissions import GET, checks, of_user, on_cluster
 from broker.access.users import read_rules, read_users
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
+from broker.migration.kept_room import room_bytes
 from broker.replicated.live_settings import stored_settings
 from broker.replicated.request_modes import request_modes
 from broker.system_topics import is_system_group, is_system_topic
@@ -53,7 +55,7 @@ class MetadataProcessor:
         """Respond with the metadata, including every change acknowledged before the request."""
         await self._context.raft.read_barrier()
         store, config = self._context.store, self._context.config
-        consumers, users = await consumers_by_topic(self._context), await self._users(command)
+        consumers, users = await _consumers_by_topic(self._context), await self._users(command)
         settings = {name: text for name, text in flatten_config(config) if name in CLUSTER_SETTINGS}
         settings["access.credentials"] = "not set" if self._context.authorizer is None else "set"
         body = Metadata(
@@ -79,6 +81,7 @@ class MetadataProcessor:
             settings=settings,
             live_settings=stored_settings(store.rows),
             users=users,
+            kept_room_bytes=room_bytes(self._context.gate.kept),
         )
         connection.reply(command, body=encode_body(body))
 
@@ -101,13 +104,11 @@ class MetadataProcessor:
         return described
 
 
-async def consumers_by_topic(context: BrokerContext) -> dict[str, set[str]]:
+async def _consumers_by_topic(context: BrokerContext) -> dict[str, Set[str]]:
     """Return the consumer groups that have used each topic here, without the built-in ones."""
     consumption, found = await Consumption.load(context), {}
     for number, topic in enumerate(context.store.topics, 1):
-        if groups := {
-            name for name in consumption.own_groups_of(topic) if not is_system_group(name)
-        }:
+        if groups := consumption.own_groups_of(topic):
             found[topic] = groups
         if number % STEP == 0:
             await asyncio.sleep(0)

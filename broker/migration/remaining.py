@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Set
 from typing import Final
 
 from broker.access.permissions import GET, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.migration.metadata import consumers_by_topic
+from broker.messages.retention_policy import policy_of
+from broker.migration.kept_room import delayed_room_bytes
 from broker.replicated import pending_outputs
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
-from broker.system_topics import group_of_retry_topic, is_system_topic
+from broker.system_topics import group_of_retry_topic, is_system_group, is_system_topic
+from broker.topics.consumption import Consumption
 from dledger.codes import REPLAY_GROUP
 from dledger.codes import RequestCode as Code
 from dledger.model import TopicConfig
@@ -49,19 +51,25 @@ class RemainingMessagesProcessor:
         elsewhere = decode_body(command.body, RemainingQuery).consumers
         context, store = self._context, self._context.store
         await context.raft.read_barrier()
-        here = await consumers_by_topic(context)
+        consumption = await Consumption.load(context)
         unconsumed: Counter[tuple[str, str]] = Counter()
         unread: Counter[str] = Counter()
+        kept_bytes: Counter[str] = Counter()
         for number, (topic_id, queue_id) in enumerate(list(store.queues), 1):
             topic = store.topic_by_id(topic_id)
             if topic is not None and holds_user_messages(context, topic.name):
                 name = topic.name
-                groups = self._consumers(name, (*here.get(name, ()), *elsewhere.get(name, ())))
-                for group in groups:
+                awaited = {*consumption.groups_of(name), *elsewhere.get(name, ())}
+                consumers = awaited - self._without_consumers(name)
+                for group in consumers:
                     unconsumed[group, name] += len(pending(store, group, topic, queue_id))
-                # Broadcasting consumers keep their offsets to themselves.
-                if not groups and not context.clients.groups_of_topic(name):
-                    unread[name] += len(pending(store, REPLAY_GROUP, topic, queue_id))
+                if consumers != awaited or self._is_unread(topic, consumers):
+                    offsets = pending(store, REPLAY_GROUP, topic, queue_id)
+                    unread[name] += len(offsets)
+                    if offsets and policy_of(topic).keep_until_consumed:
+                        queue = topic_id, queue_id
+                        extents = store.index.extents(queue, offsets.start, offsets.stop)
+                        kept_bytes[name] += sum(extent.size_bytes for extent in extents)
             if number % QUEUES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         body = Remaining(
@@ -71,16 +79,27 @@ class RemainingMessagesProcessor:
             unread=dict(+unread),
             is_writing=context.appender.statistics().pending_bytes > 0
             or any(pending_outputs.destinations(store.rows)),
+            kept_bytes=dict(+kept_bytes),
+            delayed_bytes=delayed_room_bytes(store.timers.log_bytes_before(context.log.offset_end)),
         )
         connection.reply(command, body=encode_body(body))
 
-    def _consumers(self, topic: str, awaited: Iterable[str]) -> set[str]:
-        """Return the consumer groups that must consume a topic before its messages may go."""
-        groups = set(awaited)
+    def _without_consumers(self, topic: str) -> set[str]:
+        """Return the groups that a topic may wait for in vain, so that its messages are moved."""
         owner = group_of_retry_topic(topic)
-        if owner is not None and self._context.store.group(owner) is not None:
-            groups.add(owner)
-        return groups
+        is_deleted = owner is not None and self._context.store.group(owner) is None
+        return {REPLAY_GROUP, owner} if owner and is_deleted else {REPLAY_GROUP}
+
+    def _is_unread(self, topic: TopicConfig, consumers: Set[str]) -> bool:
+        """Return whether a topic's messages are moved although it waits for no absent group."""
+        context, name = self._context, topic.name
+        if name == GIVEN_UP_TOPIC:
+            return True  # reading these messages does not settle them
+        if consumers:
+            return False
+        # Broadcasting consumers keep their offsets to themselves, and release no kept message.
+        is_kept = policy_of(topic).keep_until_consumed or name in context.gate.held_topics
+        return is_kept or all(map(is_system_group, context.clients.groups_of_topic(name)))
 
 
 def holds_user_messages(context: BrokerContext, topic: str) -> bool:

@@ -4,7 +4,7 @@ The groups are those in `broker.replicated.topic_groups`, whether online or not.
 just subscribed counts while its row is on the way. Below the feature level of that table, every
 group with offsets in the topic counts, unless it was deleted. A retry topic also waits for its own
 group, and a dead-letter topic for the replay. Broadcasting groups never count: their offsets are
-unknown.
+unknown. Neither do other built-in groups.
 
 The committed offset is enough for every kind of consumer: pull and push consumers commit their
 lowest unacknowledged offset, and popping stores a lower bound of the in-flight offsets.
@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -50,8 +50,11 @@ def has_group_table(store: StateStore) -> bool:
 
 
 def waits_for(store: StateStore, topic: str, group: str) -> bool:
-    """Return whether a topic waits for a consumer group that has offsets in it."""
-    if has_group_table(store):
+    """Return whether a topic waits for a consumer group that has offsets in it.
+
+    The table lacks built-in groups. So that reports show their offsets, they count if they exist.
+    """
+    if has_group_table(store) and not system_topics.is_system_group(group):
         return bool(topic_groups.sources_of(store.rows, topic, group))
     return store.group(group) is not None
 
@@ -64,8 +67,14 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
     store = context.store
     groups = set(context.clients.groups_of_topic(topic, sharing_only=True))
     if has_group_table(store):
-        return groups.union(topic_groups.groups_of(store.rows, topic))
-    return groups.union(store.groups_in(topic))
+        groups.update(topic_groups.groups_of(store.rows, topic))
+    else:
+        groups.update(store.groups_in(topic))
+    return _of_users(groups)
+
+
+def _of_users(groups: Iterable[str]) -> set[str]:
+    return {group for group in groups if not system_topics.is_system_group(group)}
 
 
 class Consumption:
@@ -96,7 +105,7 @@ class Consumption:
                 await asyncio.sleep(0)
         for group, topic in context.clients.shared_subscriptions():
             groups[topic].add(group)
-        return cls(store, groups)
+        return cls(store, {topic: _of_users(names) for topic, names in groups.items()})
 
     def groups_of(self, topic: str) -> Set[str]:
         """Return the consumer groups that a topic waits for."""

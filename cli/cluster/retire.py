@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -112,6 +112,20 @@ class Succession:
         exceptions = {topic: name for topic, name in targets.items() if name != self.successor}
         return MoveMessages(target=self.successor, topic_targets=exceptions)
 
+    def shortage(self, remaining: Remaining) -> tuple[list[str], int, int] | None:
+        """Return targets that lack kept share for the moves, with the bytes needed and left."""
+        moves = self.move_request()
+        needed = Counter(dict.fromkeys((moves.target, *moves.topic_targets.values()), 0))
+        for topic, size_bytes in remaining.kept_bytes.items():
+            needed[moves.topic_targets.get(topic, moves.target)] += size_bytes
+        # The topics of the delayed messages are unknown, so they count for all targets together.
+        together = sorted(needed), needed.total() + remaining.delayed_bytes
+        for names, size_bytes in (together, *(([name], needed[name]) for name in needed)):
+            rooms = [self.staying[name].kept_room_bytes for name in names]
+            if None not in rooms and size_bytes > (room_bytes := sum(filter(None, rooms))):
+                return names, size_bytes, room_bytes
+        return None
+
     def _topics(self) -> list[TopicConfig]:
         return [t for t in self.own.topics.values() if not t.name.startswith(MADE_BY_BROKERS)]
 
@@ -187,6 +201,14 @@ class Retirement:
                 f"the topics {_some(stranded)} are writable only in {self._name}: open them in "
                 "another broker group first, with `dledger topic create TOPIC --permission rw`"
             )
+        remaining = await self._migration.remaining(self._name, succession.consumers())
+        if shortage := succession.shortage(remaining):
+            targets, needed_bytes, room_bytes = shortage
+            raise CommandError(
+                f"the kept and delayed messages of {self._name} do not fit into {_some(targets)}: "
+                f"they need {needed_bytes:,} bytes of the kept share, and {room_bytes:,} are left. "
+                "Consume backlogs first, enlarge the disks, or choose another target with --to"
+            )
         return succession
 
     async def _succession(self) -> Succession:
@@ -229,7 +251,8 @@ class Retirement:
     async def _pass_on_ids(self, succession: Succession) -> None:
         """Copy the deduplication ids. Until all are copied, the others still find them here."""
         await self._copy_ids(succession, marks_only=False)
-        for name in (*(await self._admin.cluster()).brokers.keys() - {self._name}, self._name):
+        # Its own peers go first. While it has any, it rejoins the others after a leader change.
+        for name in (self._name, *(await self._admin.cluster()).brokers.keys() - {self._name}):
             await self._migration.remove_dedup_peer(name, self._name)
 
     async def _copy_ids(self, succession: Succession, *, marks_only: bool) -> None:
@@ -350,7 +373,7 @@ def describe(remaining: Remaining) -> str:
         "dead letters and unread messages": sum(remaining.unread.values()),
     }
     parts[:0] = [f"{count:,} {name}" for name, count in counts.items() if count]
-    return _some(parts) or "writes in flight"
+    return _some(parts) or "writes in flight, or outputs of ack-and-send that it has yet to forward"
 
 
 def _some(names: list[str]) -> str:

@@ -25,6 +25,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
         live_settings: The settings that were changed at run time.
         users: The properties of each user that the caller may see. A secret appears as a
             fingerprint.
+        kept_room_bytes: What is left of the disks' kept share. Older versions do not report it.
     """
 
     topics: dict[str, TopicConfig] = {}
@@ -34,6 +35,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     live_settings: dict[str, str] = {}
     users: dict[str, dict[str, str]] = {}
+    kept_room_bytes: int | None = None
 
 
 class CopyUsers(Struct, frozen=True):
@@ -70,7 +72,9 @@ class Remaining(Struct, frozen=True, kw_only=True):
         unconsumed: The messages that consumer groups have yet to acknowledge.
         unread: The number of messages in each topic that no consumer group reads, such as dead
             letters that were not replayed.
-        is_writing: Whether messages are being appended to the log.
+        is_writing: Whether messages are being appended to the log, or outputs are pending.
+        kept_bytes: The kept share that each topic's `unread` messages need in their target.
+        delayed_bytes: The kept share that the delayed messages need.
     """
 
     timers: int = 0
@@ -78,6 +82,8 @@ class Remaining(Struct, frozen=True, kw_only=True):
     unconsumed: list[Unconsumed] = []
     unread: dict[str, int] = {}
     is_writing: bool = False
+    kept_bytes: dict[str, int] = {}
+    delayed_bytes: int = 0
 
     @property
     def is_empty(self) -> bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -22,21 +25,26 @@ from dledger import (
     MessageQueue,
     Producer,
     PushConsumer,
+    PushConsumerConfig,
     TransactionProducer,
     TransactionState,
 )
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.client.admin.users import UserRule
-from dledger.codes import RequestCode
-from dledger.errors import FlowControlError, RequestError, TooLateToRecallError
+from dledger.codes import REPLAY_GROUP, RequestCode
+from dledger.errors import BrokerResponseError, FlowControlError, RequestError, TooLateToRecallError
 from dledger.model import GroupConfig
+from dledger.remoting.bodies.migration import MoveMessages
 from dledger.remoting.bodies.pop import RequestMode
 from dledger.testing import LocalCluster
 from tests.support.ports import free_port_base
+from tests.support.waiting import wait_until
 
 SECRET = "a secret of this test"
 RULES = [UserRule(resource="Topic:t", actions=("Pub",))]
 OtherGroups = import_module("dledger.testing.server_loader.broker.other_groups").OtherGroups
+KeptShare = import_module("dledger.testing.server_loader.broker.append.kept_share").KeptShare
+DiskBudget = import_module("dledger.testing.server_loader.broker.disk.disk_budget").DiskBudget
 QUICKLY = ("--grace", "0", "--timeout", "0")
 
 
@@ -236,6 +244,78 @@ def test_retiring_moves_timers_retries_dead_letters_and_sole_topics(two: Operato
 
     [letter] = two.call(dead_letters)
     assert (letter.message.body, letter.original_topic, letter.reason) == (b"dead", "t", "broken")
+
+
+def send_to_b(two: Operator, topic: str, count: int = 1, body: bytes = b"x", **options) -> None:
+    with Producer(**two.place) as producer:
+        for _ in range(count):
+            producer.send(Message(topic, body), queue=queue_b(topic), **options)
+
+
+def retire_b(two: Operator) -> dict[str, int]:
+    return json.loads(two.run("broker-group retire broker-b", *QUICKLY, "--json"))["moved"]
+
+
+def test_dead_letters_that_a_group_has_only_read_are_moved(two: Operator) -> None:
+    send_to_b(two, "t")
+    with PushConsumer("g", subscriptions={"t": "*"}, consume_from="earliest", **two.place) as g:
+        g.run(lambda message: (message.nack(dead_letter=True), g.stop()))
+    two.call(lambda admin: admin.set_committed("alerts", queue_b("%DLQ%g"), 1))
+    assert retire_b(two) == {"delayed": 0, "unread": 1}
+
+
+def test_kept_messages_that_only_a_broadcasting_group_reads_are_moved(two, tmp_path) -> None:
+    two.run("topic create jobs --queues 1 --keep-until-consumed")
+    send_to_b(two, "jobs")
+    options = {"consume_from": "earliest", "message_model": "BROADCASTING", **two.place}
+    config = PushConsumerConfig(offset_directory=str(tmp_path))
+    with PushConsumer("all", subscriptions={"jobs": "*"}, config=config, **options) as consumer:
+        assert consumer.poll(30).body == b"x"
+        assert retire_b(two) == {"delayed": 0, "unread": 1}
+
+
+def test_a_move_makes_no_topic_wait_for_a_built_in_group(two: Operator) -> None:
+    two.run("topic create jobs --queues 1 --keep-until-consumed")
+    send_to_b(two, "jobs")
+    assert retire_b(two) == {"delayed": 0, "unread": 1}
+    assert REPLAY_GROUP not in two.run("topic show jobs")
+
+
+@contextmanager
+def little_room(two: Operator) -> Iterator[None]:
+    """Give each broker group a kept share of 100 kB, which is measured only once."""
+    measured = set()
+
+    def limit_kept(self, *_sizes) -> None:
+        if (name := self._context.config.broker_name) not in measured:
+            self._context.gate.kept = KeptShare(usable_bytes=150_000)
+            measured.add(name)
+
+    with mock.patch.object(DiskBudget, "limit_kept", limit_kept):
+        two.cluster.advance(seconds=11)
+        wait_until(lambda: len(measured) == 2)
+        yield
+
+
+@pytest.mark.parametrize(("count", "options"), [(11, {}), (7, {"delay": 3600})])
+def test_a_retirement_whose_data_does_not_fit_is_refused(two: Operator, count, options) -> None:
+    two.run("topic create jobs --queues 1 --keep-until-consumed")
+    send_to_b(two, "jobs", count, os.urandom(10_000), **options)
+    with little_room(two):
+        said = two.run("broker-group retire broker-b", *QUICKLY, code=1)
+    assert "do not fit into broker-a" in said
+    assert two.disagreements() == ""  # it is still in the routes
+
+
+def test_imports_stop_at_the_kept_share_between_two_measurements(two: Operator) -> None:
+    two.run("topic create jobs --queues 1 --keep-until-consumed")
+    request = MoveMessages(target="broker-a", topic="jobs", unread=True)
+    with little_room(two):
+        send_to_b(two, "jobs", 6, os.urandom(10_000))
+        assert two.call(lambda admin: admin.migration().move("broker-b", request)) == 6
+        send_to_b(two, "jobs", 6, os.urandom(10_000))
+        with pytest.raises(BrokerResponseError, match="kept share"):
+            two.call(lambda admin: admin.migration().move("broker-b", request))
 
 
 def test_a_moved_message_can_be_recalled(two: Operator) -> None:
