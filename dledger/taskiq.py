@@ -28,18 +28,13 @@ from typing import Any, Final
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from dledger.client.consumer.simple_consumer import COUNT_MAX
+from dledger.client.producer.outputs import is_invalid
 from dledger.client.workqueue.client import PRIORITY_MAX, WorkQueueClient
 from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
 from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
 from dledger.client.workqueue.receiver import QueueReceiver
 from dledger.codes import TASK_PROPERTY
-from dledger.errors import (
-    ConfigError,
-    DLedgerError,
-    InvalidParameterError,
-    MessageRejectedError,
-    PermissionDeniedError,
-)
+from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.message import Message
 from dledger.tls.config import TlsConfig
 
@@ -153,10 +148,9 @@ class DLedgerBroker(AsyncBroker):
             return
         try:
             await self._send(message, is_output=True)
-        except DLedgerError as error:
-            is_final = isinstance(error, MessageRejectedError | InvalidParameterError)
+        except (DLedgerError, asyncio.CancelledError) as error:  # a task's timeout cancels it
             run.unsent[message.task_id] = (
-                Disposition.DEAD_LETTER if is_final else Disposition.REQUEUE
+                Disposition.DEAD_LETTER if is_invalid(error) else Disposition.REQUEUE
             )
             raise
         run.unsent.pop(message.task_id, None)

@@ -29,14 +29,9 @@ from typing import Any, Final
 
 from dledger.celery import chords
 from dledger.client.consumer.pop_requests import is_permanent
+from dledger.client.producer.outputs import is_invalid
 from dledger.client.workqueue.leases import Disposition
-from dledger.codes import ResponseCode
-from dledger.errors import (
-    BrokerResponseError,
-    ClientClosedError,
-    DLedgerError,
-    MessageRejectedError,
-)
+from dledger.errors import ClientClosedError, DLedgerError
 
 logger = logging.getLogger(__name__)
 
@@ -185,7 +180,7 @@ class Run:
             )
             if is_interrupted and self._is_in_chord and postpone():
                 return False
-            if _is_invalid(error):
+            if is_invalid(error):
                 self._record(keys, _Mark.DEAD_LETTER)
             raise
         except BaseException:  # a hard time limit or a cold shutdown ends the process
@@ -269,16 +264,10 @@ def _is_soft_time_limit(error: BaseException) -> bool:
     return isinstance(error, SoftTimeLimitExceeded)
 
 
-def _is_invalid(error: BaseException) -> bool:
-    if isinstance(error, BrokerResponseError):
-        return error.code == ResponseCode.MESSAGE_ILLEGAL
-    return isinstance(error, MessageRejectedError)
-
-
 def _is_transient(error: BaseException) -> bool:
     if isinstance(error, DLedgerError):
         return not (
-            _is_invalid(error) or isinstance(error, ClientClosedError) or is_permanent(error)
+            is_invalid(error) or isinstance(error, ClientClosedError) or is_permanent(error)
         )
     return isinstance(error, ConnectionError)
 

@@ -6,6 +6,15 @@ import contextlib
 from collections.abc import Iterator
 
 from dledger.client.producer.producer import AsyncProducer
+from dledger.codes import ResponseCode
+from dledger.errors import BrokerResponseError, InvalidParameterError, MessageRejectedError
+
+
+def is_invalid(error: BaseException) -> bool:
+    """Return whether a send failed because of its message, so that repeating it is useless."""
+    if isinstance(error, BrokerResponseError):
+        return error.code == ResponseCode.MESSAGE_ILLEGAL
+    return isinstance(error, MessageRejectedError | InvalidParameterError)
 
 
 class OutputProducer(AsyncProducer):

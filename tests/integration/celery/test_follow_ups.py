@@ -18,8 +18,10 @@ from tests.support.waiting import wait_until
 
 TASKS = """
 import os
+from functools import partial
 from types import SimpleNamespace
 from celery import Celery, chord
+from kombu import Connection
 from dledger.celery.outbox.declarations import Declarations
 from dledger.celery.routing import Destination
 
@@ -63,9 +65,9 @@ def nested():
 
 @app.task(name="offline")
 def offline():
-    other = Celery(broker=os.environ["SILENT"], set_as_current=False)
+    connect = partial(Connection, os.environ["SILENT"])
     publication = SimpleNamespace(destination=Destination("mail"), needs_binding=False)
-    Declarations(other.connection_for_write).ensure(publication, [])
+    Declarations(connect).ensure(publication, [])
     note("offline")
 
 @app.task(name="fan")

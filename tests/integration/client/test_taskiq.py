@@ -287,3 +287,50 @@ def test_a_task_whose_follow_up_was_not_sent_runs_again(cluster, monkeypatch):
             await until(lambda: ran == [1, 1, 2])
 
     asyncio.run(main())
+
+
+def test_a_task_whose_timeout_cancels_a_send_runs_again_after_a_delay(cluster, monkeypatch):
+    async def main():
+        broker, began_s = DLedgerBroker(cluster.nameserver, queue_name="cancelled"), []
+
+        async def hang(*_, **__):
+            await asyncio.Event().wait()
+
+        @broker.task(timeout=0.1)
+        async def step():
+            began_s.append(asyncio.get_running_loop().time())
+            if len(began_s) == 1:
+                await step.kiq()
+
+        await step.kiq()
+        monkeypatch.setattr(AsyncProducer, "send", hang)
+        async with working(broker, ack_time=AcknowledgeType.WHEN_SAVED):
+            await until(lambda: len(began_s) == 2)
+        assert began_s[1] - began_s[0] >= 1
+
+    asyncio.run(main())
+
+
+def test_a_task_whose_send_the_broker_finds_invalid_becomes_a_dead_letter_at_once(cluster):
+    async def main():
+        broker, ran = DLedgerBroker(cluster.nameserver, queue_name="too-late"), []
+
+        @broker.task
+        async def step():
+            ran.append(1)
+            await step.kicker().with_labels(delay=90 * 86_400).kiq()
+
+        async def has_dead_letter():
+            return any(each.offset_max for each in await admin.dead_letters().queues("too-late"))
+
+        await step.kiq()
+        async with (
+            AsyncAdmin(nameserver=cluster.nameserver) as admin,
+            working(broker, ack_time=AcknowledgeType.WHEN_SAVED),
+            asyncio.timeout(20),
+        ):
+            while not await has_dead_letter():
+                await asyncio.sleep(0.05)
+        assert ran == [1]
+
+    asyncio.run(main())
