@@ -164,13 +164,28 @@ def _own_joining(config: BrokerConfig) -> Joining | None:
     return joining
 
 
+class _Elected(asyncio.Event):
+    """An event that is set when this replica starts to serve. Implements `RaftListener`."""
+
+    def on_serving(self, term: int) -> None:
+        self.set()
+
+    def on_stopped_serving(self) -> None:
+        pass
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        pass
+
+
 async def raise_level(raft: RaftNode, store: StateStore) -> None:
     """Raise the broker group's feature level (data format version) as replicas are upgraded.
 
     Runs until the newest level is reached. See `broker.replicated.feature_levels`.
     """
-    reached = 0
+    reached, elected = 0, _Elected()
+    raft.add_listener(elected)
     while True:
+        elected.clear()
         if raft.is_serving and raft.group_level > store.level:
             with contextlib.suppress(DLedgerError):  # the next leader retries
                 await raft.submit(encode_raise_level(raft.group_level))
@@ -188,4 +203,7 @@ async def raise_level(raft: RaftNode, store: StateStore) -> None:
                 reached = store.level
         if reached == NEWEST and not is_seeding(store.rows):
             return
-        await asyncio.sleep(LEVEL_CHECK_S)
+        # A new broker group must not refuse its first requests for lack of a level.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEVEL_CHECK_S):
+                await elected.wait()

@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from broker.cluster import raft_setup
+from broker.replicated.feature_levels import NEWEST
 from dledger.codes import RequestCode, ResponseCode
 from tests.support.brokers import InspectableBroker, TestClient, broker_group, serving_leader
 from tests.support.loop_time import loop_time
@@ -96,3 +98,9 @@ async def test_a_leader_with_a_full_disk_transfers_leadership(tmp_path):
         assert answer.code == 0, answer.remark
         del leader._fs.free_bytes
         await client.close()
+
+
+async def test_a_new_broker_group_raises_its_level_as_soon_as_it_serves(tmp_path, monkeypatch):
+    monkeypatch.setattr(raft_setup, "LEVEL_CHECK_S", 3600)
+    async with broker_group(tmp_path, 1) as brokers:
+        await until(lambda: brokers["broker-a-0"].store.level == NEWEST)
