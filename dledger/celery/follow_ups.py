@@ -25,6 +25,7 @@ import time
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
 from enum import Enum
+from pathlib import Path
 from typing import Any, Final
 
 from dledger.celery import chords
@@ -32,6 +33,7 @@ from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.producer.outputs import is_invalid
 from dledger.client.workqueue.leases import Disposition
 from dledger.errors import ClientClosedError, DLedgerError
+from dledger.runtime.private_files import write_atomic
 
 logger = logging.getLogger(__name__)
 
@@ -97,9 +99,7 @@ def announce_shutdown(**_: Any) -> None:
     """Tell this worker's tasks to stop repeating their sends."""
     path = _marker_prefix(os.getpid()) + _STOP
     try:
-        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-    except FileExistsError:
-        return
+        write_atomic(Path(path), b"")
     except OSError as error:
         logger.warning("cannot tell the running tasks of the shutdown: error=%s", error)
         return
@@ -247,10 +247,8 @@ class Run:
         try:
             if self._failures:
                 mark = max(self._failures.values(), key=list(_Mark).index)
-                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
-                with open(os.open(self._marker, flags, 0o600), "w", encoding="ascii") as file:
-                    self._is_marked = True
-                    file.write(mark.value)
+                write_atomic(Path(self._marker), mark.value.encode())
+                self._is_marked = True
             elif self._is_marked:
                 self._is_marked = False
                 os.unlink(self._marker)
