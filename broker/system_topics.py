@@ -132,6 +132,11 @@ def is_system_group(name: str) -> bool:
     return name in _SYSTEM_GROUPS or name.startswith(SYSTEM_GROUP_PREFIX)
 
 
+def is_tool_group(name: str) -> bool:
+    """Return whether a group is built in and no application's, so that no topic waits for it."""
+    return is_system_group(name) and name != "DEFAULT_CONSUMER"
+
+
 def retry_topic(group: str) -> str:
     """Return the name of a consumer group's retry topic."""
     return RETRY_PREFIX + group

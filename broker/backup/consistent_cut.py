@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from broker.backup.files import BackupError
+from broker.backup.manifest import Cut
 
 HOLD_MS: Final = 500
 ATTEMPTS_MAX: Final = 10
@@ -22,8 +23,10 @@ ATTEMPTS_MAX: Final = 10
 HoldCommits = Callable[[str, int], Awaitable[int]]
 
 
-async def take_cut(names: Sequence[str], hold_commits: HoldCommits) -> dict[str, int]:
-    """Return the commit index that each broker group had at one instant during the call.
+async def take_cut(
+    names: Sequence[str], hold_commits: HoldCommits, wall_ms: Callable[[], int]
+) -> dict[str, Cut]:
+    """Return the commit index that each broker group had at one instant, and its time.
 
     Raises:
         BackupError: The broker groups responded too slowly.
@@ -35,8 +38,9 @@ async def take_cut(names: Sequence[str], hold_commits: HoldCommits) -> dict[str,
     for _ in range(ATTEMPTS_MAX):
         await read(0)  # finds the leaders, so that none has to wait for another's connection
         indexes = await read(HOLD_MS)
+        taken_ms = wall_ms()
         if await read(0) == indexes:
-            return dict(zip(names, indexes, strict=True))
+            return {n: Cut(taken_ms, at, [*names]) for n, at in zip(names, indexes, strict=True)}
     raise BackupError(
         f"the leaders of {', '.join(names)} did not all respond within {HOLD_MS} ms, so their "
         "copies cannot end at the same instant; try again when there is less load"

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -42,7 +43,7 @@ from broker.backup.manifest import (
 )
 from broker.backup.thinning import snapshots_to_keep
 from broker.config import BrokerConfig
-from dledger.errors import Corruption, CorruptRecordError
+from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private
 from store.durable_io import make_directory, sync_directory, sync_file
@@ -160,11 +161,30 @@ def take_backup(
         lock.release()
 
 
-def amend_manifest(target: Path, manifest: Manifest, **changes: object) -> Manifest:
-    """Change fields of a manifest, unless another backup has replaced it. Return the changed one.
+@contextmanager
+def locked_for_run(backup: Path, names: Iterable[str]) -> Iterator[None]:
+    """Keep other runs from updating these broker groups' copies, which must fit one cut.
 
     Raises:
-        StoreError: A disk is full or has failed, or another backup is writing to the directory.
+        BackupError: Another run has locked one of them.
+        StoreError: The directory is not writable.
+    """
+    with ExitStack() as locks:
+        with store_errors(backup):
+            make_directory(backup)
+            for name in sorted(names):
+                try:
+                    locks.callback(OsFileSystem().lock(backup / f".{name}.lock").release)
+                except DataDirectoryLockedError as error:
+                    raise BackupError(f"another backup of {name} is writing to {backup}") from error
+        yield
+
+
+def amend_manifest(target: Path, manifest: Manifest, **changes: object) -> Manifest:
+    """Change fields of a backup's manifest, and return the changed one.
+
+    Raises:
+        StoreError: A disk is full or has failed, or another backup has written to the directory.
 
     Durability: synced on return.
     """
@@ -172,8 +192,9 @@ def amend_manifest(target: Path, manifest: Manifest, **changes: object) -> Manif
     with store_errors(target):
         lock = OsFileSystem().lock(target / LOCK_NAME)
         try:
-            if read_manifest(target) == manifest:
-                write_manifest(target, amended)
+            if read_manifest(target) != manifest:
+                raise BackupError(f"another backup has written to {target} meanwhile: try again")
+            write_manifest(target, amended)
         finally:
             lock.release()
     return amended

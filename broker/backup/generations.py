@@ -31,6 +31,11 @@ class Generation(NamedTuple):
     directory: Path
     manifest: Manifest
 
+    @property
+    def root(self) -> Path:
+        """The directory with the backups of all broker groups."""
+        return self.directory.parents[2 if self.directory.parent.name == ARCHIVE else 0]
+
 
 def generations(backup: Path) -> list[Generation]:
     """Return the complete generations of a broker group's backup, oldest first.

@@ -6,6 +6,7 @@ BACKUP/GROUP/snapshots/      snapshots of the state, each with its own manifest
 BACKUP/GROUP/archive/N/      earlier generations, each with a manifest, log and snapshots
 BACKUP/GROUP/staging/        files of a backup in progress
 BACKUP/GROUP/LOCK            locked while a backup is in progress
+BACKUP/.GROUP.lock           locked during a whole run, which may copy a broker group repeatedly
 """
 
 from __future__ import annotations
@@ -89,6 +90,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: dict[int, SnapshotFacts] = {}
     cut: Cut | None = None
     retired_ms: int | None = None
+
+    def ends_at_cut(self, until_ms: int) -> bool:
+        """Return whether a restore to a time ends at the cut, as the other broker groups' do.
+
+        A single broker group's cut is not an instant: it includes what arrived during the copy.
+        """
+        if self.cut is None or len(self.cut.groups) < 2 or self.retired_ms is not None:
+            return False
+        return until_ms >= self.cut.taken_ms
 
     def reaches(self, index: int, earlier: Manifest) -> bool:
         """Return whether this update of an `earlier` copy can be restored to an entry."""

@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Iterator
 
 from broker.backup.files import BackupError
+from broker.backup.replay import batches
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.messages_command import HEAD
@@ -32,6 +33,13 @@ def is_dated_from(log: CommitLog, index: int) -> bool:
     return _stored_ms(log, index) is not None
 
 
+def retired_from(log: CommitLog, index: int) -> list[str]:
+    """Return the other broker groups that left the cluster at or after an index."""
+    entries = (entry for batch in batches(log, index, log.last_index) for entry in batch)
+    removals = (each.body for each in entries if each.body[0] == CommandType.REMOVE_DEDUP_PEER)
+    return sorted({decode_entry(body).name for body in removals} - {""})
+
+
 def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:
     """Drop the entries from the index `low` on, and the snapshots that include them.
 
@@ -42,6 +50,11 @@ def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:
         OutOfReachError: The log or the snapshots begin after that index.
     """
     snapshots.keep_only(lambda info: info.applied_index < low, warns=False)
+    if low <= log.first_index == 1:
+        raise OutOfReachError(
+            "the backup does not go back to the requested time: if this broker group was added "
+            "later, move its folder out of the backup and restore the others"
+        )
     if (snapshots.newest is None and log.first_index > 1) or low <= log.first_index:
         raise OutOfReachError(
             "the backup does not go back to the requested time: it has no snapshot from before "

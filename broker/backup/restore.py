@@ -8,6 +8,7 @@ replicas.
 from __future__ import annotations
 
 import contextlib
+import logging
 import shutil
 from pathlib import Path
 
@@ -23,7 +24,13 @@ from broker.backup.files import (
 )
 from broker.backup.generations import Generation, generations
 from broker.backup.manifest import Manifest
-from broker.backup.point_in_time import OutOfReachError, cut, index_after, is_dated_from
+from broker.backup.point_in_time import (
+    OutOfReachError,
+    cut,
+    index_after,
+    is_dated_from,
+    retired_from,
+)
 from broker.backup.replay import replaying
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
@@ -38,6 +45,8 @@ from store.log.segment import parse_segment_name
 from store.log.vote_file import Vote, save_vote
 from store.state.lmdb_env import store_errors
 from store.state.snapshots import SnapshotInfo, Snapshots
+
+logger = logging.getLogger(__name__)
 
 
 def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
@@ -91,7 +100,7 @@ def discard_restored(config: BrokerConfig) -> None:
 def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) -> Manifest:
     """Stage the generation that covers a time, or else the newest, and return its manifest."""
     newest = found[-1].manifest
-    if until_ms is None or (newest.cut is not None and until_ms >= newest.cut.taken_ms):
+    if until_ms is None or newest.ends_at_cut(until_ms):
         _stage_generation(found[-1], config, None)
         return newest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
@@ -144,6 +153,13 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         else:
             low = (exact.index if exact else log.last_index) + 1
         has_later = is_dated_from(log, low)
+        for name in retired_from(log, low):
+            if not (generation.root / name).is_dir():
+                logger.warning(
+                    "the backup has no copy of a broker group that was retired after the restored "
+                    "time; any messages that it had then are missing: broker=%s",
+                    name,
+                )
         is_cut = (until_ms is not None or low <= log.last_index) and cut(log, snapshots, low)
         snapshot = _keep_newest_usable(snapshots, log)
         if snapshot is None and log.first_index > 1:

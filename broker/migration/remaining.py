@@ -14,7 +14,7 @@ from broker.messages.retention_policy import policy_of
 from broker.migration.kept_room import delayed_room_bytes
 from broker.replicated import pending_outputs
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
-from broker.system_topics import group_of_retry_topic, is_system_group, is_system_topic
+from broker.system_topics import group_of_retry_topic, is_system_topic, is_tool_group
 from broker.topics.consumption import Consumption
 from dledger.codes import REPLAY_GROUP
 from dledger.codes import RequestCode as Code
@@ -99,7 +99,7 @@ class RemainingMessagesProcessor:
             return False
         # Broadcasting consumers keep their offsets to themselves, and release no kept message.
         is_kept = policy_of(topic).keep_until_consumed or name in context.gate.held_topics
-        return is_kept or all(map(is_system_group, context.clients.groups_of_topic(name)))
+        return is_kept or all(map(is_tool_group, context.clients.groups_of_topic(name)))
 
 
 def holds_user_messages(context: BrokerContext, topic: str) -> bool:

@@ -2,8 +2,8 @@
 
 A group enters when it subscribes to the topic, commits an offset, pops or binds. It leaves only by
 a command: when it is released from the topic, or when the group or the topic is deleted. The table
-goes by names, because a group can subscribe before the topic exists. Built-in groups never enter:
-tools use them, and nobody consumes a topic for good under their names.
+goes by names, because a group can subscribe before the topic exists. The tools' groups never enter,
+because nobody consumes a topic for good under their names.
 
 A group may also be listed because another broker group waits for it (`broker.admin.peer_groups`).
 Such a row names its sources, and is never reported to other broker groups. Otherwise two of them
@@ -29,7 +29,7 @@ from typing import Annotated, Final
 import msgspec
 
 from broker.replicated.feature_levels import Level
-from broker.system_topics import is_system_group
+from broker.system_topics import is_tool_group
 from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
@@ -153,7 +153,7 @@ def drop_group(rows: RowChanges, group: str) -> None:
 
 def _add(rows: RowChanges, topic: str, group: str, source: str) -> None:
     sources = sources_of(rows, topic, group)
-    if source not in sources and not is_system_group(group):
+    if source not in sources and not is_tool_group(group):
         _put(rows, topic, group, sorted([*sources, source]))
 
 

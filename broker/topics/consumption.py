@@ -4,7 +4,7 @@ The groups are those in `broker.replicated.topic_groups`, whether online or not.
 just subscribed counts while its row is on the way. Below the feature level of that table, every
 group with offsets in the topic counts, unless it was deleted. A retry topic also waits for its own
 group, and a dead-letter topic for the replay. Broadcasting groups never count: their offsets are
-unknown. Neither do other built-in groups.
+unknown. Neither do the tools' groups.
 
 The committed offset is enough for every kind of consumer: pull and push consumers commit their
 lowest unacknowledged offset, and popping stores a lower bound of the in-flight offsets.
@@ -52,9 +52,9 @@ def has_group_table(store: StateStore) -> bool:
 def waits_for(store: StateStore, topic: str, group: str) -> bool:
     """Return whether a topic waits for a consumer group that has offsets in it.
 
-    The table lacks built-in groups. So that reports show their offsets, they count if they exist.
+    The table lacks the tools' groups. So that reports show their offsets, they count if they exist.
     """
-    if has_group_table(store) and not system_topics.is_system_group(group):
+    if has_group_table(store) and not system_topics.is_tool_group(group):
         return bool(topic_groups.sources_of(store.rows, topic, group))
     return store.group(group) is not None
 
@@ -74,7 +74,7 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
 
 
 def _of_users(groups: Iterable[str]) -> set[str]:
-    return {group for group in groups if not system_topics.is_system_group(group)}
+    return {group for group in groups if not system_topics.is_tool_group(group)}
 
 
 class Consumption:

@@ -52,7 +52,7 @@ class Subscribers:
 
     def subscribed(self, group: str, topics: Iterable[str]) -> None:
         """Record in the background that a group, which does not broadcast, subscribes to topics."""
-        if system_topics.is_system_group(group):
+        if system_topics.is_tool_group(group):
             return
         was_idle = not self._pending
         for topic in topics:

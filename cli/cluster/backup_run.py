@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from broker.backup.consistent_cut import take_cut
-from broker.backup.create import amend_manifest
-from broker.backup.generations import newest_manifest
-from broker.backup.manifest import Cut, Manifest
+from broker.backup.create import amend_manifest, locked_for_run
+from broker.backup.manifest import Cut, Manifest, read_manifest
 from cli.errors import CommandError
 from cli.output import print_notice
 from cli.runner import run_admin
+from dledger.clock import SystemClock
 from dledger.codes import ResponseCode
 from dledger.errors import BrokerResponseError
 
@@ -33,7 +32,15 @@ def back_up_groups(
 
     Raises:
         CommandError: The copies do not reach the cut. The previous cut stays in force.
+        StoreError: Another run is backing up one of the broker groups, or a disk has failed.
     """
+    with locked_for_run(target, names):
+        return _run(target, names, nameserver, copy)
+
+
+def _run(
+    target: Path, names: Sequence[str], nameserver: str, copy: Callable[[str], Manifest]
+) -> dict[str, Manifest]:
     manifests = {name: copy(name) for name in names}
     known = run_admin(nameserver, _known_groups, needs=())
     cuts: dict[str, Cut] = {}
@@ -74,22 +81,20 @@ def _update_to_cut(
 
 
 async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
-    taken_ms = int(time.time() * 1000)
     try:
-        indexes = await take_cut(names, admin.migration().hold_commits)
+        return await take_cut(names, admin.migration().hold_commits, SystemClock().wall_ms)
     except BrokerResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise
         print_notice(f"{error.address} runs an older version, so the copies end at different times")
         return {}
-    return {name: Cut(taken_ms, index, names) for name, index in indexes.items()}
 
 
 def _mark_retired(target: Path, cut: Cut) -> None:
     """Mark the copies of broker groups that the cluster no longer has."""
     for folder in sorted(target.iterdir()):
         if folder.name not in cut.groups and (folder / "log").is_dir():
-            manifest = newest_manifest(folder)
+            manifest = read_manifest(folder)
             if manifest is not None and manifest.retired_ms is None:
                 amend_manifest(folder, manifest, retired_ms=cut.taken_ms)
                 print_notice(

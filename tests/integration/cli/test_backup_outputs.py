@@ -1,6 +1,7 @@
 """Backups of a pipeline whose outputs are in another broker group than its inputs."""
 
 import re
+import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -153,10 +154,12 @@ def test_an_output_survives_a_clock_that_is_behind(old, tmp_path, monkeypatch):
     assert restored(tmp_path) == ([b"1", b"2", b"last"],) * 2
 
 
-def test_a_retired_broker_group_is_not_restored(old, tmp_path):
+def test_a_retired_broker_group_is_not_restored(old, tmp_path, capsys, caplog):
     with Producer(**old.place) as producer:
         producer.send(Message("out", b"moved"))
     assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    old.process(b"1")
+    before = datetime.now().astimezone()
     place = ("--nameserver", old.cluster.nameserver)
     assert dledger("broker-group", "retire", "broker-a", "--grace", 0, *place) == 0
     old.cluster.stop_one("broker-a-0")
@@ -166,7 +169,12 @@ def test_a_retired_broker_group_is_not_restored(old, tmp_path):
     assert restore(tmp_path) == 0
     with LocalCluster(tmp_path / "new") as cluster:
         assert [group.name for group in cluster.layout.groups] == ["broker-b"]
-        assert bodies_in(cluster, "out") == [b"moved"]
+        assert bodies_in(cluster, "out") == [b"moved", b"1"]
+    shutil.rmtree(tmp_path / "new")
+    assert restore(tmp_path, "--until", before) == 1
+    shutil.rmtree(tmp_path / "backup" / "broker-a")
+    assert restore(tmp_path, "--until", before) == 0
+    assert "are missing: broker=broker-a" in capsys.readouterr().err + caplog.text
 
 
 def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, tmp_path):

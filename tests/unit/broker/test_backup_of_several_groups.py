@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.backup.consistent_cut import HOLD_MS, take_cut
+from broker.backup.create import locked_for_run
 from broker.backup.files import BackupError
 from broker.backup.forwarded_outputs import (
     SKEW_MAX_MS,
@@ -13,7 +14,7 @@ from broker.backup.forwarded_outputs import (
     last_usable_index,
     resend,
 )
-from broker.backup.manifest import Manifest, SnapshotFacts
+from broker.backup.manifest import Cut, Manifest, SnapshotFacts
 from broker.backup.point_in_time import OutOfReachError
 from broker.backup.replay import replaying
 from broker.backup.selection import existing_groups
@@ -31,7 +32,8 @@ async def test_a_cut_is_repeated_until_no_commit_index_has_changed():
         calls.append((name, hold_ms))
         return 7 if name == "a" else min(len(calls), 8)
 
-    assert await take_cut("ab", hold_commits) == {"a": 7, "b": 8}
+    cuts = await take_cut("ab", hold_commits, lambda: len(calls))
+    assert cuts == {"a": Cut(10, 7, ["a", "b"]), "b": Cut(10, 8, ["a", "b"])}  # during the hold
     assert calls == 2 * [(name, ms) for ms in (0, HOLD_MS, 0) for name in "ab"]
 
 
@@ -42,7 +44,7 @@ async def test_no_cut_is_reported_while_a_commit_index_keeps_changing():
         return next(indexes)
 
     with pytest.raises(BackupError, match="cannot end at the same instant"):
-        await take_cut("ab", hold_commits)
+        await take_cut("ab", hold_commits, int)
 
 
 def copy(taken_ms=0, first_index=5, start=100, **more):
@@ -69,6 +71,26 @@ def test_an_update_reaches_a_cut_only_with_an_older_snapshot_and_its_messages():
     assert not copy(snapshots=snapshots, start=300).reaches(10, copy())
     assert copy(snapshots=snapshots, start=300).reaches(10, copy(start=300))
     assert copy(first_index=1).reaches(9, copy())
+
+
+def test_only_a_cut_that_all_broker_groups_share_replaces_a_time():
+    shared = Cut(100, 50, ["a", "b"])
+    assert copy(cut=shared).ends_at_cut(100)
+    assert not copy(cut=shared).ends_at_cut(99)
+    assert not copy(cut=shared, retired_ms=500).ends_at_cut(100)
+    assert not copy(cut=Cut(100, 50, ["a"])).ends_at_cut(100)
+
+
+def test_runs_for_the_same_broker_group_do_not_overlap(tmp_path):
+    with (
+        locked_for_run(tmp_path, "ab"),
+        locked_for_run(tmp_path, "c"),
+        pytest.raises(BackupError, match="another backup of b"),
+        locked_for_run(tmp_path, "b"),
+    ):
+        pass
+    with locked_for_run(tmp_path, "abc"):
+        pass
 
 
 def test_a_time_around_a_retirement_is_refused():

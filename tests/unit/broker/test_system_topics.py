@@ -79,3 +79,8 @@ def test_system_consumer_groups_are_recognized():
     assert system_topics.is_system_group("TOOLS_CONSUMER")
     assert system_topics.is_system_group("CID_RMQ_SYS_TRANS")
     assert not system_topics.is_system_group("billing")
+
+
+def test_topics_wait_for_the_default_consumer_group_but_not_for_tools():
+    assert system_topics.is_tool_group("TOOLS_CONSUMER")
+    assert not system_topics.is_tool_group("DEFAULT_CONSUMER")
