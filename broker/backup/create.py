@@ -129,14 +129,12 @@ def take_backup(
         window_ms = int(config.store.retention_hours * 3_600_000)
         with store_errors(target):
             kept = {snapshot.applied_index: _facts(target, snapshot, previous)} if snapshot else {}
-            continued = previous if previous and _continues(target, log, previous) else None
-            if previous is not None and continued is not None:
+            is_continued = previous is not None and _continues(target, log, previous)
+            if previous is not None and is_continued:
                 held = _held_snapshots(target, previous) | kept
                 kept = {i: held[i] for i in snapshots_to_keep(held, log.first_index, window_ms)}
                 if kept:
                     log = _extended(log, target, previous, min(kept), kept[min(kept)])
-            elif previous is not None:
-                generations.archive(target, previous)
         manifest = Manifest(
             cluster_name=config.cluster_name,
             broker_name=config.broker_name,
@@ -150,9 +148,18 @@ def take_backup(
             segments=log.segments,
             snapshots={index: kept[index] for index in kept if index >= log.first_index},
         )
-        if continued and continued.cut and manifest.reaches(continued.cut.index, continued):
-            manifest = msgspec.structs.replace(manifest, cut=continued.cut)
+        cut = newest.cut if newest and newest.cut and len(newest.cut.groups) > 1 else None
+        loses_cut = (
+            cut is not None
+            and not cut.is_archived
+            and not (previous and is_continued and manifest.reaches(cut.index, previous))
+        )
+        if cut is not None and loses_cut:
+            cut = msgspec.structs.replace(cut, is_archived=True)
+        manifest = msgspec.structs.replace(manifest, cut=cut)
         with store_errors(target):
+            if previous is not None and (loses_cut or not is_continued):
+                generations.archive(target, previous)
             _publish(target, manifest)
             generations.prune(target, window_ms)
         return manifest

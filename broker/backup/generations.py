@@ -11,8 +11,11 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
+
+import msgspec
 
 from broker.backup.files import copy_file
 from broker.backup.manifest import NAME, Manifest, read_manifest, write_manifest
@@ -57,6 +60,18 @@ def generations(backup: Path) -> list[Generation]:
     return found[::-1]
 
 
+def last_finished(found: Sequence[Generation]) -> Generation:
+    """Return the newest generation, or the one with the cut that an unfinished run has archived."""
+    cut = found[-1].manifest.cut
+    if cut is None or not cut.is_archived:
+        return found[-1]
+    wanted = msgspec.structs.replace(cut, is_archived=False)
+    for generation in reversed(found):
+        if generation.manifest.cut == wanted:
+            return generation
+    return Generation(found[-1].directory, msgspec.structs.replace(found[-1].manifest, cut=None))
+
+
 def newest_manifest(backup: Path) -> Manifest | None:
     """Return the manifest of the newest generation, or None if there is none."""
     manifests = map(read_manifest, (backup, *reversed(_archived(backup))))
@@ -90,11 +105,12 @@ def prune(backup: Path, window_ms: int) -> None:
     A generation may belong to another history, so no other generation can stand in for it. One
     with an unreadable manifest stays until a later one expires.
     """
-    *archived, current = generations(backup)
+    found = generations(backup)
+    (*archived, current), needed = found, last_finished(found)
     expired = [
         each.directory
         for each in archived
-        if _has_expired(each.manifest, current.manifest, window_ms)
+        if each is not needed and _has_expired(each.manifest, current.manifest, window_ms)
     ]
     readable = {each.directory for each in archived}
     for path in _archived(backup):

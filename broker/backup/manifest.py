@@ -52,11 +52,13 @@ class Cut(msgspec.Struct, frozen=True):
     Attributes:
         taken_ms: The log up to `index` contains every write acknowledged before this time.
         groups: The broker groups that are cut together. Empty for the copy of a survivor.
+        is_archived: An unfinished run has archived the generation that reaches the cut.
     """
 
     taken_ms: int
     index: int
     groups: list[str]
+    is_archived: bool = False
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,7 +22,7 @@ from broker.backup.files import (
     read_facts,
     read_first_index,
 )
-from broker.backup.generations import Generation, generations
+from broker.backup.generations import Generation, generations, last_finished
 from broker.backup.manifest import Manifest
 from broker.backup.point_in_time import (
     OutOfReachError,
@@ -99,10 +99,10 @@ def discard_restored(config: BrokerConfig) -> None:
 
 def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) -> Manifest:
     """Stage the generation that covers a time, or else the newest, and return its manifest."""
-    newest = found[-1].manifest
-    if until_ms is None or newest.ends_at_cut(until_ms):
-        _stage_generation(found[-1], config, None)
-        return newest
+    finished = last_finished(found)
+    if until_ms is None or finished.manifest.ends_at_cut(until_ms):
+        _stage_generation(finished, config, None)
+        return finished.manifest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
     errors = []
     for generation in reversed(found[: next(later, len(found)) + 1]):

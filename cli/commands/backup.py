@@ -221,6 +221,11 @@ def restore(
         if isinstance(error, OutOfReachError):
             raise
         raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
+    if cluster is not None:
+        planned = read_plan(cluster.absolute())
+        names = {planned.config(entry).broker_name for entry in planned.replicas()}
+        if left_out := sorted(existing.keys() - names):
+            print_notice(f"not restored, because the plan lacks them: {', '.join(left_out)}")
     if not selection.end_together(existing, until_ms):
         print_notice(
             f"the copies of {', '.join(existing)} end at different times, so a message that was "

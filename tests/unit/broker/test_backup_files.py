@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from broker.backup import create, restore
-from broker.backup.create import take_backup
+from broker.backup.create import amend_manifest, take_backup
 from broker.backup.files import BackupError
 from broker.backup.generations import generations
-from broker.backup.manifest import Manifest, read_manifest
+from broker.backup.manifest import Cut, Manifest, read_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX
 from dledger.errors import StoreError
@@ -203,6 +203,22 @@ def test_old_snapshots_are_kept_only_for_the_same_log(
     replica.snapshot(30)
     replica.back_up(target)
     assert snapshot_indexes(target) == ([2, 30] if history == "same" else [30])
+
+
+@pytest.mark.parametrize("log_turns_over", [False, True])
+def test_an_unfinished_run_leaves_the_previous_cut_in_force(replica, target, log_turns_over):
+    replica.append(5)
+    amend_manifest(target, replica.back_up(target), cut=Cut(0, 4, ["broker-a", "broker-b"]))
+    for last in (45, 85):
+        replica.append(40)
+        replica.snapshot(last)
+        for path in segments(replica.log)[:-1] if log_turns_over else ():
+            path.unlink()
+        manifest = replica.back_up(target, taken_ms=last * 10**10)  # beyond the retention
+        assert manifest.cut.is_archived == log_turns_over
+        assert restored_last_index(target) == 4
+    amend_manifest(target, manifest, cut=Cut(0, 85, ["broker-a", "broker-b"]))
+    assert restored_last_index(target) == 85
 
 
 @pytest.mark.parametrize("fault", ["damaged", "ahead of the log"])

@@ -152,3 +152,15 @@ def test_restore_does_not_omit_a_group_whose_backup_is_unfinished(monkeypatch, t
     monkeypatch.setattr(backup, "_configs", lambda *_: [])
     with pytest.raises(CommandError, match="broker-b is an unfinished backup"):
         backup.restore(tmp_path / "backup", data=tmp_path / "new")
+
+
+def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_path, capsys):
+    for name in ("g", "other"):
+        (tmp_path / name / "log").mkdir(parents=True)
+    manifest = SimpleNamespace(retired_ms=None, cut=SimpleNamespace(taken_ms=1))
+    planned = SimpleNamespace(replicas=lambda: "a", config=settings)
+    monkeypatch.setattr(generations, "newest_manifest", lambda _: manifest)
+    monkeypatch.setattr(backup, "_configs", lambda *_: [])
+    monkeypatch.setattr(backup, "read_plan", lambda _: planned)
+    backup.restore(tmp_path, cluster=tmp_path / "new.toml")
+    assert capsys.readouterr().err == "not restored, because the plan lacks them: other\n"
