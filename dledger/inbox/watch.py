@@ -11,18 +11,17 @@ from dledger.message.records import OutputPhase
 
 
 class Watch:
-    """What happens to a message from its record on."""
+    """What keeps the record of a message from being committed."""
 
     def __init__(self, message: ReceivedMessage) -> None:
         self._message = message
-        self._give_backs = message.lease.give_backs if message.lease else 0
         self._outputs = message.output_state
 
     @property
     def is_given_back(self) -> bool:
         """Whether the handler has asked for another delivery, or for a dead letter."""
         lease = self._message.lease
-        is_returned = lease is not None and lease.give_backs > self._give_backs
+        is_returned = lease is not None and lease.give_backs > 0
         return is_returned or self._message.is_nacked
 
     def refusal(self) -> InvalidParameterError | None:

@@ -80,10 +80,10 @@ def atomic(
     """Open a `transaction.atomic` block, record a message in it, and yield whether it is new.
 
     If an open transaction has recorded a copy, this waits for that transaction to end. The block
-    is rolled back, with the record, if it raises or if it gives the message back: with `nack`,
-    `suspend`, `reject`, or `change_invisible_duration` without `extend`. The message can then no
-    longer be acknowledged. Nested blocks of different messages share their work, so if one of
-    these messages is given back, its block and the enclosing ones raise instead.
+    is rolled back, with the record, if it raises or if the message is given back in or before it:
+    with `nack`, `suspend`, `reject`, or `change_invisible_duration` without `extend`. The message
+    can then no longer be acknowledged. Nested blocks of different messages share their work, so if
+    one of these messages is given back, its block and the enclosing ones raise instead.
 
     Args:
         message: The received message.
@@ -113,7 +113,7 @@ def atomic(
             block.error = InvalidParameterError(
                 f"cannot give back message {message.message_id} in nested inbox.atomic blocks, "
                 "because that would undo the work of other messages: use the blocks one after "
-                "another, or give the message back before its block"
+                "another, or open no block for a message that you give back"
             )
         if block.error is not None:
             raise block.error

@@ -45,6 +45,12 @@ with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]
     consumer.suspend(message, 0)
 
     [message] = consumer.receive()
+    consumer.suspend(message, 0)
+    with inbox.atomic(message, scope="bank"):
+        pass
+    assert rows.count() == 0
+
+    [message] = consumer.receive()
     with inbox.atomic(message, scope="bank") as is_new:
         assert is_new
         consumer.reject(message)
@@ -52,7 +58,7 @@ with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]
 assert rows.count() == 0
 
 with Producer(nameserver=sys.argv[1]) as producer:
-    for name in "abc":
+    for name in "abcdefghi":
         producer.send(Message("back_django", b"pay").with_lite_topic(name))
 
 
@@ -65,19 +71,27 @@ def handle_nested(consumer, batch, position):
 
 with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]) as consumer:
     batch = []
-    while len(batch) < 3:
-        batch += consumer.receive(3)
+    while len(batch) < 9:
+        batch += consumer.receive(9)
     with pytest.raises(InvalidParameterError, match="nested"):
-        handle_nested(consumer, batch, 0)
+        handle_nested(consumer, batch[:3], 0)
     with pytest.raises(InvalidParameterError, match="nested"):
-        handle_nested(consumer, batch, 2)
+        handle_nested(consumer, batch[1:4], 2)
     with (  # a handler that catches the error does not commit either
         pytest.raises(InvalidParameterError, match="nested"),
-        inbox.atomic(batch[0], scope="bank"),
+        inbox.atomic(batch[4], scope="bank"),
         contextlib.suppress(InvalidParameterError),
     ):
-        handle_nested(consumer, batch[1:], 0)
-    assert rows.count() == 0
-    with inbox.atomic(batch[0], scope="bank"), inbox.atomic(batch[1], scope="bank"):
+        handle_nested(consumer, batch[5:7], 0)
+    with (  # it was given back before its block
+        pytest.raises(InvalidParameterError, match="nested"),
+        inbox.atomic(batch[7], scope="bank"),
+        inbox.atomic(batch[0], scope="bank"),
+    ):
         pass
+    assert rows.count() == 0
+    with inbox.atomic(batch[7], scope="bank"):  # the error's remedy
+        consumer.suspend(batch[8], 600)
+        with inbox.atomic(batch[1], scope="bank"):
+            pass
 assert rows.count() == 2

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 import sqlalchemy as sa
 
@@ -89,12 +90,20 @@ def test_the_record_is_not_committed(cluster, record, kind, way):
     with delivery(cluster, kind) as (consumer, message):
         with pytest.raises(InvalidParameterError, match="retry would be skipped"):
             record(message, lambda: WAYS[way](consumer, message))
-        assert record(message)
+        assert record(msgspec.structs.replace(message, lease=None))  # as its next delivery
 
 
-def test_an_extension_or_an_earlier_change_keeps_the_record(cluster, record):
+@pytest.mark.parametrize("way", ["suspend", "reject", "longer"])
+def test_a_message_that_was_given_back_earlier_is_not_recorded(cluster, record, way):
+    with delivery(cluster, "lite") as (consumer, message):
+        WAYS[way](consumer, message)
+        with pytest.raises(InvalidParameterError, match="retry would be skipped"):
+            record(message)
+
+
+def test_an_extension_keeps_the_record(cluster, record):
     with delivery(cluster, "simple") as (consumer, message):
-        consumer.change_invisible_duration(message, 20)
+        consumer.change_invisible_duration(message, 20, extend=True)
         assert record(message, lambda: consumer.change_invisible_duration(message, 10, extend=True))
         assert not record(message)
         consumer.ack(message)
