@@ -148,7 +148,7 @@ class DLedgerBroker(AsyncBroker):
             return
         try:
             await self._send(message, is_output=True)
-        except (DLedgerError, asyncio.CancelledError) as error:  # a task's timeout cancels it
+        except DLedgerError as error:
             run.unsent[message.task_id] = (
                 Disposition.DEAD_LETTER if is_invalid(error) else Disposition.REQUEUE
             )

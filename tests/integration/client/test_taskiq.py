@@ -18,6 +18,7 @@ from taskiq.exceptions import SendTaskError
 from taskiq.receiver import Receiver
 
 from dledger import AsyncAdmin, AsyncProducer, Message, SimpleConsumer
+from dledger.client.workqueue.leases import Disposition, LeaseManager
 from dledger.errors import ConfigError, ConnectFailedError
 from dledger.model import GroupConfig
 from dledger.taskiq import DLedgerBroker
@@ -289,24 +290,41 @@ def test_a_task_whose_follow_up_was_not_sent_runs_again(cluster, monkeypatch):
     asyncio.run(main())
 
 
-def test_a_task_whose_timeout_cancels_a_send_runs_again_after_a_delay(cluster, monkeypatch):
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_cancelled_send_repeats_a_task_only_after_a_failure(cluster, monkeypatch, has_failed):
     async def main():
-        broker, began_s = DLedgerBroker(cluster.nameserver, queue_name="cancelled"), []
+        broker = DLedgerBroker(cluster.nameserver, queue_name=f"cancelled-{has_failed}")
+        sending, endings, acknowledge = asyncio.Event(), [], LeaseManager.acknowledge
 
-        async def hang(*_, **__):
+        async def send(*_, **__):
+            if has_failed and not sending.is_set():
+                sending.set()
+                raise ConnectFailedError("no leader")
+            sending.set()
             await asyncio.Event().wait()
 
-        @broker.task(timeout=0.1)
+        async def note_ending(leases, lease, disposition):
+            endings.append((disposition, lease.requeue_delay_s))
+            await acknowledge(leases, lease, disposition)
+
+        async def report():
+            while True:
+                with contextlib.suppress(SendTaskError):
+                    await step.kiq()
+
+        @broker.task
         async def step():
-            began_s.append(asyncio.get_running_loop().time())
-            if len(began_s) == 1:
-                await step.kiq()
+            helper = asyncio.create_task(report())
+            await sending.wait()
+            helper.cancel()
+            await asyncio.wait([helper])
 
         await step.kiq()
-        monkeypatch.setattr(AsyncProducer, "send", hang)
+        monkeypatch.setattr(AsyncProducer, "send", send)
+        monkeypatch.setattr(LeaseManager, "acknowledge", note_ending)
         async with working(broker, ack_time=AcknowledgeType.WHEN_SAVED):
-            await until(lambda: len(began_s) == 2)
-        assert began_s[1] - began_s[0] >= 1
+            await until(lambda: endings)
+        assert endings[0] == ((Disposition.REQUEUE, 1) if has_failed else (Disposition.ACK, 0))
 
     asyncio.run(main())
 
