@@ -35,12 +35,10 @@ def task_ids(signature: object) -> set[str]:
     return {each for each in found if isinstance(each, str)}
 
 
-def is_in_chord(request: Any) -> bool:
+def is_in_chord(chord: object, chain: object) -> bool:
     """Return whether a failure of a task would fail a chord, directly or through its chain."""
-    options = (each.get("options") for each in _mappings(request.chain))
-    return bool(request.chord) or any(
-        isinstance(each, Mapping) and each.get("chord") for each in options
-    )
+    options = (each.get("options") for each in _mappings(chain))
+    return bool(chord) or any(isinstance(each, Mapping) and each.get("chord") for each in options)
 
 
 def claim_left_s(backend: Any, group_id: str | None) -> float:

@@ -120,14 +120,17 @@ class Run:
     def __init__(self, task: Any, marker: str) -> None:
         self._task = task
         self._request = task.request
+        self._chain = list(task.request.chain or ())  # Celery 5.4 pops a step before it sends it
         self._marker = marker
         self._failures: dict[Hashable, _Mark] = {}  # by the id of the unsent task
+        self._has_claimed = False  # stays true if the claim expires during a repetition
+        self._had_transient_error = False
         self._is_marked = False
         self._is_postponed = False
 
     @functools.cached_property
     def _is_in_chord(self) -> bool:
-        return self._is_unlock or chords.is_in_chord(self._request)
+        return self._is_unlock or chords.is_in_chord(self._request.chord, self._chain)
 
     @property
     def _is_unlock(self) -> bool:
@@ -157,17 +160,19 @@ class Run:
             call()
             return True
         is_body = not self._body_keys.isdisjoint(keys)
-        is_claimed = is_body and chords.claim_left_s(self._task.backend, self._request.group) > 0
+        if is_body and not self._has_claimed:
+            self._has_claimed = chords.claim_left_s(self._task.backend, self._request.group) > 0
+        is_claimed = is_body and self._has_claimed
+        is_lost = is_body and not is_claimed and _UNKNOWN not in keys  # no redelivery would send it
         mark = _Mark.REQUEUE
         if is_claimed:
             mark = _Mark.REQUEUE_IF_CHORD_IS_OPEN
         elif self._is_in_chord and not self._is_unlock:
             mark = _Mark.DEAD_LETTER  # Celery fails the chord if the process ends here
-        if is_body:  # a time limit may end the process before the call fails
+        if is_claimed or is_lost:  # a time limit may end the process before the call fails
             self._record(keys, mark)
 
         def postpone() -> bool:
-            is_lost = is_body and not is_claimed and _UNKNOWN not in keys
             return may_skip and not is_lost and self._postpone(keys, is_claimed=is_claimed)
 
         if self._is_postponed and postpone():
@@ -196,8 +201,9 @@ class Run:
             try:
                 call()
                 return
-            except BaseException as error:
+            except (DLedgerError, ConnectionError) as error:  # an interruption is no failure
                 self._record(keys, mark)
+                self._had_transient_error |= _is_transient(error)
                 must_repeat = self._is_in_chord or not self._is_marked
                 if not _is_transient(error) or not must_repeat or os.access(stop_path, os.F_OK):
                     raise
@@ -205,8 +211,11 @@ class Run:
             time.sleep(_RESEND_PAUSE_S)
 
     def _is_follow_up(self, keys: Collection[Hashable]) -> bool:
+        """Return whether a call may serve a follow-up. Assume so for a failed preparation."""
+        if _UNKNOWN in keys:
+            return _UNKNOWN in self._failures
         request = self._request
-        known = {request.id, *chords.task_ids([request.chain, request.chord])}
+        known = {request.id, *chords.task_ids([self._chain, request.chord])}
         return not known.isdisjoint(keys)
 
     def _postpone(self, keys: Collection[Hashable], *, is_claimed: bool) -> bool:
@@ -223,9 +232,11 @@ class Run:
     def succeeded(self) -> None:
         """Forget the failures that the task's own code has handled.
 
-        Celery reports a success only if it has sent all follow-ups, apart from a chord's body.
+        Celery reports a success only if it has sent all follow-ups, apart from a chord's body. It
+        ignores the errors of success handlers, whose sends look like the task's own.
         """
-        if not self._is_unlock:
+        may_be_unhandled = self._had_transient_error and _has_success_handler(self._task)
+        if not self._is_unlock and not may_be_unhandled:
             self._forget(self._failures.keys() - self._body_keys)
 
     def end(self, state: str | None) -> None:
@@ -254,6 +265,13 @@ class Run:
                 os.unlink(self._marker)
         except OSError as error:
             logger.warning("cannot record the outcome of a task's send: error=%s", error)
+
+
+def _has_success_handler(task: Any) -> bool:
+    from celery import Task, signals
+
+    is_overridden = getattr(task.on_success, "__func__", None) is not Task.on_success
+    return is_overridden or len(signals.task_success.receivers) > 1  # one is `task_succeeded`
 
 
 def _is_soft_time_limit(error: BaseException) -> bool:

@@ -73,6 +73,7 @@ def _task_received(request: Any, **_: Any) -> None:
 
 
 def _task_prerun(task_id: str, **_: Any) -> None:
+    follow_ups.current_run()  # created now, while the task's chain is complete
     if not _workers:
         return
     from celery.worker.state import requests

@@ -4,12 +4,14 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from celery.app.task import Context
+from celery import signals
+from celery.app.task import Context, Task
 from celery.exceptions import SoftTimeLimitExceeded
 
 from dledger.celery import follow_ups, worker
 from dledger.celery.channel import Channel
 from dledger.client.workqueue.leases import Disposition, Lease
+from dledger.errors import MessageRejectedError
 
 
 class Redis(dict):
@@ -37,6 +39,7 @@ def task():
     return SimpleNamespace(
         name="head",
         acks_late=True,
+        on_success=Task().on_success,
         backend=backend,
         app=SimpleNamespace(conf=conf, backend=backend),
         request=Context(id="head", group="g", chord={"options": {"task_id": "body"}}),
@@ -95,3 +98,96 @@ def test_a_process_that_is_terminated_keeps_the_chord_open(task):
         run.send(Mock(side_effect=SystemExit), ["body"])
     assert task.backend.client["g.c"] == "released"
     assert follow_ups.take_marker(request) is Disposition.REQUEUE
+
+
+@pytest.mark.parametrize("is_in_chord", [False, True])
+@pytest.mark.parametrize("interruption", [SoftTimeLimitExceeded, SystemExit])
+@pytest.mark.parametrize("step", ["send", "declaration"])
+def test_an_interrupted_send_of_the_task_itself_has_not_failed(
+    task, is_in_chord, interruption, step
+):
+    del task.backend.client["g.c"]
+    if not is_in_chord:
+        task.request.chord = None
+    request, run = start(task)
+    steps = {
+        "send": lambda call: run.send(call, ["mail"]),
+        "declaration": lambda call: run.prepare_send(call, may_skip=True),
+    }
+    with pytest.raises(interruption):
+        steps[step](Mock(side_effect=interruption))
+    run.end("FAILURE")
+    assert follow_ups.take_marker(request) is None
+
+
+def test_an_interruption_keeps_an_earlier_failure(task):
+    task.request.chord = None
+    request, run = start(task)
+    for error in (ConnectionError, SoftTimeLimitExceeded):
+        with pytest.raises(error):
+            run.send(Mock(side_effect=error), ["mail"])
+    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+
+
+@pytest.mark.parametrize("follow_up", ["body", "next"])
+def test_a_soft_time_limit_in_a_repeated_declaration_keeps_the_chord(task, monkeypatch, follow_up):
+    monkeypatch.setattr(follow_ups, "_RESEND_PAUSE_S", 0)
+    if follow_up == "next":
+        del task.backend.client["g.c"]
+        task.request.chain = [{"options": {"task_id": "next", "chord": task.request.chord}}]
+        task.request.chord = None
+    request, run = start(task)
+    run.prepare_send(Mock(side_effect=[ConnectionError, SoftTimeLimitExceeded]), may_skip=True)
+    run.send(Mock(side_effect=AssertionError), [follow_up])
+    run.succeeded()
+    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+
+
+def test_a_shutdown_postpones_a_body_whose_claim_has_expired(task):
+    request, run = start(task)
+
+    def declare():
+        del task.backend.client["g.c"]
+        follow_ups.announce_shutdown()
+        raise ConnectionError
+
+    try:
+        run.prepare_send(declare, may_skip=True)
+        run.send(Mock(side_effect=ConnectionError), ["body"])
+    finally:
+        follow_ups.worker_started()
+    assert task.backend.client["g.c"] == "released"
+    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+
+
+@pytest.mark.parametrize(
+    ("handler", "error", "ending"),
+    [
+        ("method", ConnectionError, Disposition.REQUEUE),
+        ("signal", ConnectionError, Disposition.REQUEUE),
+        ("method", MessageRejectedError, None),
+        (None, ConnectionError, None),
+    ],
+)
+def test_a_success_does_not_hide_an_outage_in_its_handlers(
+    task, monkeypatch, handler, error, ending
+):
+    task.request.chord = None
+    monkeypatch.setattr(signals.task_success, "receivers", [Mock()] * (1 + (handler == "signal")))
+    if handler == "method":
+        task.on_success = Mock()
+    request, run = start(task)
+    with pytest.raises(error):
+        run.send(Mock(side_effect=error("refused")), ["receipt"])
+    run.succeeded()
+    assert follow_ups.take_marker(request) is ending
+
+
+def test_a_step_that_celery_has_taken_from_the_chain_is_still_repeated(task, monkeypatch):
+    monkeypatch.setattr(follow_ups, "_RESEND_PAUSE_S", 0)
+    task.request.chain = [{"options": {"task_id": "next", "chord": task.request.chord}}]
+    task.request.chord = None
+    request, run = start(task)
+    task.request.chain.pop()
+    run.send(Mock(side_effect=[ConnectionError, None]), ["next"])
+    assert follow_ups.take_marker(request) is None
