@@ -236,8 +236,7 @@ class Admission:
     async def _claim(self, key: tuple[int, ...], lookups: list[Lookup]) -> Found:
         """Claim the ids of these requests, and return those that peers have stored."""
         raft, topics = self._context.raft, lookups[0].topics
-        for topic in topics:
-            await self._peers.join(topic)
+        await self._peers.join_all(topics)
         digests = [digest for lookup in lookups for digest in lookup.digests]
         for _ in range(CONTESTS_MAX):
             names, term = self._peers.names(topics), raft.term

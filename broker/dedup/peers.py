@@ -101,6 +101,18 @@ class TopicPeers:
             await self._rejoin(topic, names or (), REJOIN_TIMEOUT_S)
         self._joined_terms[topic.topic_id] = term
 
+    async def join_all(self, topics: Iterable[TopicConfig]) -> None:
+        """`join` topics concurrently, so that a silent server delays a request only once."""
+        term = self._context.raft.term
+        due = {
+            topic.topic_id: topic
+            for topic in topics
+            if self._joined_terms.get(topic.topic_id) != term or self.names([topic]) is None
+        }
+        for result in await asyncio.gather(*map(self.join, due.values()), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+
     async def admit(self, request: JoinTopic) -> bool:
         """Record a broker group that joins; return whether this one stores the topic's ids."""
         await self._context.raft.read_barrier()

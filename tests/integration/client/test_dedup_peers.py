@@ -10,6 +10,7 @@ from cli.main import run
 from dledger import AsyncAdmin, AsyncProducer, Message, MessageQueue, Producer, ProducerConfig
 from dledger.errors import SendFailedError
 from dledger.testing import LocalCluster
+from tests.support.stages import Stage
 from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
 
@@ -145,3 +146,25 @@ def test_a_new_leader_stores_ids_while_a_broker_group_without_any_is_down(cluste
     restart(cluster, "broker-a")
     stop(cluster, "broker-b")
     assert send(cluster, "x", A).deduplicated and not send(cluster, "y", A).deduplicated
+
+
+def test_a_new_leader_announces_the_topics_of_a_request_concurrently(cluster, monkeypatch):
+    stage = Stage(cluster)
+    stage.put(b"1", b"2")
+    outputs = [Message(topic, b"") for topic in (stage.near, stage.second, stage.near)]
+    with stage.push() as consumer:
+        consumer.ack_and_send(consumer.poll(30), outputs)
+    rejoin, events = TopicPeers._rejoin, []
+
+    async def observed(self, *arguments):
+        events.append("begins")
+        await asyncio.sleep(0.2)  # a silent broker group
+        events.append("ends")
+        return await rejoin(self, *arguments)
+
+    monkeypatch.setattr(TopicPeers, "on_serving", lambda *_: None)
+    monkeypatch.setattr(TopicPeers, "_rejoin", observed)
+    restart(cluster, "broker-a")
+    with stage.push() as consumer:
+        consumer.ack_and_send(consumer.poll(30), outputs)
+    assert events == ["begins", "begins", "ends", "ends"]
