@@ -20,6 +20,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from broker.ack_and_send import older_groups
 from broker.ack_and_send.targets import Target, target_for
 from broker.ack_and_send.writer import Locations, OutputWriter
 from broker.context import BrokerContext
@@ -233,12 +234,16 @@ class OutputForwarder:
         return dict(zip(sets, found, strict=True))
 
     async def _find(self, destination: Destination, outputs: OutputSet) -> Locations:
+        name = destination.broker_name
         try:
-            return await self._call(destination.broker_name, Action.FIND, [outputs])
-        except (OlderVersionError, OutputRejectedError) as error:
+            return await self._call(name, Action.FIND, [outputs])
+        except OlderVersionError:
+            with suppress(OlderVersionError):  # it has no ids at all
+                return await older_groups.find(self._others, name, outputs, TIMEOUT_S)
+        except OutputRejectedError as error:
             if error.response_code == ResponseCode.SYSTEM_BUSY:
                 raise
-            return [None] * len(outputs.outputs)  # it cannot have stored these
+        return [None] * len(outputs.outputs)  # it cannot have stored these
 
     def _pending_error(self, destination: Destination) -> TargetUnavailableError:
         name, topic = destination
@@ -354,7 +359,7 @@ class OutputForwarder:
         name = target.broker_name
         drain.is_moved = name != destination.broker_name or placed != [*parts.values()]
         try:
-            located = iter(await self._call(name, Action.STORE, placed))
+            located = iter(await self._store(name, destination.topic, placed))
         except DLedgerError:
             if sum(len(each.outputs) for each in placed) == 1:
                 drain.blocked = min(batch)
@@ -378,6 +383,12 @@ class OutputForwarder:
             return Target(destination.broker_name)
         route = await topic_route(self._client, self._context.config.nameservers, destination.topic)
         return target_for(destination.broker_name, route)
+
+    async def _store(self, name: str, topic: str, sets: list[OutputSet]) -> Locations:
+        with suppress(OlderVersionError):
+            return await self._call(name, Action.STORE, sets)
+        route = await topic_route(self._client, self._context.config.nameservers, topic)
+        return await older_groups.store(self._client, name, route, sets, TIMEOUT_S)
 
     async def _call(self, name: str, action: Action, sets: list[OutputSet]) -> Locations:
         request = ForwardOutputs(action, sets)

@@ -55,7 +55,7 @@ class OutputWriter:
                 self._sends.create_topic(
                     connection,
                     command,
-                    _header(outputs, output),
+                    header_of(outputs, output),
                     lambda _: self.with_topics(connection, command, outputs, then),
                 )
                 return
@@ -172,7 +172,7 @@ class OutputWriter:
             raise TopicNotFoundError(f"topic {output.topic} does not exist")
         queue_id = checked_queue(topic, output.queue_id)
         ids = [check_dedup_id(output.dedup_id).encode()]
-        header, is_exempt = _header(outputs, output), topic.name == outputs.input_topic
+        header, is_exempt = header_of(outputs, output), topic.name == outputs.input_topic
         return Send(topic, queue_id, header, output.body, ids, is_exempt=is_exempt)
 
 
@@ -180,7 +180,8 @@ def _locations(sends: Sequence[Send], found: Found) -> Locations:
     return [found.get(send.digests[0]) for send in sends]
 
 
-def _header(outputs: OutputSet, output: Output) -> SendHeader:
+def header_of(outputs: OutputSet, output: Output) -> SendHeader:
+    """Return the header of a send that stores an output."""
     return SendHeader(
         producer_group=outputs.group,
         topic=output.topic,

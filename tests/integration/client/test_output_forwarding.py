@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from unittest import mock
 
@@ -14,12 +14,13 @@ from msgspec.structs import replace
 
 from cli.main import run
 from dledger import AsyncPushConsumer, Message, MessageQueue, SessionConfig, SimpleConsumerConfig
+from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.dedup import Action
 from dledger.testing import LocalCluster
 from tests.support import released as releases
 from tests.support.stages import Stage
-from tests.support.stored import bodies_in
+from tests.support.stored import bodies_in, messages_in
 from tests.support.waiting import until, wait_until
 
 SERVERS = "dledger.testing.server_loader"  # the in-process cluster has its own modules
@@ -372,3 +373,32 @@ def test_a_broker_group_below_the_feature_level_records_no_pending_outputs(monke
             assert consumer.ack_and_send(second, []) == []
         assert stage.outputs(stage.far) == [b"out"] and stage.committed() == 2
     assert not applied.called and "until all broker groups are upgraded" in caplog.text
+
+
+@pytest.mark.parametrize("lost", ["request", "response"])
+def test_pending_outputs_reach_a_broker_group_that_an_older_version_leads(stage, lost):
+    others = import_module(f"{SERVERS}.broker.other_groups")
+    call = others.OtherGroups.call
+
+    async def older(self, name, code, request, **more):
+        if code == RequestCode.FORWARD_OUTPUTS:
+            raise others.OlderVersionError(f"{name} runs an older version")
+        return await call(self, name, code, request, **more)
+
+    outputs = [
+        Message(stage.far, body, properties={"n": "1"}) for body in (b"1", bytes(100_000), b"3")
+    ]
+    with ExitStack() as rollback:
+        with losing(lost, stage.far):
+            leave_pending(stage, outputs)
+            rollback.enter_context(mock.patch.object(others.OtherGroups, "call", older))
+        stage.put(b"next")
+        with stage.simple() as consumer:
+            consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"4"))
+        stage.rewind()
+        with stage.push() as consumer:
+            results = consumer.ack_and_send(consumer.poll(30), outputs)
+    stored = messages_in(stage.cluster, stage.far)
+    assert [(m.body, m.properties["n"]) for m in stored[:3]] == [(m.body, "1") for m in outputs]
+    assert [m.body for m in stored[3:]] == [b"4"]
+    assert [each.message_id for each in results] == [m.message_id for m in stored[:3]]
