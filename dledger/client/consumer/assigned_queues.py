@@ -24,7 +24,7 @@ from dledger.client.results import PullResult
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import ONLY_HIGHER
-from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.errors import DLedgerError, InvalidParameterError, QueueLostError
 from dledger.message import Property, ReceivedMessage
 from dledger.model import MessageQueue, PullStatus
 from dledger.runtime.lifecycle import start_task
@@ -39,6 +39,12 @@ _UNACKED_POLL_S = 0.01
 _RESET_CHECK_INTERVAL_S = 1.0  # while a window is full
 _RESET_CHECK_TIMEOUT_S = 2.0
 _UNUSED_TAG = "dledger-reset-check"
+
+
+class ReleasedError(QueueLostError):
+    """A request that commits an offset was abandoned, because its queue was released."""
+
+    definite = False
 
 
 class AssignedQueues:
@@ -87,6 +93,7 @@ class AssignedQueues:
         self._is_reading = True
         # Commits of a queue are serialized, so that an older offset never follows a newer one.
         self._committing: WeakKeyDictionary[ProcessQueue, asyncio.Lock] = WeakKeyDictionary()
+        self._acknowledging: dict[ProcessQueue, asyncio.Timeout] = {}  # the blocks that may commit
         self.windows: dict[MessageQueue, ProcessQueue] = {}
         self.offsets = Offsets(session)
 
@@ -113,7 +120,7 @@ class AssignedQueues:
                 message are unlocked too.
         """
         for window in self.windows.values():
-            window.released = True
+            self._release(window)
         try:
             await self.commit(timeout_s=_CLOSE_COMMIT_S)
         except DLedgerError as error:
@@ -218,23 +225,53 @@ class AssignedQueues:
     ) -> AsyncIterator[int]:
         """Finish a message if the block succeeds.
 
+        A block that may commit is cancelled when the queue is released. Its retries could otherwise
+        undo an offset reset that the queue's next owner has followed.
+
         Yields:
             The offset that the block may commit, or 0 if earlier messages are unfinished or the
             queue is lost.
+
+        Raises:
+            ReleasedError: The block was cancelled for that reason. Another one yields 0.
         """
         if window is None:
             yield 0
             return
         offset = message.queue_offset
         is_first = window.commit_offset == offset and window.is_unfinished(message)
-        async with self._commit_lock(window) if is_first else nullcontext():
-            yield window.commit_offset_after(offset) if is_first and not window.moved else 0
+        may_commit = is_first and not window.released
+        async with self._commit_lock(window) if may_commit else nullcontext():
+            if may_commit and not window.released:
+                async with self._until_released(window):
+                    yield window.commit_offset_after(offset)
+            else:
+                yield 0
             if window.is_unfinished(message):
                 window.finish(offset)
 
+    @asynccontextmanager
+    async def _until_released(self, window: ProcessQueue) -> AsyncIterator[None]:
+        """Cancel the block when a queue is released. The caller holds the queue's commit lock."""
+        scope = self._acknowledging[window] = asyncio.timeout(None)
+        try:
+            async with scope:
+                yield
+        except TimeoutError:
+            if scope.expired():
+                raise ReleasedError(f"queue {window.queue} is no longer assigned") from None
+            raise
+        finally:
+            self._acknowledging.pop(window, None)
+
+    def _release(self, window: ProcessQueue) -> None:
+        window.released = True
+        if scope := self._acknowledging.pop(window, None):
+            scope.reschedule(0)
+
     async def commit_at(self, window: ProcessQueue | None, offset: int) -> None:
         """Commit the offset that `acknowledging` has yielded, unless it is 0."""
-        if offset and window is not None and not window.moved:
+        if offset and window is not None and not window.released:
             await self.offsets.commit(self._group, window.queue, offset, only=ONLY_HIGHER)
 
     def _known_commit(self, window: ProcessQueue) -> int | None:
@@ -281,17 +318,17 @@ class AssignedQueues:
             await self._wait_unacked(windows)
         finally:
             for window in windows:
-                window.released = True
+                self._release(window)
         self._deliveries.apply_finished()
         await asyncio.gather(*(start_task(self._commit_last(window)) for window in windows))
         await self.offsets.flush()
         await self._unlock(window.queue for window in windows)
 
     async def _commit_last(self, window: ProcessQueue) -> None:
-        """Commit the offset of a revoked queue, unless its new owner has committed a higher one."""
+        """Commit the offset of a revoked queue, unless the group's is higher or has gone back."""
         try:
             known = await self.offsets.committed(self._group, window.queue)
-            if known is None or known < window.commit_offset:
+            if known is None or window.committed_offset <= known < window.commit_offset:
                 window.committed_offset = UNKNOWN if known is None else known
                 await self._commit_window(window, _CLOSE_COMMIT_S)
         except DLedgerError as error:
@@ -512,7 +549,8 @@ class AssignedQueues:
             window.next_offset,
             offset,
         )
-        window.dropped = window.released = True
+        window.dropped = True
+        self._release(window)
         try:
             async with self._commit_lock(window):
                 window.moved = True
@@ -538,7 +576,8 @@ class AssignedQueues:
 
     def forget(self, window: ProcessQueue) -> None:
         """Discard the state of an assigned queue, so that the next rebalance assigns it again."""
-        window.dropped = window.released = True
+        window.dropped = True
+        self._release(window)
         if self._ordered_buffer is not None:
             self._ordered_buffer.forget(window)
         if self.windows.get(window.queue) is window:

@@ -27,6 +27,7 @@ from dledger.client.consumer.ack_and_send import (
     input_id,
     is_sending,
 )
+from dledger.client.consumer.assigned_queues import ReleasedError
 from dledger.client.consumer.call_order import CallOrder
 from dledger.client.consumer.coordinator import ConsumerCoordinator
 from dledger.client.consumer.manual_ack import ManualAckQueue
@@ -148,6 +149,9 @@ class PulledInputs:
             while True:
                 try:
                     return await self._attempt(work, outputs)
+                except ReleasedError as error:
+                    refusals.append(error)
+                    continue  # without an offset to commit
                 except QueueLostError as error:
                     refusals.append(error)
                     if await self._is_taken_over(call.message, queue, window):

@@ -1,0 +1,78 @@
+"""A queue's former owner does not undo an offset reset that the new owner has followed."""
+
+import asyncio
+
+import pytest
+
+from dledger import AsyncPushConsumer, Message
+from dledger.testing import LocalCluster
+from tests.support.stages import Stage
+from tests.support.waiting import until
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        yield cluster
+
+
+async def follow_reset(stage, consumer):
+    """Reset the offset, and return the first message, which `consumer` gets again."""
+    queues = consumer.reader.queues
+    await until(lambda: stage.queue in queues.windows)
+    before = queues.windows[stage.queue]
+    await asyncio.to_thread(stage.rewind)
+    await until(lambda: queues.windows.get(stage.queue, before) is not before)
+    message = await consumer.poll(30)
+    assert message.body == b"0"
+    return message
+
+
+@pytest.mark.parametrize("first", ["old", "new"])
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_waiting_ack_and_send(cluster, first, is_committed):
+    stage = Stage(cluster)
+    stage.put(b"0", b"1")
+    stage.fill(stage.near)
+    async with stage.member("b", AsyncPushConsumer, manual_ack=True) as old:
+        old.ack(await old.poll(30))
+        if is_committed:
+            await old.commit()
+        message = await old.poll(30)
+        window = old.reader.queues.windows[stage.queue]
+        call = asyncio.create_task(old.ack_and_send(message, Message(stage.near, b"old")))
+        async with stage.member("a", AsyncPushConsumer, manual_ack=True) as new:
+            await until(lambda: window.released)
+            await follow_reset(stage, new)
+            if first == "new":
+                await new.ack_and_send(await new.poll(30), Message(stage.second, b"new"))
+            else:
+                stage.limit(stage.near, 100)
+            assert len(await call) == (first == "old")
+            await old.close()
+            assert stage.committed() == 0
+
+
+async def test_the_last_commit_of_a_member_that_learns_late(cluster):
+    stage = Stage(cluster)
+    stage.put(b"0", b"1")
+    async with stage.member("b", AsyncPushConsumer, manual_ack=True) as old:
+        old.ack(await old.poll(30))
+        await old.commit()
+        old.ack(await old.poll(30))
+        queues, has_followed, has_ended = old.reader.queues, asyncio.Event(), asyncio.Event()
+        commit_last = queues._commit_last
+
+        async def late(window):
+            if window.queue == stage.queue:
+                await has_followed.wait()
+                await commit_last(window)
+                has_ended.set()
+
+        queues._commit_last = late
+        async with stage.member("a", AsyncPushConsumer, manual_ack=True) as new:
+            await until(lambda: stage.queue not in queues.windows)
+            await follow_reset(stage, new)
+            has_followed.set()
+            await until(has_ended.is_set)
+            assert stage.committed() == 0
