@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 
 from broker.access.permissions import SERVERS
@@ -20,7 +20,8 @@ from broker.runtime.message_reader import real_topic
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.topics.catalog import Catalog, definite_failure
-from dledger.codes import TTL_PROPERTY
+from broker.topics.consumption import Consumption
+from dledger.codes import DEAD_LETTER_PREFIX, TTL_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -61,7 +62,8 @@ class ImportProcessor:
     async def import_messages(self, connection: Connection, command: Command) -> None:
         """Store the messages. A delayed message that already waits here is skipped.
 
-        A batch is refused if it would exceed the kept share, at which sends stop.
+        A batch is refused if it would exceed the kept share, at which sends stop, or the limit of a
+        dead-letter topic, beyond which its oldest messages are no longer kept.
 
         Durability: committed on a majority before the response.
         """
@@ -71,6 +73,7 @@ class ImportProcessor:
                 await self._ensure_topic(topic)
             self._context.gate.check_new_data()
             queues: dict[tuple[str, int], list[EncodedMessage]] = defaultdict(list)
+            sizes = Counter[tuple[str, int]]()
             stored_bytes = delayed_bytes = 0
             for stored, due_ms, age_ms in request.messages:
                 message = decode_stored(stored, decompress=False)
@@ -79,6 +82,7 @@ class ImportProcessor:
                 if not (due_ms and self._is_waiting(message, stored, due_ms)):
                     copy = self._copy(message, stored, queue_id, due_ms, age_ms)
                     queues[message.topic, queue_id].append(copy)
+                    sizes[message.topic, queue_id] += len(stored)
                     if due_ms:
                         delayed_bytes += len(stored)
                     elif policy_of(topic).keep_until_consumed:
@@ -86,6 +90,8 @@ class ImportProcessor:
             if any(due_ms for _, due_ms, _ in request.messages):
                 self._delays.check_capacity()
             self._check_room(stored_bytes, delayed_bytes)
+            for queue, copies in queues.items():
+                self._check_dead_letters(*queue, len(copies), sizes[queue])
             await asyncio.gather(*(self._append(*queue, each) for queue, each in queues.items()))
             gate = self._context.gate  # the next measurement may be many batches away
             gate.kept = grown(gate.kept, stored_bytes, delayed_bytes)
@@ -97,6 +103,17 @@ class ImportProcessor:
             raise RequestError(
                 f"the messages need {needed_bytes} bytes of the kept share, but {left_bytes} are "
                 "left: consume its backlog or enlarge its disks"
+            )
+
+    def _check_dead_letters(self, name: str, queue_id: int, count: int, size_bytes: int) -> None:
+        store = self._context.store
+        topic = store.topic(name) if name.startswith(DEAD_LETTER_PREFIX) else None
+        if topic and not Consumption(store, {}).keeps_dead_letters(
+            topic, queue_id, count, size_bytes
+        ):
+            raise RequestError(
+                f"the messages would exceed the backlog limit of {name}, so its oldest could be "
+                "deleted: replay or delete dead letters, or raise the limit"
             )
 
     def _topic(self, name: str, due_ms: int) -> TopicConfig:

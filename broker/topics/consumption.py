@@ -138,6 +138,14 @@ class Consumption:
             offset = self._first_within_limit(topic, queue_id, offset, high)
         return Unconsumed(offset, group)
 
+    def keeps_dead_letters(
+        self, topic: TopicConfig, queue_id: int, count: int, size_bytes: int
+    ) -> bool:
+        """Return whether a dead-letter queue stays within its limits with further messages."""
+        start = min(self.position(group, topic, queue_id) for group in self.groups_of(topic.name))
+        stop = self._store.queue_bounds(topic.topic_id, queue_id)[1]
+        return self._first_within_limit(topic, queue_id, start, stop, count, size_bytes) == start
+
     def position(self, group: str, topic: TopicConfig, queue_id: int) -> int:
         """Return the lowest offset in a queue that one consumer group has yet to acknowledge."""
         low, high = self._store.queue_bounds(topic.topic_id, queue_id)
@@ -145,18 +153,29 @@ class Consumption:
             return low
         return min(max(self._store.consumer_offset(group, topic.name, queue_id) or 0, low), high)
 
-    def _first_within_limit(self, topic: TopicConfig, queue_id: int, start: int, stop: int) -> int:
+    def _first_within_limit(
+        self,
+        topic: TopicConfig,
+        queue_id: int,
+        start: int,
+        stop: int,
+        count: int = 0,
+        size_bytes: int = 0,
+    ) -> int:
         """Return the lowest offset from `start` on at which the backlog is within the limits.
+
+        `count` and `size_bytes` describe messages that are about to follow `stop`.
 
         Cost: the index knows the size of each extent, so units are read only from the extent in
         which the limit in bytes is reached.
         """
         policy, queue = policy_of(topic), (topic.topic_id, queue_id)
         if policy.backlog_messages_max is not None:
-            start = max(start, stop - policy.backlog_messages_max)
-        bytes_left = policy.backlog_bytes_max
-        if bytes_left is None:
+            start = max(start, stop + count - policy.backlog_messages_max)
+        if policy.backlog_bytes_max is None or start > stop:
             return start
+        if (bytes_left := policy.backlog_bytes_max - size_bytes) < 0:
+            return stop + 1
         for extent in reversed(list(self._store.index.extents(queue, start, stop))):
             if extent.size_bytes <= bytes_left:
                 bytes_left -= extent.size_bytes
@@ -165,7 +184,7 @@ class Consumption:
                 first = max(extent.first, end - _UNITS_PER_READ)
                 units = self._store.read_unit_bytes(*queue, first, end - first)
                 sizes = [size for _, size, _ in keys.UNIT.iter_unpack(units)]
-                if (size_bytes := sum(sizes)) > bytes_left:
+                if (read_bytes := sum(sizes)) > bytes_left:
                     return end - bisect_right(list(accumulate(reversed(sizes))), bytes_left)
-                bytes_left -= size_bytes
+                bytes_left -= read_bytes
         return start

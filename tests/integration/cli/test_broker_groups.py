@@ -318,6 +318,17 @@ def test_imports_stop_at_the_kept_share_between_two_measurements(two: Operator) 
             two.call(lambda admin: admin.migration().move("broker-b", request))
 
 
+@pytest.mark.parametrize("limit", ["--backlog-messages 3", "--backlog-bytes 35000"])
+def test_moved_dead_letters_push_no_others_over_the_limit(two: Operator, limit) -> None:
+    two.run(f"topic create %DLQ%g --queues 1 {limit}")
+    request = MoveMessages(target="broker-a", topic="%DLQ%g", unread=True)
+    send_to_b(two, "%DLQ%g", 3, os.urandom(10_000))
+    assert two.call(lambda admin: admin.migration().move("broker-b", request)) == 3
+    send_to_b(two, "%DLQ%g", 1, os.urandom(10_000))
+    with pytest.raises(BrokerResponseError, match="backlog limit of %DLQ%g"):
+        two.call(lambda admin: admin.migration().move("broker-b", request))
+
+
 def test_a_moved_message_can_be_recalled(two: Operator) -> None:
     with Producer(**two.place) as producer:
         first, second = (
