@@ -89,6 +89,9 @@ def serve(address: str) -> dict[str, Any]:
             if pid == 0:
                 for number, stream in enumerate(streams):
                     os.dup2(stream, number)
+                # The pid is reported only now, because an earlier SIGINT would be ignored.
+                signal.signal(signal.SIGINT, signal.default_int_handler)
+                client.send(b"%d" % os.getpid())
                 for held in (*streams, client.fileno(), listener.fileno()):
                     os.close(held)
                 for other in (client, listener, *waiting):
@@ -96,7 +99,6 @@ def serve(address: str) -> dict[str, Any]:
                 return dict(json.loads(request))
             for stream in streams:
                 os.close(stream)
-            client.send(b"%d" % pid)
             waiting[client] = pid
 
 
@@ -108,5 +110,4 @@ if __name__ == "__main__":
         run(["produce", "--help"])  # preload the modules that a command imports
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # leave the terminal's Ctrl-C to the parent
     job = Job(**serve(sys.argv[1]))
-    signal.signal(signal.SIGINT, signal.default_int_handler)
     PROGRAMS[job.kind](job)
