@@ -648,7 +648,7 @@ async def test_delayed_messages_of_an_older_release_cause_no_early_deletion(runn
         await group.run_retention()
         assert (group.lost("clicks"), store.retained_offset) == ([0], 0)
         # A snapshot in the making would count as free space, which this volume does not charge.
-        async with group.leader._services.stores.copying:
+        async with group.leader._retention._retention._deleter._snapshotter._lock:
             await group.leader.raft.submit(encode_raise_level(NEWEST))
             await until(lambda: upkeep.MIGRATION_TASK in health.failing(), "the migration waits")
             assert "more bytes of free space" in health.failing()[upkeep.MIGRATION_TASK]
