@@ -162,6 +162,12 @@ class OutputForwarder:
             )
         except TargetUnavailableError as error:
             raise FlowControlError(f"the outputs were not accepted: {error}") from error
+        except OlderVersionError as error:
+            # The client would send these outputs itself, ahead of the pending ones.
+            rows = self._context.store.rows
+            if any(pending_outputs.oldest(rows, each) is not None for each in sets):
+                raise FlowControlError(f"earlier outputs are not stored yet: {error}") from error
+            raise
 
     async def _check(self, destination: Destination, outputs: OutputSet) -> None:
         """Check a set. Small sets of one loop iteration share a request, unless that fails."""

@@ -148,7 +148,7 @@ def take_backup(
             segments=log.segments,
             snapshots={index: kept[index] for index in kept if index >= log.first_index},
         )
-        cut = newest.cut if newest and newest.cut and len(newest.cut.groups) > 1 else None
+        cut = newest.cut if newest and newest.cut and newest.cut.groups else None
         loses_cut = (
             cut is not None
             and not cut.is_archived

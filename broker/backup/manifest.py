@@ -96,9 +96,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def ends_at_cut(self, until_ms: int) -> bool:
         """Return whether a restore to a time ends at the cut, as the other broker groups' do.
 
-        A single broker group's cut is not an instant: it includes what arrived during the copy.
+        A survivor's cut is not an instant: it includes what arrived during the copy.
         """
-        if self.cut is None or len(self.cut.groups) < 2 or self.retired_ms is not None:
+        if self.cut is None or not self.cut.groups or self.retired_ms is not None:
             return False
         return until_ms >= self.cut.taken_ms
 

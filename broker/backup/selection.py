@@ -28,6 +28,12 @@ def existing_groups(manifests: Mapping[str, Manifest], until_ms: int | None) -> 
     return found
 
 
+def missing_groups(manifests: Mapping[str, Manifest]) -> list[str]:
+    """Return the broker groups that were backed up with these, but whose copies are absent."""
+    cuts = (each.cut for each in manifests.values() if each.retired_ms is None)
+    return sorted({name for cut in cuts if cut for name in cut.groups} - manifests.keys())
+
+
 def common_time_ms(manifests: Mapping[str, Manifest]) -> int:
     """Return the latest time that all copies reach."""
     return min(

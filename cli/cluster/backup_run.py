@@ -27,7 +27,7 @@ def back_up_groups(
 ) -> dict[str, Manifest]:
     """Copy broker groups, and record a consistent cut if they are the whole cluster.
 
-    A restore to the cut needs a snapshot from before it and the log up to it. So several broker
+    A restore to the cut needs a snapshot from before it and the log up to it. So the broker
     groups are copied before the cut and updated after it.
 
     Raises:
@@ -46,10 +46,6 @@ def _run(
     cuts: dict[str, Cut] = {}
     if others := sorted(known.difference(names)):
         print_notice(f"this backup does not cover {', '.join(others)}")
-    elif len(names) == 1:
-        cuts = {
-            name: Cut(each.taken_ms, each.last_index, [name]) for name, each in manifests.items()
-        }
     else:
         cuts = _update_to_cut(manifests, nameserver, copy)
     for name, manifest in manifests.items():
@@ -86,7 +82,10 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
     except BrokerResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise
-        print_notice(f"{error.address} runs an older version, so the copies end at different times")
+        if len(names) > 1:
+            print_notice(
+                f"the copies end at different times: {error.address} runs an older version"
+            )
         return {}
 
 

@@ -186,10 +186,9 @@ def restore(
     for `dledger up`.
     """
     from broker.backup import selection
-    from broker.backup.files import moment_text
+    from broker.backup.files import BackupError, moment_text
     from broker.backup.forwarded_outputs import UnknownCopyTimeError
     from broker.backup.generations import newest_manifest
-    from broker.backup.point_in_time import OutOfReachError
 
     folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
     manifests = {path.name: each for path in folders if (each := newest_manifest(path))}
@@ -214,11 +213,11 @@ def restore(
         _check_not_running(settings)
     common = command_line("restore", until=moment_text(selection.common_time_ms(existing)))
     try:
-        _restore_all(source, configs, until_ms, is_quiet=json_output)
-    except (OutOfReachError, UnknownCopyTimeError) as error:
+        _restore_all(source, manifests, configs, until_ms, is_quiet=json_output)
+    except BackupError as error:
         if data is not None:
             layout_path(data).unlink()  # so that the command can be repeated
-        if isinstance(error, OutOfReachError):
+        if not isinstance(error, UnknownCopyTimeError):
             raise
         raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
     if cluster is not None:
@@ -226,6 +225,8 @@ def restore(
         names = {planned.config(entry).broker_name for entry in planned.replicas()}
         if left_out := sorted(existing.keys() - names):
             print_notice(f"not restored, because the plan lacks them: {', '.join(left_out)}")
+    if missing := selection.missing_groups(manifests):
+        print_notice(f"not restored, because {source} lacks their folders: {', '.join(missing)}")
     if not selection.end_together(existing, until_ms):
         print_notice(
             f"the copies of {', '.join(existing)} end at different times, so a message that was "
@@ -247,29 +248,36 @@ def restore(
 
 def _restore_all(
     source: Path,
+    manifests: Mapping[str, Manifest],
     configs: Sequence[BrokerConfig],
     until_ms: int | None,
     *,
     is_quiet: bool,
 ) -> None:
-    """Restore the replicas. If a time is refused for one, none remains: all need the same time."""
-    from broker.backup.forwarded_outputs import UnknownCopyTimeError
+    """Restore the replicas. If one is refused, none remains: all need the same backup and time."""
+    from broker.backup.files import BackupError
+    from broker.backup.generations import newest_manifest
     from broker.backup.point_in_time import OutOfReachError
     from broker.backup.restore import discard_restored, restore_replica
 
-    for at, settings in enumerate(configs):
-        folder = source / settings.broker_name
-        try:
-            restore_replica(folder, settings, until_ms=until_ms)
-        except (OutOfReachError, UnknownCopyTimeError) as error:
-            for restored in configs[:at]:
-                discard_restored(restored)
-                print_notice(f"{restored.replica_id}: the restored data is removed again")
-            if isinstance(error, OutOfReachError):
-                raise OutOfReachError(f"{settings.broker_name}: {error}") from error
-            raise
-        if not is_quiet:
-            print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
+    restored: list[BrokerConfig] = []
+    try:
+        for settings in configs:
+            name = settings.broker_name
+            try:
+                restore_replica(source / name, settings, until_ms=until_ms)
+            except OutOfReachError as error:
+                raise OutOfReachError(f"{name}: {error}") from error
+            restored.append(settings)
+            if newest_manifest(source / name) != manifests[name]:
+                raise BackupError(f"a backup has updated {source} meanwhile: restore it again")
+            if not is_quiet:
+                print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
+    except BackupError:
+        for settings in restored:
+            discard_restored(settings)
+            print_notice(f"{settings.replica_id}: the restored data is removed again")
+        raise
 
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
@@ -466,10 +474,11 @@ def _plan_local(
     if load_layout(data) is not None:
         raise UsageError(f"{data} already holds a cluster; restore into a new folder")
     groups = sorted(manifests)
-    is_whole = all(each.cut and each.cut.groups == groups for each in manifests.values())
     names = [group_name(number) for number in range(GROUPS_MAX)]
-    # Retired broker groups leave gaps in the names of a whole cluster.
-    count = names.index(groups[-1]) + 1 if is_whole and groups[-1] in names else len(groups)
+    cluster = {name for each in manifests.values() if each.cut for name in each.cut.groups}
+    count = len(groups)
+    if groups[-1] in names and sorted(each for each in cluster if each <= groups[-1]) == groups:
+        count = names.index(groups[-1]) + 1  # retired broker groups have left gaps in the names
     spec = ClusterSpec(groups=count, replicas=replicas)
     layout = plan(spec if port_base is None else replace(spec, port_base=port_base))
     for name in [name for name in names[:count] if name not in groups][: count - len(groups)]:

@@ -402,3 +402,36 @@ def test_pending_outputs_reach_a_broker_group_that_an_older_version_leads(stage,
     assert [(m.body, m.properties["n"]) for m in stored[:3]] == [(m.body, "1") for m in outputs]
     assert [m.body for m in stored[3:]] == [b"4"]
     assert [each.message_id for each in results] == [m.message_id for m in stored[:3]]
+
+
+def test_a_client_does_not_overtake_outputs_that_an_older_version_is_storing(stage):
+    others = import_module(f"{SERVERS}.broker.other_groups")
+    call, is_storing, may_store = others.OtherGroups.call, threading.Event(), threading.Event()
+    older_groups = import_module(f"{SERVERS}.broker.ack_and_send.older_groups")
+    store = older_groups.store
+
+    async def older(self, name, code, request, **more):
+        if code == RequestCode.FORWARD_OUTPUTS and request.action is Action.STORE:
+            is_storing.set()
+        if code == RequestCode.FORWARD_OUTPUTS and is_storing.is_set():
+            raise others.OlderVersionError(f"{name} runs an older version")
+        return await call(self, name, code, request, **more)
+
+    async def slow(*arguments, **more):
+        await until(may_store.is_set)
+        return await store(*arguments, **more)
+
+    with (
+        mock.patch.object(others.OtherGroups, "call", older),
+        mock.patch.object(older_groups, "store", slow),
+    ):
+        leave_pending(stage, Message(stage.far, b"1"))
+        stage.put(b"next")
+        with stage.simple(config=IMPATIENT) as consumer:
+            [message] = consumer.receive()
+            with pytest.raises(DLedgerError, match="earlier outputs are not stored yet"):
+                consumer.ack_and_send(message, Message(stage.far, b"2"))
+            may_store.set()
+            wait_until(lambda: stage.outputs(stage.far))
+            consumer.ack_and_send(message, Message(stage.far, b"2"))
+    assert stage.outputs(stage.far) == [b"1", b"2"]

@@ -206,9 +206,12 @@ def test_old_snapshots_are_kept_only_for_the_same_log(
 
 
 @pytest.mark.parametrize("log_turns_over", [False, True])
-def test_an_unfinished_run_leaves_the_previous_cut_in_force(replica, target, log_turns_over):
+@pytest.mark.parametrize("groups", [["broker-a"], ["broker-a", "broker-b"]])
+def test_an_unfinished_run_leaves_the_previous_cut_in_force(
+    replica, target, log_turns_over, groups
+):
     replica.append(5)
-    amend_manifest(target, replica.back_up(target), cut=Cut(0, 4, ["broker-a", "broker-b"]))
+    amend_manifest(target, replica.back_up(target), cut=Cut(0, 4, groups))
     for last in (45, 85):
         replica.append(40)
         replica.snapshot(last)
@@ -217,7 +220,7 @@ def test_an_unfinished_run_leaves_the_previous_cut_in_force(replica, target, log
         manifest = replica.back_up(target, taken_ms=last * 10**10)  # beyond the retention
         assert manifest.cut.is_archived == log_turns_over
         assert restored_last_index(target) == 4
-    amend_manifest(target, manifest, cut=Cut(0, 85, ["broker-a", "broker-b"]))
+    amend_manifest(target, manifest, cut=Cut(0, 85, groups))
     assert restored_last_index(target) == 85
 
 

@@ -17,7 +17,7 @@ from broker.backup.forwarded_outputs import (
 from broker.backup.manifest import Cut, Manifest, SnapshotFacts
 from broker.backup.point_in_time import OutOfReachError
 from broker.backup.replay import replaying
-from broker.backup.selection import existing_groups
+from broker.backup.selection import existing_groups, missing_groups
 from broker.replicated import pending_outputs
 from broker.replicated.commands import encode_entry, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
@@ -78,7 +78,9 @@ def test_only_a_cut_that_all_broker_groups_share_replaces_a_time():
     assert copy(cut=shared).ends_at_cut(100)
     assert not copy(cut=shared).ends_at_cut(99)
     assert not copy(cut=shared, retired_ms=500).ends_at_cut(100)
-    assert not copy(cut=Cut(100, 50, ["a"])).ends_at_cut(100)
+    assert copy(cut=Cut(100, 50, ["a"])).ends_at_cut(100)
+    assert not copy(cut=Cut(100, 50, [])).ends_at_cut(100)
+    assert missing_groups({"a": copy(cut=shared)}) == ["b"]
 
 
 def test_runs_for_the_same_broker_group_do_not_overlap(tmp_path):

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.backup import create, generations, survivor
+from broker.backup import create, generations, restore, survivor
+from broker.backup.files import BackupError
 from cli.cluster import backup_run
 from cli.commands import backup
 from cli.errors import CommandError
@@ -157,10 +158,20 @@ def test_restore_does_not_omit_a_group_whose_backup_is_unfinished(monkeypatch, t
 def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_path, capsys):
     for name in ("g", "other"):
         (tmp_path / name / "log").mkdir(parents=True)
-    manifest = SimpleNamespace(retired_ms=None, cut=SimpleNamespace(taken_ms=1))
+    manifest = SimpleNamespace(retired_ms=None, cut=SimpleNamespace(taken_ms=1, groups=[]))
     planned = SimpleNamespace(replicas=lambda: "a", config=settings)
     monkeypatch.setattr(generations, "newest_manifest", lambda _: manifest)
     monkeypatch.setattr(backup, "_configs", lambda *_: [])
     monkeypatch.setattr(backup, "read_plan", lambda _: planned)
     backup.restore(tmp_path, cluster=tmp_path / "new.toml")
     assert capsys.readouterr().err == "not restored, because the plan lacks them: other\n"
+
+
+def test_a_restore_is_undone_if_a_backup_updates_its_folder(monkeypatch, tmp_path):
+    discarded, replica = [], settings("a")
+    monkeypatch.setattr(restore, "restore_replica", lambda *_, **__: None)
+    monkeypatch.setattr(restore, "discard_restored", discarded.append)
+    monkeypatch.setattr(generations, "newest_manifest", lambda _: "updated")
+    with pytest.raises(BackupError, match="restore it again"):
+        backup._restore_all(tmp_path, {"g": "checked"}, [replica], None, is_quiet=True)
+    assert discarded == [replica]
