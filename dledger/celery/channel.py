@@ -136,6 +136,8 @@ class Channel(RoutingChannel):
 
         The call does not wait if the message is an event or `confirm_publish` is off.
         """
+        if self.closed:  # kombu keeps the old channel if it reconnects during a declaration
+            raise ConnectionError("the channel is closed: publish on a new channel")
         self._send(message, self.route(message, exchange, routing_key))
         self.revoke_delayed(message, exchange)
 
@@ -185,6 +187,8 @@ class Channel(RoutingChannel):
         if run is None:
             send()
             return
+        if run.is_postponed:  # kombu has cached the declarations that the run skipped
+            self.connection.client.declared_entities.clear()
         task_ids = {
             payload["properties"].get("correlation_id")
             for payload, destination in messages

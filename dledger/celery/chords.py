@@ -31,8 +31,14 @@ def _mappings(signature: object) -> Iterator[Mapping[str, Any]]:
 
 def task_ids(signature: object) -> set[str]:
     """Return the ids of all tasks in a signature, which may be a chain, a group or a chord."""
-    found = (each.get("task_id") for each in _mappings(signature))
-    return {each for each in found if isinstance(each, str)}
+    if isinstance(signature, list | tuple):
+        return {each for part in signature for each in task_ids(part)}
+    if not isinstance(signature, Mapping):
+        return set()
+    parts = (signature.get("kwargs") or {}) if signature.get("subtask_type") else {}
+    found = task_ids([parts.get(name) for name in ("tasks", "header", "body")])
+    own = (signature.get("options") or {}).get("task_id")
+    return found | {own} if isinstance(own, str) else found
 
 
 def is_in_chord(chord: object, chain: object) -> bool:

@@ -7,7 +7,8 @@ between them that a transport could use. So the consuming process gives each tas
 looks for it before it acknowledges the task.
 
 A redelivery cannot undo a failure that a chord has counted, so a task in a chord repeats a failed
-send. When its worker shuts down, it *postpones* its sends: it skips them, and is delivered again.
+send. When its worker shuts down, it *postpones* the next step of its chain or the chord's body: it
+skips that send, and is delivered again. Any other send may be the task's own, and raises instead.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import secrets
 import sys
 import tempfile
 import time
+import weakref
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
 from enum import Enum
@@ -38,13 +40,13 @@ from dledger.runtime.private_files import write_atomic
 logger = logging.getLogger(__name__)
 
 _PROPERTY: Final = "dledger_delivery"  # in the task's request; never sent to a broker
-_RUN: Final = "_dledger_run"
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - writable in read-only containers too
 _RESEND_PAUSE_S: Final = 1.0
-_UNKNOWN: Final = object()  # stands for the id of a task whose send did not get that far
+_UNKNOWN: Final = object()  # stands for the id of a task that Celery has not announced
 _STOP: Final = "stop"  # in place of a marker's number: the file that announces a shutdown
 _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
+_runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
 
 
 class _Mark(Enum):
@@ -119,14 +121,15 @@ class Run:
 
     def __init__(self, task: Any, marker: str) -> None:
         self._task = task
-        self._request = task.request
+        self._request = weakref.proxy(task.request)  # or `_runs` would keep it forever
         self._chain = list(task.request.chain or ())  # Celery 5.4 pops a step before it sends it
         self._marker = marker
         self._failures: dict[Hashable, _Mark] = {}  # by the id of the unsent task
         self._has_claimed = False  # stays true if the claim expires during a repetition
         self._had_transient_error = False
         self._is_marked = False
-        self._is_postponed = False
+        self.is_postponed = False
+        self.publishing: Hashable = _UNKNOWN  # the id of the task that Celery is about to send
 
     @functools.cached_property
     def _is_in_chord(self) -> bool:
@@ -137,33 +140,45 @@ class Run:
         return bool(self._task.name == chords.UNLOCK_TASK)
 
     @functools.cached_property
-    def _body_keys(self) -> set[Hashable]:
-        """The keys of the sends that may be those of the body of the task's chord."""
-        return {_UNKNOWN, *chords.task_ids(self._request.chord)} if self._request.chord else set()
+    def _body_ids(self) -> set[str]:
+        return chords.task_ids(self._request.chord)
+
+    @functools.cached_property
+    def _follow_up_ids(self) -> set[str]:
+        """The ids of the tasks that Celery itself sends, and sends again on the next delivery."""
+        request = self._request
+        if self._is_unlock:
+            return {request.id, *chords.task_ids(request.args)}
+        if request.chord:  # a task that its chord has counted may run again only to send the body
+            return self._body_ids
+        return chords.task_ids([self._chain, request.callbacks])
 
     def send(self, call: Callable[[], object], task_ids: Collection[str | None]) -> None:
         """Call a function that sends some tasks, and record whether they were sent."""
-        if self._attempt(call, task_ids, may_skip=True):
-            self._forget(task_ids)
+        self._attempt(call, task_ids, may_skip=True)
+        self._forget(task_ids)
+        self.publishing = _UNKNOWN
 
     def prepare_send(self, call: Callable[[], object], *, may_skip: bool) -> None:
-        """Call a function that precedes the send of unknown tasks, and record its failure."""
-        had_failed = _UNKNOWN in self._failures  # perhaps for other tasks
-        if self._attempt(call, [_UNKNOWN], may_skip=may_skip) and not had_failed:
-            self._forget([_UNKNOWN])
+        """Call a function that precedes a send, and record its failure."""
+        key = self.publishing
+        had_failed = key in self._failures  # in the send itself, or for other unknown tasks
+        self._attempt(call, [key], may_skip=may_skip)
+        if not had_failed:
+            self._forget([key])
 
     def _attempt(
         self, call: Callable[[], object], keys: Collection[Hashable], *, may_skip: bool
-    ) -> bool:
-        """Call a function, repeatedly in a chord. Return False if the call was postponed."""
+    ) -> None:
+        """Call a function, repeatedly in a chord, or postpone the call."""
         if not keys or not self._marker:
             call()
-            return True
-        is_body = not self._body_keys.isdisjoint(keys)
+            return
+        is_body = not self._body_ids.isdisjoint(keys)
         if is_body and not self._has_claimed:
             self._has_claimed = chords.claim_left_s(self._task.backend, self._request.group) > 0
         is_claimed = is_body and self._has_claimed
-        is_lost = is_body and not is_claimed and _UNKNOWN not in keys  # no redelivery would send it
+        is_lost = is_body and not is_claimed  # no redelivery would send it
         mark = _Mark.REQUEUE
         if is_claimed:
             mark = _Mark.REQUEUE_IF_CHORD_IS_OPEN
@@ -175,16 +190,14 @@ class Run:
         def postpone() -> bool:
             return may_skip and not is_lost and self._postpone(keys, is_claimed=is_claimed)
 
-        if self._is_postponed and postpone():
-            return False
+        if self.is_postponed and postpone():
+            return
         try:
             self._repeat(call, keys, mark)
         except Exception as error:
-            is_interrupted = _is_transient(error) or (
-                _is_soft_time_limit(error) and self._is_follow_up(keys)
-            )
+            is_interrupted = _is_transient(error) or _is_soft_time_limit(error)
             if is_interrupted and self._is_in_chord and postpone():
-                return False
+                return
             if is_invalid(error):
                 self._record(keys, _Mark.DEAD_LETTER)
             raise
@@ -192,7 +205,6 @@ class Run:
             if is_claimed:
                 chords.release_claim(self._task.backend, self._request.group)
             raise
-        return True
 
     def _repeat(self, call: Callable[[], object], keys: Collection[Hashable], mark: _Mark) -> None:
         """Call a function until it succeeds, a redelivery can repeat it, or the worker stops."""
@@ -210,23 +222,17 @@ class Run:
                 logger.warning("cannot send a task's follow-up, retrying: error=%s", error)
             time.sleep(_RESEND_PAUSE_S)
 
-    def _is_follow_up(self, keys: Collection[Hashable]) -> bool:
-        """Return whether a call may serve a follow-up. Assume so for a failed preparation."""
-        if _UNKNOWN in keys:
-            return _UNKNOWN in self._failures
-        request = self._request
-        known = {request.id, *chords.task_ids([self._chain, request.chord])}
-        return not known.isdisjoint(keys)
-
     def _postpone(self, keys: Collection[Hashable], *, is_claimed: bool) -> bool:
         """Leave a send to the task's next delivery; return False if that would not make it."""
+        if not self._follow_up_ids.issuperset(keys):
+            return False
         if not self._is_marked or self._task.app.conf.worker_deduplicate_successful_tasks:
             return False
-        is_body = is_claimed and _UNKNOWN not in keys
-        if is_body and not chords.release_claim(self._task.backend, self._request.group):
+        if is_claimed and not chords.release_claim(self._task.backend, self._request.group):
             return False
-        self._is_postponed = True
+        self._failures.clear()  # the next delivery repeats those sends too
         self._record(keys, _Mark.REQUEUE_IF_CHORD_IS_OPEN if is_claimed else _Mark.REQUEUE)
+        self.is_postponed = True
         return True
 
     def succeeded(self) -> None:
@@ -237,7 +243,7 @@ class Run:
         """
         may_be_unhandled = self._had_transient_error and _has_success_handler(self._task)
         if not self._is_unlock and not may_be_unhandled:
-            self._forget(self._failures.keys() - self._body_keys)
+            self._forget(self._failures.keys() - self._body_ids)
 
     def end(self, state: str | None) -> None:
         """Forget all failures if the task has sent its retry or its replacement."""
@@ -245,11 +251,12 @@ class Run:
             self._forget(list(self._failures))
 
     def _record(self, keys: Collection[Hashable], mark: _Mark) -> None:
-        self._failures.update(dict.fromkeys(keys, mark))
-        self._update_marker()
+        if not self.is_postponed:
+            self._failures.update(dict.fromkeys(keys, mark))
+            self._update_marker()
 
     def _forget(self, keys: Collection[Hashable]) -> None:
-        if self._failures and not self._is_postponed:
+        if self._failures and not self.is_postponed:
             for key in keys:
                 self._failures.pop(key, None)
             self._update_marker()
@@ -298,10 +305,9 @@ def current_run() -> Run | None:
     if task is None:
         return None
     request = task.request
-    run: Run | None = request.get(_RUN)
+    run = _runs.get(request)
     if run is None and (marker := (request.get("properties") or {}).get(_PROPERTY)) is not None:
-        run = Run(task, marker)
-        setattr(request, _RUN, run)
+        run = _runs[request] = Run(task, marker)
     return run
 
 
@@ -327,13 +333,20 @@ def optional_steps() -> Iterator[None]:
         _is_optional.reset(token)
 
 
+def task_publishing(headers: Any = None, body: Any = None, **_: Any) -> None:
+    """Receive Celery's `before_task_publish` signal."""
+    if _runs and (run := current_run()) is not None:
+        fields = body if isinstance(body, dict) else headers or {}  # by version of the protocol
+        run.publishing = fields.get("id", _UNKNOWN)
+
+
 def task_succeeded(sender: Any, **_: Any) -> None:
     """Receive Celery's `task_success` signal."""
-    if (run := sender.request.get(_RUN)) is not None:
+    if (run := _runs.get(sender.request)) is not None:
         run.succeeded()
 
 
 def task_ended(task: Any, state: str | None = None, **_: Any) -> None:
     """Receive Celery's `task_postrun` signal."""
-    if (run := task.request.get(_RUN)) is not None:
+    if (run := _runs.get(task.request)) is not None:
         run.end(state)

@@ -97,6 +97,7 @@ with contextlib.suppress(ImportError):  # kombu can be used without Celery
     signals.task_received.connect(_task_received)
     signals.task_prerun.connect(_task_prerun)
     signals.worker_shutting_down.connect(follow_ups.announce_shutdown)
+    signals.before_task_publish.connect(follow_ups.task_publishing)
     signals.task_success.connect(follow_ups.task_succeeded)
     signals.task_postrun.connect(follow_ups.task_ended)
     signals.worker_process_shutdown.connect(_process_shutdown)

@@ -259,6 +259,7 @@ def send_header_chain(shop):
     """Send the first task of a chain in a chord's header, whose next step is refused."""
     shop.fill()
     step = shop.task("note", queue="full", chord=shop.task("note"))
+    step.freeze()  # as `chain` does
     shop.task("note", "head").apply_async(chain=[step])
 
 

@@ -1,15 +1,19 @@
 """Tests for chords whose body is claimed in Redis, and for delayed requeues."""
 
+import json
+import weakref
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
-from celery import signals
+from celery import Celery, signals
 from celery.app.task import Context, Task
+from celery.app.trace import build_tracer
 from celery.exceptions import SoftTimeLimitExceeded
 
 from dledger.celery import follow_ups, worker
 from dledger.celery.channel import Channel
+from dledger.celery.transport import Transport
 from dledger.client.workqueue.leases import Disposition, Lease
 from dledger.errors import MessageRejectedError
 
@@ -137,6 +141,7 @@ def test_a_soft_time_limit_in_a_repeated_declaration_keeps_the_chord(task, monke
         task.request.chain = [{"options": {"task_id": "next", "chord": task.request.chord}}]
         task.request.chord = None
     request, run = start(task)
+    run.publishing = follow_up
     run.prepare_send(Mock(side_effect=[ConnectionError, SoftTimeLimitExceeded]), may_skip=True)
     run.send(Mock(side_effect=AssertionError), [follow_up])
     run.succeeded()
@@ -151,6 +156,7 @@ def test_a_shutdown_postpones_a_body_whose_claim_has_expired(task):
         follow_ups.announce_shutdown()
         raise ConnectionError
 
+    run.publishing = "body"
     try:
         run.prepare_send(declare, may_skip=True)
         run.send(Mock(side_effect=ConnectionError), ["body"])
@@ -191,3 +197,118 @@ def test_a_step_that_celery_has_taken_from_the_chain_is_still_repeated(task, mon
     task.request.chain.pop()
     run.send(Mock(side_effect=[ConnectionError, None]), ["next"])
     assert follow_ups.take_marker(request) is None
+
+
+@pytest.fixture
+def stopping():
+    follow_ups.announce_shutdown()
+    yield
+    follow_ups.worker_started()
+
+
+@pytest.mark.parametrize("own", ["mail", "head", "argument"])  # "head" is a retry
+@pytest.mark.parametrize("step", ["send", "declaration"])
+@pytest.mark.parametrize("error", [ConnectionError, SoftTimeLimitExceeded])
+def test_a_send_of_the_task_itself_is_never_postponed(task, stopping, own, step, error):
+    del task.backend.client["g.c"]
+    task.request.chord["kwargs"] = {"task_id": "argument"}
+    request, run = start(task)
+    run.publishing = own
+    steps = {
+        "send": lambda call: run.send(call, [own]),
+        "declaration": lambda call: run.prepare_send(call, may_skip=True),
+    }
+    for each in (ConnectionError, error):
+        with pytest.raises(each):
+            steps[step](Mock(side_effect=each))
+    run.succeeded()
+    assert follow_ups.take_marker(request) is None
+
+
+@pytest.mark.parametrize("handler", ["on_success", "after_return"])
+def test_a_handler_still_sends_after_a_postponed_body(task, stopping, handler):
+    task.on_success = Mock()
+    request, run = start(task)
+    run.send(Mock(side_effect=ConnectionError), ["body"])
+    if handler == "after_return":
+        run.succeeded()
+    with pytest.raises(ConnectionError):
+        run.send(Mock(side_effect=ConnectionError), ["receipt"])
+    if handler == "on_success":
+        run.succeeded()
+    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+
+
+def test_a_declaration_that_kombu_has_retried_does_not_repeat_the_task(task):
+    task.request.chord, task.on_success = None, Mock()
+    request, run = start(task)
+    run.publishing = "next"
+    with pytest.raises(ConnectionError):
+        run.prepare_send(Mock(side_effect=ConnectionError), may_skip=True)
+    run.prepare_send(Mock(), may_skip=True)
+    run.send(Mock(), ["next"])
+    run.succeeded()
+    assert follow_ups.take_marker(request) is None
+
+
+def trace(app, task):
+    """Run a task as a worker does after it has received the task from dledger."""
+    request = {"id": "head", "properties": {"dledger_delivery": ""}}
+    return build_tracer(task.name, task, app=app, propagate=True)("head", [], {}, request)
+
+
+def test_a_request_stays_serializable_and_is_freed_with_its_run():
+    references = []
+    with Celery(set_as_current=False) as app:
+
+        @app.task(bind=True, shared=False)
+        def audited(self):
+            references.extend(map(weakref.ref, (self.request, follow_ups.current_run())))
+            json.dumps(vars(self.request))
+
+        trace(app, audited)
+    assert [reference() for reference in references] == [None, None]
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_run_knows_which_task_a_declaration_serves(monkeypatch, protocol):
+    seen = []
+    with Celery(broker="memory://", set_as_current=False) as app:
+        app.conf.task_protocol = protocol
+        monkeypatch.setattr(
+            "kombu.Producer.publish",
+            lambda *_, **__: seen.append(follow_ups.current_run().publishing),
+        )
+
+        @app.task(shared=False)
+        def sender():
+            app.send_task("mail", task_id="mail")
+
+        trace(app, sender)
+    assert seen == ["mail"]
+
+
+def test_a_task_that_its_chord_counts_does_not_postpone_a_callback(task, stopping):
+    del task.backend.client["g.c"]
+    task.request.callbacks = [{"options": {"task_id": "link"}}]
+    request, run = start(task)
+    with pytest.raises(ConnectionError):
+        run.send(Mock(side_effect=ConnectionError), ["link"])
+    assert follow_ups.take_marker(request) is Disposition.DEAD_LETTER
+
+
+def test_kombu_forgets_a_skipped_declaration(task, stopping, monkeypatch):
+    request, run = start(task)
+    monkeypatch.setattr(follow_ups, "current_run", lambda: run)
+    run.publishing = "body"
+    run.prepare_send(Mock(side_effect=ConnectionError), may_skip=True)
+    channel = MagicMock()
+    declared = channel.connection.client.declared_entities = {"queue"}
+    Channel.send_confirmed(channel, [], Mock())
+    assert not declared
+    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+
+
+def test_publishing_on_a_closed_channel_makes_kombu_retry():
+    with pytest.raises(Transport.connection_errors, match="channel is closed"):
+        Channel.basic_publish(Mock(closed=True), {}, "", "celery")
