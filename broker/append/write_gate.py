@@ -147,8 +147,12 @@ class WriteGate:
             raise DiskFullError(_no_room(limit.replicas))
 
     def check_later_copies(self, size_bytes: int) -> None:
-        """Like `check_messages`, for copies of messages behind an unacknowledged one."""
-        self.check_messages(size_bytes + self._disk_free_min_bytes // 2)
+        """Like `check_messages`, for copies of messages behind an unacknowledged one.
+
+        They leave half of the room between the limits for new data and for copies. A quarter
+        suffices for that, because the limit for copies counts each byte twice.
+        """
+        self.check_messages(size_bytes + self._disk_free_min_bytes // 4)
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""

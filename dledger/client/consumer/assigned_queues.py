@@ -549,8 +549,9 @@ class AssignedQueues:
             window.next_offset,
             offset,
         )
-        window.dropped = True
-        self._release(window)
+        # A request in flight must end before the reset is followed. A cancelled one would still
+        # wait in the broker, and commit its offset afterwards.
+        window.dropped = window.released = True
         try:
             async with self._commit_lock(window):
                 window.moved = True

@@ -17,6 +17,8 @@ from broker.replicated.feature_levels import NEWEST
 from dledger.codes import RequestCode
 from dledger.errors import DiskFullError, StoreError
 from dledger.model import TopicConfig
+from dledger.remoting.bodies.dedup import Action, ForwardOutputs, ForwardResult, Output, OutputSet
+from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.retention import DEAD_LETTER_EXPIRED, KEEP_UNTIL_CONSUMED, RETENTION_MS, TTL_MS
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
@@ -435,6 +437,22 @@ async def test_a_kept_backlog_leaves_room_for_the_next_stage(running):
         assert await is_stored(group, "next")
 
 
+async def test_outputs_are_accepted_for_longer_than_sends(running):
+    async with running() as group:
+        await group.run_retention(1)
+        group.leave_free(group.reserves().for_new_data - group.leader.log.preallocated_bytes - KIB)
+        group.context.gate.measure()
+        assert not await is_stored(group, "clicks")
+        group.context.gate.check_later_copies(BODY)
+        output = Output("clicks", 0, "id", 0, 0, "", bytes(BODY))
+        request = ForwardOutputs(Action.STORE, [OutputSet("g", bytes(16), 0, [output])])
+        fields, body = {"brokerName": "broker-a"}, encode_body(request)
+        answer = await group.client.call(RequestCode.FORWARD_OUTPUTS, fields, body=body)
+        assert answer.code == 0, answer.remark
+        assert decode_body(answer.body, ForwardResult).code == 0
+        await until(lambda: group.bounds("clicks") == (0, 1))
+
+
 async def test_retries_leave_room_for_the_delivery_of_delayed_messages(running):
     async with running(store={"segment_bytes": 512 * KIB}) as group:
         await group.commit("jobs", 0)
@@ -503,7 +521,7 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
         await group.send("jobs", 90)
         await group.skip(HOUR)
         group.leave_free(1 << 30)
-        group.leave_free(group.reserves().for_copies + 600 * KIB)  # room for a part of one scan
+        group.leave_free(group.reserves().for_copies + 344 * KIB)  # room for a part of one scan
         await group.run_retention(1)
         for _ in range(3):
             assert "disk" in (await group.client.pull("jobs")).remark

@@ -1,11 +1,14 @@
 """A queue's former owner does not undo an offset reset that the new owner has followed."""
 
 import asyncio
+import threading
+from unittest import mock
 
 import pytest
 
 from dledger import AsyncPushConsumer, Message
 from dledger.testing import LocalCluster
+from tests.integration.client.test_output_forwarding import OutputForwarder
 from tests.support.stages import Stage
 from tests.support.waiting import until
 
@@ -76,3 +79,31 @@ async def test_the_last_commit_of_a_member_that_learns_late(cluster):
             has_followed.set()
             await until(has_ended.is_set)
             assert stage.committed() == 0
+
+
+async def test_the_only_member_follows_a_reset_after_its_request_has_ended(cluster):
+    stage = Stage(cluster)
+    stage.put(b"0", b"1")
+    check, is_waiting, may_go_on = OutputForwarder.check, threading.Event(), threading.Event()
+
+    async def slow(self, sets):
+        is_waiting.set()
+        await until(may_go_on.is_set)
+        await check(self, sets)
+
+    async with stage.member("a", AsyncPushConsumer, manual_ack=True) as member:
+        member.ack(await member.poll(30))
+        message, queues = await member.poll(30), member.reader.queues
+        window = queues.windows[stage.queue]
+        with mock.patch.object(OutputForwarder, "check", slow):
+            call = asyncio.create_task(member.ack_and_send(message, Message(stage.far, b"out")))
+            await until(is_waiting.is_set)
+            await asyncio.to_thread(stage.rewind)
+            await until(lambda: window.released)
+            await asyncio.to_thread(stage.committed)  # a round trip, in which it would follow
+            is_followed = window.moved
+            may_go_on.set()
+            await call
+        assert not is_followed
+        assert (await member.poll(30)).body == b"0"
+        assert stage.committed() == 0
