@@ -14,7 +14,7 @@ from cli.output import print_notice
 from cli.runner import run_admin
 from dledger.clock import SystemClock
 from dledger.codes import ResponseCode
-from dledger.errors import BrokerResponseError
+from dledger.errors import BrokerResponseError, NotPermittedError
 
 if TYPE_CHECKING:
     from dledger.client.admin.partial_cluster import PartialAdmin
@@ -62,7 +62,7 @@ async def _known_groups(admin: PartialAdmin) -> set[str]:
 def _update_to_cut(
     manifests: dict[str, Manifest], nameserver: str, copy: Callable[[str], Manifest]
 ) -> dict[str, Cut]:
-    """Take a cut and update `manifests` to reach it. Return no cuts if a leader is too old."""
+    """Take a cut and update `manifests` to reach it. Return no cuts if a leader cannot give one."""
     names = sorted(manifests)
     for _ in range(ROUNDS_MAX):
         cuts = run_admin(nameserver, lambda admin: _take_cuts(admin, names), needs=())
@@ -79,6 +79,9 @@ def _update_to_cut(
 async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
     try:
         return await take_cut(names, admin.migration().hold_commits, SystemClock().wall_ms)
+    except NotPermittedError as error:
+        print_notice(f"the backup does not end at one instant: {error}")
+        return {}
     except BrokerResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise

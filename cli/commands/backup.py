@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -25,6 +26,7 @@ from cli.options import (
 from cli.output import print_json, print_line, print_notice
 from cli.shell_quoting import command_line
 from dledger.config import expand_path
+from dledger.errors import NotPermittedError
 
 if TYPE_CHECKING:
     from broker.backup.manifest import Manifest
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 
 SETTLE_S = 10.0
 _PROGRESS_S = 2.0
+_UNKNOWN_RETENTION_HOURS = 1e6
 
 DataDirectory = Annotated[
     Path | None,
@@ -138,13 +141,24 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
         members = admin.replicas(name)
     _wait_replicated(settings, commit_index)
     return take_backup(
-        settings,
+        _with_live_retention(settings),
         target,
         members,
         taken_ms=taken_ms,
         commit_index=commit_index,
         progress=_Progress(name),
     )
+
+
+def _with_live_retention(settings: BrokerConfig) -> BrokerConfig:
+    """Return settings with the retention in force, which `dledger config set` may have changed."""
+    live = None
+    with suppress(NotPermittedError):
+        live = probe.settings(settings.replica.address)
+    if live is None:
+        print_notice(f"cannot read the retention of {settings.replica_id}: no old data is removed")
+    hours = _UNKNOWN_RETENTION_HOURS if live is None else float(live["store.retention_hours"])
+    return replace(settings, store=replace(settings.store, retention_hours=hours))
 
 
 Replica = Annotated[
@@ -186,7 +200,7 @@ def restore(
     for `dledger up`.
     """
     from broker.backup import selection
-    from broker.backup.files import BackupError, moment_text
+    from broker.backup.files import moment_text
     from broker.backup.forwarded_outputs import UnknownCopyTimeError
     from broker.backup.generations import newest_manifest
 
@@ -207,16 +221,16 @@ def restore(
     } or manifests
     if data is not None:
         _plan_local(data, source, existing, replicas, port_base)
-    configs = list(_configs(data, config, cluster, replica))
-    for name, settings in ((settings.broker_name, settings) for settings in configs):
-        _check_in_backup(source, groups, name)
-        _check_not_running(settings)
     common = command_line("restore", until=moment_text(selection.common_time_ms(existing)))
     try:
+        configs = list(_configs(data, config, cluster, replica))
+        for settings in configs:
+            _check_in_backup(source, groups, settings.broker_name)
+            _check_not_running(settings)
         _restore_all(source, manifests, configs, until_ms, is_quiet=json_output)
-    except BackupError as error:
+    except BaseException as error:
         if data is not None:
-            layout_path(data).unlink()  # so that the command can be repeated
+            layout_path(data).unlink()  # otherwise `dledger up` would start an empty cluster
         if not isinstance(error, UnknownCopyTimeError):
             raise
         raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
@@ -254,7 +268,7 @@ def _restore_all(
     *,
     is_quiet: bool,
 ) -> None:
-    """Restore the replicas. If one is refused, none remains: all need the same backup and time."""
+    """Restore the replicas. If one fails, none remains: all need the same backup and time."""
     from broker.backup.files import BackupError
     from broker.backup.generations import newest_manifest
     from broker.backup.point_in_time import OutOfReachError
@@ -273,7 +287,7 @@ def _restore_all(
                 raise BackupError(f"a backup has updated {source} meanwhile: restore it again")
             if not is_quiet:
                 print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
-    except BackupError:
+    except BaseException:
         for settings in restored:
             discard_restored(settings)
             print_notice(f"{settings.replica_id}: the restored data is removed again")

@@ -6,16 +6,19 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from unittest import mock
 
 import pytest
 
-from broker.backup import forwarded_outputs
+from broker.backup import forwarded_outputs, generations
+from broker.backup import restore as restoring
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from cli.commands import backup
 from cli.errors import CommandError
 from cli.main import run
 from dledger import Admin, Message, Producer, SimpleConsumer
+from dledger.errors import DiskFullError
 from store.state.snapshots import MANIFEST
 from tests.support.ports import free_port_base
 from tests.support.stored import bodies_in
@@ -187,3 +190,21 @@ def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, 
     with LocalCluster(tmp_path / "new") as cluster, Admin(nameserver=cluster.nameserver) as admin:
         assert [each.consumer_offset for each in admin.consumer_progress("g", "in")] == [1]
         assert bodies_in(cluster, "out") == [b"1"]
+
+
+def test_a_backup_follows_the_retention_that_was_set_at_run_time(old, tmp_path, monkeypatch):
+    windows_ms = set()
+    monkeypatch.setattr(generations, "prune", lambda _, window_ms: windows_ms.add(window_ms))
+    place = ("--nameserver", old.cluster.nameserver)
+    assert dledger("config", "set", "store.retention_hours=30d", *place) == 0
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert windows_ms == {30 * 86_400_000}
+
+
+def test_a_restore_that_fails_halfway_leaves_no_cluster(old, tmp_path):
+    old.process(b"1")
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    with mock.patch.object(restoring, "_publish", side_effect=[None, DiskFullError("full")]):
+        assert restore(tmp_path) != 0
+    assert restore(tmp_path) == 0
+    assert restored(tmp_path) == ([b"1", b"last"],) * 2

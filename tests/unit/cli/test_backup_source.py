@@ -11,6 +11,7 @@ from cli.cluster import backup_run
 from cli.commands import backup
 from cli.errors import CommandError
 from dledger.client.sync import admin
+from dledger.errors import NotPermittedError
 
 
 def settings(name):
@@ -114,6 +115,7 @@ def back_up(monkeypatch, tmp_path):
         client = SimpleNamespace(replicas=lambda _: None)
         monkeypatch.setattr(admin, "Admin", lambda **_: nullcontext(client))
         monkeypatch.setattr(create, "take_backup", take_backup)
+        monkeypatch.setattr(backup, "_with_live_retention", lambda settings: settings)
         monkeypatch.setattr(backup_run, "run_admin", lambda *_, **__: {"other"})
         monkeypatch.setattr(backup_run, "amend_manifest", lambda _, manifest, cut: manifest)
         monkeypatch.setattr(backup, "_configs", lambda *_: [settings("b")])
@@ -175,3 +177,12 @@ def test_a_restore_is_undone_if_a_backup_updates_its_folder(monkeypatch, tmp_pat
     with pytest.raises(BackupError, match="restore it again"):
         backup._restore_all(tmp_path, {"g": "checked"}, [replica], None, is_quiet=True)
     assert discarded == [replica]
+
+
+async def test_a_user_who_may_not_hold_back_commits_gets_a_backup_without_a_cut(capsys):
+    async def refuse(*_):
+        raise NotPermittedError(16, "user cron needs Update")
+
+    client = SimpleNamespace(migration=lambda: SimpleNamespace(hold_commits=refuse))
+    assert await backup_run._take_cuts(client, ["g"]) == {}
+    assert "needs Update" in capsys.readouterr().err
