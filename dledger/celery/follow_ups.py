@@ -126,7 +126,7 @@ class Run:
         self._marker = marker
         self._failures: dict[Hashable, _Mark] = {}  # by the id of the unsent task
         self._has_claimed = False  # stays true if the claim expires during a repetition
-        self._had_transient_error = False
+        self._transient: set[Hashable] = set()  # the failures that another run may not have
         self._is_marked = False
         self.is_postponed = False
         self.publishing: Hashable = _UNKNOWN  # the id of the task that Celery is about to send
@@ -215,7 +215,8 @@ class Run:
                 return
             except (DLedgerError, ConnectionError) as error:  # an interruption is no failure
                 self._record(keys, mark)
-                self._had_transient_error |= _is_transient(error)
+                if _is_transient(error):
+                    self._transient.update(keys)
                 must_repeat = self._is_in_chord or not self._is_marked
                 if not _is_transient(error) or not must_repeat or os.access(stop_path, os.F_OK):
                     raise
@@ -241,9 +242,9 @@ class Run:
         Celery reports a success only if it has sent all follow-ups, apart from a chord's body. It
         ignores the errors of success handlers, whose sends look like the task's own.
         """
-        may_be_unhandled = self._had_transient_error and _has_success_handler(self._task)
-        if not self._is_unlock and not may_be_unhandled:
-            self._forget(self._failures.keys() - self._body_ids)
+        unhandled = self._transient if _has_success_handler(self._task) else set()
+        if not self._is_unlock:
+            self._forget(self._failures.keys() - self._body_ids - unhandled)
 
     def end(self, state: str | None) -> None:
         """Forget all failures if the task has sent its retry or its replacement."""

@@ -189,6 +189,17 @@ def test_a_success_does_not_hide_an_outage_in_its_handlers(
     assert follow_ups.take_marker(request) is ending
 
 
+def test_an_outage_that_a_send_has_outlasted_does_not_revive_a_handled_error(task, monkeypatch):
+    monkeypatch.setattr(follow_ups, "_RESEND_PAUSE_S", 0)
+    task.on_success = Mock()
+    request, run = start(task)
+    run.send(Mock(side_effect=[ConnectionError, None]), ["first"])
+    with pytest.raises(MessageRejectedError):
+        run.send(Mock(side_effect=MessageRejectedError("too large")), ["second"])
+    run.succeeded()
+    assert follow_ups.take_marker(request) is None
+
+
 def test_a_step_that_celery_has_taken_from_the_chain_is_still_repeated(task, monkeypatch):
     monkeypatch.setattr(follow_ups, "_RESEND_PAUSE_S", 0)
     task.request.chain = [{"options": {"task_id": "next", "chord": task.request.chord}}]
