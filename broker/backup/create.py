@@ -156,7 +156,9 @@ def take_backup(
         )
         if cut is not None and loses_cut:
             cut = msgspec.structs.replace(cut, is_archived=True)
-        manifest = msgspec.structs.replace(manifest, cut=cut)
+        earlier = previous.cut_indexes() if previous and is_continued else {}
+        earlier = {at_ms: index for at_ms, index in earlier.items() if index >= log.first_index}
+        manifest = msgspec.structs.replace(manifest, cut=cut, earlier_cuts=earlier)
         with store_errors(target):
             if previous is not None and (loses_cut or not is_continued):
                 generations.archive(target, previous)

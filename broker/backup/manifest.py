@@ -75,6 +75,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         segments: The source file of each segment, by segment name.
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
+        earlier_cuts: The index of each earlier cut within this log, by its time.
         retired_ms: The time of the first backup of the cluster without this broker group.
     """
 
@@ -91,7 +92,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     segments: dict[str, SourceFile]
     snapshots: dict[int, SnapshotFacts] = {}
     cut: Cut | None = None
+    earlier_cuts: dict[int, int] = {}
     retired_ms: int | None = None
+
+    def cut_indexes(self) -> dict[int, int]:
+        """Return the index of each cut within this log by its time, the latest cut included."""
+        if self.cut is None or self.cut.is_archived or not self.cut.groups:
+            return self.earlier_cuts
+        return self.earlier_cuts | {self.cut.taken_ms: self.cut.index}
 
     def ends_at_cut(self, until_ms: int) -> bool:
         """Return whether a restore to a time ends at the cut, as the other broker groups' do.

@@ -149,7 +149,10 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         if until_ms is not None:
-            low = index_after(log, until_ms)
+            # Undated entries before a cut are known to precede its time.
+            cuts = manifest.cut_indexes().items()
+            after_cuts = [index + 1 for at_ms, index in cuts if at_ms <= until_ms]
+            low = max([index_after(log, until_ms), *after_cuts])
         else:
             low = (exact.index if exact else log.last_index) + 1
         has_later = is_dated_from(log, low)

@@ -93,9 +93,9 @@ def flip(path: Path, position: int) -> None:
     path.write_bytes(content)
 
 
-def restored_last_index(backup: Path) -> int:
+def restored_last_index(backup: Path, **options) -> int:
     new = Replica(backup.parent / "new")
-    restore_replica(backup, new.config)
+    restore_replica(backup, new.config, **options)
     log = CommitLog.open(new.log, LOG_CONFIG)
     log.close()
     shutil.rmtree(new.directory)
@@ -222,6 +222,14 @@ def test_an_unfinished_run_leaves_the_previous_cut_in_force(
         assert restored_last_index(target) == 4
     amend_manifest(target, manifest, cut=Cut(0, 85, groups))
     assert restored_last_index(target) == 85
+
+
+def test_a_point_in_time_includes_the_undated_entries_before_an_earlier_cut(replica, target):
+    for taken_ms, index in ((100, 5), (200, 10), (300, 15)):
+        replica.append(5)
+        amend_manifest(target, replica.back_up(target), cut=Cut(taken_ms, index, ["broker-a"]))
+    found = [restored_last_index(target, until_ms=at_ms) for at_ms in (100, 199, 200, 300)]
+    assert found == [5, 5, 10, 15]
 
 
 @pytest.mark.parametrize("fault", ["damaged", "ahead of the log"])
