@@ -221,15 +221,9 @@ class AckAndSendProcessor:
         return replace(result, outputs=merged)
 
     def _check_disk(self, outputs: list[Output]) -> None:
-        """Raise `DiskFullError` if the outputs would take the room that consumers need.
-
-        They count as copies, not as new data: a backlog that has filled the disk may have no other
-        way out. A pending output is written twice, to the log and to the state.
-        """
-        context = self._context
+        """Check the room for outputs. A pending one is written twice: to log and state."""
         size_bytes = sum(each.size_bytes * (2 if each.broker_name else 1) for each in outputs)
-        unwritten_bytes = max(context.appender.pending_bytes, context.raft.pending_bytes)
-        context.gate.check_later_copies(unwritten_bytes + size_bytes)
+        self._context.check_room_for_outputs(size_bytes)
 
     def _origin(self, topic: TopicConfig, request: AckAndSend) -> TopicConfig:
         """Return the topic whose window applies to an input: for a retry, its original topic."""

@@ -113,7 +113,8 @@ class OutputWriter:
         def proceed(known: Found, done: _Callback) -> None:
             found.update(known)
             if action is not Action.FIND and None in _locations(sends, found):
-                self._check_disk(sum(len(send.body) for send in sends))
+                self._context.gate.check()
+                self._context.check_room_for_outputs(sum(len(send.body) for send in sends))
             is_trial = action is Action.CHECK
             if action is Action.FIND or not writer.append(
                 sends, found, born_host, done, is_trial=is_trial, is_output=True
@@ -124,13 +125,6 @@ class OutputWriter:
         if action is Action.STORE:
             return [*writer.results(sends, found)]
         return _locations(sends, found)
-
-    def _check_disk(self, size_bytes: int) -> None:
-        """Raise `DiskFullError` as for this broker group's own outputs, which count as copies."""
-        context = self._context
-        context.gate.check()
-        unwritten_bytes = max(context.appender.pending_bytes, context.raft.pending_bytes)
-        context.gate.check_later_copies(unwritten_bytes + size_bytes)
 
     async def _look_up(
         self, sends: list[Send], marks: list[bytes], proceed: Callable[[Found, _Callback], None]

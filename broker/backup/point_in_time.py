@@ -88,8 +88,7 @@ def index_after(log: CommitLog, until_ms: int) -> int:
 
 def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
     """Yield MOVE_MESSAGES commands for the messages that only entries from `first` on contain."""
-    while entries := log.read_entries(first, _NEAR_ENTRIES, _NEAR_BYTES):
-        first += len(entries)
+    for entries in batches(log, first, log.last_index):
         for entry in entries:
             if entry.body[0] == CommandType.MOVE_MESSAGES:
                 command = MoveBuilder()

@@ -211,11 +211,9 @@ class SendProcessor:
         if header.topic.startswith(RETRY_PREFIX):
             self._context.gate.check()  # a consumer's copy of a stored message
             self._divert_dead(header)
-        elif header.output:  # counts as a copy: a backlog that fills the disk has no other way out
-            context = self._context
-            context.gate.check()
-            unwritten_bytes = max(context.appender.pending_bytes, context.raft.pending_bytes)
-            context.gate.check_later_copies(unwritten_bytes + len(command.body))
+        elif header.output:
+            self._context.gate.check()
+            self._context.check_room_for_outputs(len(command.body))
         else:
             self._context.gate.check_new_data()
         topic = self._context.store.topic(header.topic)
