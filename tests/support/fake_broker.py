@@ -255,7 +255,9 @@ class FakeReplica:
         loop = asyncio.get_running_loop()
         if header.sys_flag & PullFlag.COMMIT_OFFSET and self.leads:
             key = (header.consumer_group, header.topic, header.queue_id)
-            self.group.commit(key, header.commit_offset)
+            is_lower = header.commit_offset < self.group.offsets.get(key, 0)
+            if not (is_lower and self.group.ignores_lower_pull_offsets):
+                self.group.commit(key, header.commit_offset)
         suspend = header.sys_flag & PullFlag.SUSPEND
         deadline = loop.time() + (header.suspend_timeout_ms / 1000 if suspend else 0)
         self._try_pull(connection, command, header, deadline)
@@ -488,6 +490,7 @@ class FakeGroup:
         self.watch_commit: Callable[[tuple[str, str, int], int], None] = lambda _key, _offset: None
         self.commit_delay_s = 0.0  # delays the response, not the commit itself
         self.lowered: list[tuple[tuple[str, str, int], int, int]] = []  # (key, old, new), no resets
+        self.ignores_lower_pull_offsets = False  # as dledger's brokers do, unlike Apache's
         self.reports_time = False
         self.gives_whole_batches = False  # even if the pull starts inside a batch
         self.batch_begins: dict[tuple[str, int, int], int] = {}  # message -> batch start

@@ -124,6 +124,8 @@ class Scenario:
         cluster.group.retry_max = -1  # scripts may exceed the default retry limit
         # Otherwise only the first member knows the start time, and another may get a queue first.
         cluster.group.sets_initial_offsets = "joins" in self.actions
+        # During a rebalance, a queue's former owner may still pull with its own last commit.
+        cluster.group.ignores_lower_pull_offsets = "joins" in self.actions
 
 
 scenarios = st.builds(Scenario, topic_states, batches, events, settings_of_members)
