@@ -9,6 +9,7 @@ from broker.pop.acks import StaleHandleError
 from broker.replicated import pop_table, queue_locks
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.attached_offsets import attached_offset
+from broker.replicated.offset_resets import is_fenced
 from broker.replicated.pop_commands import Ack, attached_ack
 from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import GroupQueue
@@ -46,7 +47,10 @@ class Ownership:
         if request.receipt:
             return [attached_ack(self._leased(group, topic, request, committed))]
         self._check_assigned(group, topic, request, committed)
-        if not request.commit_offset:
+        key = group, topic.topic_id, request.queue_id
+        if not request.commit_offset or is_fenced(
+            self._context.store.rows, key, request.offset_epoch
+        ):
             return []
         _, end = self._context.store.queue_bounds(topic.topic_id, request.queue_id)
         if not request.queue_offset < request.commit_offset <= end:

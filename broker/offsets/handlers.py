@@ -14,13 +14,13 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite
 from broker.pull.latest_offset import end_offset_at, first_seen_ms
-from broker.replicated.offset_resets import PendingResets
+from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.history_recorder import HistoryRecorder
-from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
+from dledger.codes import EXT_KEPT, EXT_OFFSET_EPOCH, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -84,7 +84,10 @@ class OffsetProcessor:
         header = command.header(QueryConsumerOffsetHeader)
         await self._context.raft.read_barrier()
         store = self._context.store
-        offset = self._reset_target(header.consumer_group, header.topic, header.queue_id)
+        offset, epoch = None, 0
+        if (topic := store.topic(header.topic)) is not None:
+            key = header.consumer_group, topic.topic_id, header.queue_id
+            offset, epoch = self._resets.target(key), offset_epoch(store.rows, key)
         if offset is None:
             offset = store.consumer_offset(header.consumer_group, header.topic, header.queue_id)
         if offset is None and header.set_zero_if_not_found is not False:
@@ -95,7 +98,7 @@ class OffsetProcessor:
                 )
         if offset is None:
             raise NotFoundError("Not found, maybe this group consumer boot first")
-        connection.reply(command, 0, {"offset": str(offset)})
+        connection.reply(command, 0, {"offset": str(offset), EXT_OFFSET_EPOCH: str(epoch)})
 
     @handles(
         Code.UPDATE_CONSUMER_OFFSET, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)]
@@ -106,6 +109,7 @@ class OffsetProcessor:
         These commits succeed but have no effect:
 
         * a commit from a consumer that has not yet moved to the target of an offset reset
+        * a commit with an older offset epoch (header field EXT_OFFSET_EPOCH)
         * a commit for a topic that has since been deleted and re-created
         * a conditional commit (header field EXT_ONLY) whose condition does not hold
 
@@ -121,7 +125,9 @@ class OffsetProcessor:
                 f"commitOffset must not be negative, got {header.commit_offset}"
             )
 
-        if self._is_outdated(header.consumer_group, topic, header.queue_id, header.commit_offset):
+        if self._is_outdated(
+            header.consumer_group, topic, header.queue_id, header.commit_offset, header.offset_epoch
+        ):
             self._context.tasks.spawn(self._ignore(connection, command), "outdated-offset")
             return
 
@@ -255,21 +261,21 @@ class OffsetProcessor:
         time_ms = self._reader.store_timestamp(topic.topic_id, header.queue_id, offset_min)
         connection.reply(command, 0, {"timestamp": str(-1 if time_ms is None else time_ms)})
 
-    def _reset_target(self, group: str, name: str, queue_id: int) -> int | None:
-        topic = self._context.store.topic(name)
-        return None if topic is None else self._resets.target((group, topic.topic_id, queue_id))
-
-    def _is_outdated(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> bool:
+    def _is_outdated(
+        self, group: str, topic: TopicConfig, queue_id: int, offset: int, epoch: int | None = None
+    ) -> bool:
         """Return whether a commit predates a reset or belongs to an earlier topic generation.
 
-        A commit of exactly the reset's target offset completes the reset.
+        A commit of exactly the reset's target offset completes the reset, in any epoch.
         """
-        store = self._context.store
-        target = self._resets.target((group, topic.topic_id, queue_id))
+        store, key = self._context.store, (group, topic.topic_id, queue_id)
+        target = self._resets.target(key)
         if target is not None and offset != target:
             return True
         if target is not None:
-            self._resets.record_reached((group, topic.topic_id, queue_id), offset)
+            self._resets.record_reached(key, offset)
+        elif is_fenced(store.rows, key, epoch):
+            return True
         elif offset < store.queue_bounds(topic.topic_id, queue_id)[0]:
             return offset < first_offset(store.rows, topic.name, queue_id)
         return False

@@ -35,7 +35,7 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
-from broker.replicated.offset_resets import PendingResets
+from broker.replicated.offset_resets import PendingResets, is_fenced
 from broker.runtime.long_polls import ParkedPull
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
@@ -133,6 +133,7 @@ UNITS_SCANNED_MAX = 8192
 # Lower, because an SQL filter has to read each message.
 MESSAGES_TESTED_MAX = 1024
 
+_RESET_REMARK = "OFFSET_RESET"
 _ALL_OFFSETS = 1 << 62
 # Plain integers, because each operation on an IntFlag costs three calls.
 _COMMIT_OFFSET = int(PullFlag.COMMIT_OFFSET)
@@ -167,6 +168,7 @@ class Pull:
         "group",
         "has_unfinished",
         "offset",
+        "offset_epoch",
         "queue_id",
         "sql",
         "topic",
@@ -181,6 +183,7 @@ class Pull:
         self.topic_id = 0
         self.queue_id = 0
         self.offset = 0
+        self.offset_epoch: int | None = None
         self.count_max = 1
         self.bytes_max = BYTES_DEFAULT
         self.codes: TagCodes = None
@@ -281,6 +284,10 @@ class PullProcessor:
         if not self._context.raft.is_serving:
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         self._resets.record_reached(key, pull.offset)
+
+    def _is_fenced(self, pull: Pull) -> bool:
+        key = (pull.group, pull.topic_id, pull.queue_id)
+        return is_fenced(self._context.store.rows, key, pull.offset_epoch)
 
     def queues_reset(self, queues: Sequence[tuple[int, int]]) -> None:
         """Re-evaluate the long-polling pulls on queues whose consumer offsets were reset.
@@ -458,10 +465,13 @@ class PullProcessor:
             # in the log yet, so do not advance the client to the end of the queue.
             status = "OFFSET_OVERFLOW_ONE"
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
+        if self._is_fenced(pull):
+            moved = store.consumer_offset(pull.group, pull.topic, pull.queue_id) or 0
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, _RESET_REMARK, moved, *bounds)
         target = self._resets.target((pull.group, pull.topic_id, pull.queue_id))
         if target is not None and (target != start or pull.has_unfinished):
             skips = is_skip(self._context, pull.group, pull.topic_id, pull.queue_id, target)
-            status = SKIP_REMARK if skips else "OFFSET_RESET"
+            status = SKIP_REMARK if skips else _RESET_REMARK
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, offset_min, offset_max)
         if start >= offset_max or start < offset_min:
             return self._outside(start, offset_min, offset_max)
@@ -611,6 +621,7 @@ class PullProcessor:
         pull.group = header.consumer_group
         pull.topic, pull.topic_id = topic.name, topic.topic_id
         pull.queue_id, pull.offset = header.queue_id, header.queue_offset
+        pull.offset_epoch = header.offset_epoch
         limits = config.limits
         pull.count_max = min(max(1, header.message_count_max), limits.pull_count_max)
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
@@ -619,7 +630,11 @@ class PullProcessor:
         if header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0:
             longest_ms = int(config.timing.suspend_max_s * 1000)
             pull.deadline_ms = self._now_ms() + min(header.suspend_timeout_ms, longest_ms)
-        if header.sys_flag & _COMMIT_OFFSET and header.commit_offset >= 0:
+        if (
+            header.sys_flag & _COMMIT_OFFSET
+            and header.commit_offset >= 0
+            and not self._is_fenced(pull)
+        ):
             self._commit_offset(
                 header.consumer_group, topic.name, header.queue_id, header.commit_offset
             )

@@ -11,8 +11,12 @@ pending:
 When a member pulls from the new offset or commits it, a log entry ends the pending reset. No member
 has to be online for a reset, and resets survive leader changes.
 
-Row in `offset_resets`: group name, preceded by its length (u8), topic id u32, queue id u32 -> queue
-offset u64.
+A former owner of the queue may learn of the reset only after it has ended. From
+`Level.FIFTH_RELEASE` on, each reset therefore increments the queue's *offset epoch*. A client that
+states an older epoch is treated as if the reset were still pending.
+
+The key of a row is the group name, preceded by its length (u8), topic id u32, queue id u32. The
+value is the queue offset u64 in `offset_resets`, and the epoch u64 in `offset_epochs`.
 
 Source: RocketMQ `ConsumerOffsetManager` with `useServerSideResetOffset`. There, pending resets are
 in one broker's memory and end at the first pull, even if the consumer does not follow.
@@ -21,6 +25,7 @@ in one broker's memory and end at the first pull, even if the consumer does not 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from struct import Struct
 from typing import Annotated, Final
 
 import msgspec
@@ -28,8 +33,8 @@ import msgspec
 from broker.replicated import history_table, topic_groups
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import queue_key, restart_popping
-from dledger.offset_history import OffsetEvent
-from store.state.feature_tables import OFFSET_RESETS, RowChanges, RowReader
+from dledger.offset_history import EventKind, OffsetEvent
+from store.state.feature_tables import OFFSET_EPOCHS, OFFSET_RESETS, RowChanges, RowReader
 from store.state.keys import (
     CONSUMER_OFFSET,
     consumer_offset_key,
@@ -40,6 +45,7 @@ from store.state.write_batch import ConsumerOffset, WriteBatch
 
 RESETS_MAX: Final = 1_000_000
 QUEUES_PER_COMMAND_MAX: Final = 10_000
+_EPOCH: Final = Struct(">Q")
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _QueueId = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF)]
@@ -85,9 +91,14 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         for queue_id, event in command.events:
             history_table.apply_event(batch, command.group, topic.topic_id, queue_id, event)
     group = command.group.encode()
+    # After a skip, the members keep what they have processed beyond the skipped message.
+    skips = {queue_id for queue_id, event in command.events if event.kind == EventKind.SKIPPED}
     for queue_id, offset in command.offsets:
         key = consumer_offset_key(group, topic.topic_id, queue_id)
         batch.rows.put(OFFSET_RESETS, key, CONSUMER_OFFSET.pack(offset))
+        if batch.level >= Level.FIFTH_RELEASE and queue_id not in skips:
+            epoch = offset_epoch(batch.rows, (command.group, topic.topic_id, queue_id))
+            batch.rows.put(OFFSET_EPOCHS, key, _EPOCH.pack(epoch + 1))
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.SECOND_RELEASE:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
@@ -123,6 +134,18 @@ def is_pending(rows: RowReader | RowChanges, group: str, topic_id: int, queue_id
     return rows.get(OFFSET_RESETS, key) is not None
 
 
+def offset_epoch(rows: RowReader | RowChanges, key: Key) -> int:
+    """Return how often a consumer group's offset in a queue was reset."""
+    group, topic_id, queue_id = key
+    raw = rows.get(OFFSET_EPOCHS, consumer_offset_key(group.encode(), topic_id, queue_id))
+    return 0 if raw is None else int(_EPOCH.unpack(raw)[0])
+
+
+def is_fenced(rows: RowReader, key: Key, epoch: int | None) -> bool:
+    """Return whether an offset was reset after a client read it in `epoch`, if it states one."""
+    return epoch is not None and epoch < offset_epoch(rows, key)
+
+
 def without_stale_commits(
     batch: WriteBatch, offsets: Sequence[ConsumerOffset]
 ) -> Sequence[ConsumerOffset]:
@@ -146,18 +169,20 @@ def _is_stale(batch: WriteBatch, committed: ConsumerOffset) -> bool:
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Delete the unfinished offset resets and the offset histories of a deleted topic."""
+    """Delete the pending resets, offset epochs and offset histories of a deleted topic."""
     history_table.drop_topic(rows, topic_id)
-    for key, _ in rows.scan(OFFSET_RESETS, b"", limit=RESETS_MAX):
-        if split_consumer_offset_key(key)[1] == topic_id:
-            rows.delete(OFFSET_RESETS, key)
+    for table in (OFFSET_RESETS, OFFSET_EPOCHS):
+        for key, _ in rows.scan(table, b"", limit=RESETS_MAX):
+            if split_consumer_offset_key(key)[1] == topic_id:
+                rows.delete(table, key)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Delete the unfinished offset resets and the offset histories of a deleted consumer group."""
+    """Delete the pending resets, offset epochs and offset histories of a deleted consumer group."""
     history_table.drop_group(rows, group)
-    for key, _ in rows.scan(OFFSET_RESETS, group_prefix(group.encode()), limit=RESETS_MAX):
-        rows.delete(OFFSET_RESETS, key)
+    for table in (OFFSET_RESETS, OFFSET_EPOCHS):
+        for key, _ in rows.scan(table, group_prefix(group.encode()), limit=RESETS_MAX):
+            rows.delete(table, key)
 
 
 class PendingResets:

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from dledger.codes import AUTO_CREATE_TOPIC
+from dledger.codes import AUTO_CREATE_TOPIC, EXT_OFFSET_EPOCH
 
 Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -133,6 +133,7 @@ class PullMessageHeader(Struct, kw_only=True):
     subscription: str = ""
     expression_type: str = field(name="expressionType", default="TAG")
     bytes_max: Int32 | None = field(name="maxMsgBytes", default=None)
+    offset_epoch: Int64 | None = field(name=EXT_OFFSET_EPOCH, default=None)
 
 
 class PullMessageResponse(Struct, kw_only=True):
@@ -163,6 +164,7 @@ class UpdateConsumerOffsetHeader(Struct, kw_only=True):
     topic: str
     queue_id: Int32 = field(name="queueId")
     commit_offset: Int64 = field(name="commitOffset")
+    offset_epoch: Int64 | None = field(name=EXT_OFFSET_EPOCH, default=None)
 
 
 class SearchOffsetHeader(Struct, kw_only=True):
@@ -197,9 +199,10 @@ class GetEarliestStoreTimeHeader(Struct, kw_only=True):
 
 
 class OffsetResponse(Struct, kw_only=True):
-    """Response to any request for a single offset."""
+    """Response to any request for a single offset. Only a consumer offset has an epoch."""
 
     offset: Int64
+    offset_epoch: Int64 | None = field(name=EXT_OFFSET_EPOCH, default=None)
 
 
 # --- message queries ---

@@ -54,6 +54,7 @@ class RecordingOffsets(Offsets):
         *,
         timeout_s: float | None = None,
         only: str = "",
+        epoch: int | None = None,
     ) -> None:
         """Commit an offset and record the operation."""
         process = self._processes.get(queue)
@@ -70,7 +71,7 @@ class RecordingOffsets(Offsets):
             consumer=self._consumer,
         )
         try:
-            await super().commit(group, queue, offset, timeout_s=timeout_s, only=only)
+            await super().commit(group, queue, offset, timeout_s=timeout_s, only=only, epoch=epoch)
             record.status = "ok"
         except DLedgerError as error:
             record.error = describe_error(error)  # commits are retried, so any error means `info`

@@ -26,6 +26,7 @@ RECALLS: Final = "recalls"
 DEDUP_IDS: Final = "dedup_ids"
 LITE: Final = "lite"
 OUTPUTS: Final = "outputs"
+OFFSET_EPOCHS: Final = "offset_epochs"
 ROW_DATABASES: Final = (
     LOCKS,
     TRANSACTIONS,
@@ -39,6 +40,7 @@ ROW_DATABASES: Final = (
     DEDUP_IDS,
     LITE,
     OUTPUTS,
+    OFFSET_EPOCHS,
 )
 
 _ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page

@@ -24,7 +24,7 @@ from dledger.client.results import PullResult
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import ONLY_HIGHER
-from dledger.errors import DLedgerError, InvalidParameterError, QueueLostError
+from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.message import Property, ReceivedMessage
 from dledger.model import MessageQueue, PullStatus
 from dledger.runtime.lifecycle import start_task
@@ -39,12 +39,6 @@ _UNACKED_POLL_S = 0.01
 _RESET_CHECK_INTERVAL_S = 1.0  # while a window is full
 _RESET_CHECK_TIMEOUT_S = 2.0
 _UNUSED_TAG = "dledger-reset-check"
-
-
-class ReleasedError(QueueLostError):
-    """A request that commits an offset was abandoned, because its queue was released."""
-
-    definite = False
 
 
 class AssignedQueues:
@@ -93,7 +87,6 @@ class AssignedQueues:
         self._is_reading = True
         # Commits of a queue are serialized, so that an older offset never follows a newer one.
         self._committing: WeakKeyDictionary[ProcessQueue, asyncio.Lock] = WeakKeyDictionary()
-        self._acknowledging: dict[ProcessQueue, asyncio.Timeout] = {}  # the blocks that may commit
         self.windows: dict[MessageQueue, ProcessQueue] = {}
         self.offsets = Offsets(session)
 
@@ -120,7 +113,7 @@ class AssignedQueues:
                 message are unlocked too.
         """
         for window in self.windows.values():
-            self._release(window)
+            window.released = True
         try:
             await self.commit(timeout_s=_CLOSE_COMMIT_S)
         except DLedgerError as error:
@@ -178,10 +171,26 @@ class AssignedQueues:
                 # While the commit is in flight, and after an error, the broker may have either
                 # offset. A pull must not carry the old one then, since that would undo this commit.
                 window.committed_offset = UNKNOWN
-                await self.offsets.commit(
-                    self._group, window.queue, offset, timeout_s=timeout_s, only=ONLY_HIGHER
-                )
+                await self._send_commit(window, offset, timeout_s=timeout_s)
                 window.committed_offset = offset
+
+    async def _send_commit(
+        self,
+        window: ProcessQueue,
+        offset: int,
+        *,
+        timeout_s: float | None = None,
+        only: str = ONLY_HIGHER,
+    ) -> None:
+        """Commit an offset, unless the group's offset was reset after the window started."""
+        await self.offsets.commit(
+            self._group,
+            window.queue,
+            offset,
+            timeout_s=timeout_s,
+            only=only,
+            epoch=window.offset_epoch,
+        )
 
     def source_of(self, message: ReceivedMessage) -> tuple[MessageQueue, ProcessQueue | None]:
         """Return the queue of a delivered message, and its window unless the queue is lost.
@@ -225,54 +234,24 @@ class AssignedQueues:
     ) -> AsyncIterator[int]:
         """Finish a message if the block succeeds.
 
-        A block that may commit is cancelled when the queue is released. Its retries could otherwise
-        undo an offset reset that the queue's next owner has followed.
-
         Yields:
             The offset that the block may commit, or 0 if earlier messages are unfinished or the
             queue is lost.
-
-        Raises:
-            ReleasedError: The block was cancelled for that reason. Another one yields 0.
         """
         if window is None:
             yield 0
             return
         offset = message.queue_offset
         is_first = window.commit_offset == offset and window.is_unfinished(message)
-        may_commit = is_first and not window.released
-        async with self._commit_lock(window) if may_commit else nullcontext():
-            if may_commit and not window.released:
-                async with self._until_released(window):
-                    yield window.commit_offset_after(offset)
-            else:
-                yield 0
+        async with self._commit_lock(window) if is_first else nullcontext():
+            yield window.commit_offset_after(offset) if is_first and not window.moved else 0
             if window.is_unfinished(message):
                 window.finish(offset)
 
-    @asynccontextmanager
-    async def _until_released(self, window: ProcessQueue) -> AsyncIterator[None]:
-        """Cancel the block when a queue is released. The caller holds the queue's commit lock."""
-        scope = self._acknowledging[window] = asyncio.timeout(None)
-        try:
-            async with scope:
-                yield
-        except TimeoutError:
-            if scope.expired():
-                raise ReleasedError(f"queue {window.queue} is no longer assigned") from None
-            raise
-        finally:
-            self._acknowledging.pop(window, None)
-
-    def _release(self, window: ProcessQueue) -> None:
-        window.released = True
-        if scope := self._acknowledging.pop(window, None):
-            scope.reschedule(0)
-
     async def commit_at(self, window: ProcessQueue | None, offset: int) -> None:
         """Commit the offset that `acknowledging` has yielded, unless it is 0."""
-        if offset and window is not None and not window.released:
-            await self.offsets.commit(self._group, window.queue, offset, only=ONLY_HIGHER)
+        if offset and window is not None and not window.moved:
+            await self._send_commit(window, offset)
 
     def _known_commit(self, window: ProcessQueue) -> int | None:
         """Return a queue's last committed offset, or `None` if it may be out of date.
@@ -318,17 +297,17 @@ class AssignedQueues:
             await self._wait_unacked(windows)
         finally:
             for window in windows:
-                self._release(window)
+                window.released = True
         self._deliveries.apply_finished()
         await asyncio.gather(*(start_task(self._commit_last(window)) for window in windows))
         await self.offsets.flush()
         await self._unlock(window.queue for window in windows)
 
     async def _commit_last(self, window: ProcessQueue) -> None:
-        """Commit the offset of a revoked queue, unless the group's is higher or has gone back."""
+        """Commit the offset of a revoked queue, unless its new owner has committed a higher one."""
         try:
             known = await self.offsets.committed(self._group, window.queue)
-            if known is None or window.committed_offset <= known < window.commit_offset:
+            if known is None or known < window.commit_offset:
                 window.committed_offset = UNKNOWN if known is None else known
                 await self._commit_window(window, _CLOSE_COMMIT_S)
         except DLedgerError as error:
@@ -382,7 +361,7 @@ class AssignedQueues:
             DLedgerError: The start offset could not be determined.
         """
         # Every message in the retry topic is meant for the group, whatever `consume_from` says.
-        start = await self._initial_offsets.begin(
+        start, epoch = await self._initial_offsets.begin(
             self.offsets, queue, is_whole=queue.topic == self._retry_topic
         )
         if not self._is_reading:  # the consumer was closed meanwhile
@@ -393,7 +372,7 @@ class AssignedQueues:
             messages_max=self._messages_max,
             bytes_max=self._config.queue_bytes_max,
         )
-        window.committed_offset = start
+        window.committed_offset, window.offset_epoch = start, epoch
         self.windows[queue] = window
         task = start_task(self._read(window), f"pull {queue}")
         task.add_done_callback(lambda done: self._reader_ended(window, done))
@@ -417,6 +396,7 @@ class AssignedQueues:
                     bytes_max=config.pull_bytes_max,
                     suspend_s=config.suspend_s,
                     has_unfinished=window.unfinished_count > 0,
+                    epoch=window.offset_epoch,
                     committed=partial(self._known_commit, window),
                 )
             except DLedgerError as error:
@@ -490,6 +470,7 @@ class AssignedQueues:
                 bytes_max=1,
                 suspend_s=0,
                 has_unfinished=True,
+                epoch=window.offset_epoch,
             )
         except DLedgerError as error:
             logger.debug(
@@ -516,7 +497,7 @@ class AssignedQueues:
             async with self._commit_lock(window):
                 # The broker ignores all other commits until it gets this offset.
                 window.committed_offset = UNKNOWN
-                await self.offsets.commit(self._group, window.queue, offset, only=ONLY_HIGHER)
+                await self._send_commit(window, offset)
         except DLedgerError as error:
             logger.info("cannot confirm a skip, will retry: queue=%s error=%s", window.queue, error)
         await asyncio.sleep(_FLOW_PAUSE_S)  # a follower may report the skip for a little longer
@@ -540,7 +521,8 @@ class AssignedQueues:
     async def restart_at(self, window: ProcessQueue, offset: int) -> None:
         """Discard a queue's prefetched messages and commit `offset` as its new start.
 
-        This is used when the consumer group's offset was reset or is out of range.
+        This is used when the consumer group's offset was reset or is out of range. If another
+        member has followed the reset already, the commit has no effect.
         """
         logger.warning(
             "offset was reset or is out of range, continuing at the broker's offset: "
@@ -549,8 +531,6 @@ class AssignedQueues:
             window.next_offset,
             offset,
         )
-        # A request in flight must end before the reset is followed. A cancelled one would still
-        # wait in the broker, and commit its offset afterwards.
         window.dropped = window.released = True
         try:
             async with self._commit_lock(window):
@@ -558,7 +538,7 @@ class AssignedQueues:
                 # Skipping deleted messages must never lower the offset. A lower offset is
                 # legitimate after a reset, or in a re-created queue.
                 only = ONLY_HIGHER if offset > window.next_offset else ""
-                await self.offsets.commit(self._group, window.queue, offset, only=only)
+                await self._send_commit(window, offset, only=only)
         except DLedgerError as error:
             # The next pull starts at the old offset and is corrected again.
             logger.warning(
@@ -577,8 +557,7 @@ class AssignedQueues:
 
     def forget(self, window: ProcessQueue) -> None:
         """Discard the state of an assigned queue, so that the next rebalance assigns it again."""
-        window.dropped = True
-        self._release(window)
+        window.dropped = window.released = True
         if self._ordered_buffer is not None:
             self._ordered_buffer.forget(window)
         if self.windows.get(window.queue) is window:

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.offset_requests import Offsets
+from dledger.client.consumer.offset_requests import CommittedOffset, Offsets
 from dledger.client.tasks import run_concurrently
 from dledger.codes import ONLY_FIRST
 from dledger.errors import DLedgerError, RequestTimeoutError
@@ -124,7 +124,9 @@ class InitialOffsets:
                 self._ends[queue] = first
             await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
 
-    async def begin(self, offsets: Offsets, queue: MessageQueue, *, is_whole: bool = False) -> int:
+    async def begin(
+        self, offsets: Offsets, queue: MessageQueue, *, is_whole: bool = False
+    ) -> CommittedOffset:
         """Return the group's offset in a queue, first committing the initial offset if it has none.
 
         Without that commit, a member that starts at the end and crashes before consuming anything
@@ -139,14 +141,14 @@ class InitialOffsets:
             DLedgerError: The offset could not be read, or the commit failed or has an unknown
                 outcome.
         """
-        known = await offsets.committed(self._group, queue)
+        known = await offsets.lookup(self._group, queue)
         if known is not None:
             return known
         first = await (offsets.minimum(queue) if is_whole else self.first(offsets, queue))
         await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
         await offsets.flush()
-        known = await offsets.committed(self._group, queue)  # another member may have won
-        return first if known is None else known
+        known = await offsets.lookup(self._group, queue)  # another member may have won
+        return CommittedOffset(first) if known is None else known
 
     async def ensure_committed(
         self, offsets: Offsets, queues: Iterable[MessageQueue], timeout_s: float

@@ -34,7 +34,7 @@ import msgspec
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
-from dledger.client.consumer.offset_requests import Offsets
+from dledger.client.consumer.offset_requests import CommittedOffset, Offsets
 from dledger.errors import ConfigError
 from dledger.model import MessageQueue
 from dledger.runtime.private_files import make_folder, open_private, write_file
@@ -103,9 +103,10 @@ class LocalOffsets(Offsets):
         """The path of the offset file."""
         return self._path
 
-    async def committed(self, group: str, queue: MessageQueue) -> int | None:
+    async def lookup(self, group: str, queue: MessageQueue) -> CommittedOffset | None:
         """Return the committed offset of a queue, or `None` if there is none."""
-        return self._offsets.get(queue)
+        offset = self._offsets.get(queue)
+        return None if offset is None else CommittedOffset(offset)
 
     async def commit(
         self,
@@ -115,6 +116,7 @@ class LocalOffsets(Offsets):
         *,
         timeout_s: float | None = None,
         only: str = "",
+        epoch: int | None = None,
     ) -> None:
         """Set the offset of a queue in memory; `flush` writes it."""
         if self._offsets.get(queue) != offset:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_HIGHER, RequestCode, ResponseCode
@@ -21,6 +21,13 @@ from dledger.remoting.headers import (
 )
 
 
+class CommittedOffset(NamedTuple):
+    """A consumer group's offset in a queue, and its epoch if the broker reports one."""
+
+    offset: int
+    epoch: int | None = None
+
+
 class Offsets:
     """The broker-side offset store. Requests go to the leader and follow failovers.
 
@@ -35,6 +42,11 @@ class Offsets:
 
     async def committed(self, group: str, queue: MessageQueue) -> int | None:
         """Return the group's committed offset in a queue, or `None` if there is none."""
+        found = await self.lookup(group, queue)
+        return None if found is None else found.offset
+
+    async def lookup(self, group: str, queue: MessageQueue) -> CommittedOffset | None:
+        """Like `committed`, but also return the offset's epoch."""
         header = QueryConsumerOffsetHeader(
             consumer_group=group,
             topic=queue.topic,
@@ -49,7 +61,8 @@ class Offsets:
             if error.code == ResponseCode.QUERY_NOT_FOUND:
                 return None
             raise
-        return response.header(OffsetResponse).offset
+        found = response.header(OffsetResponse)
+        return CommittedOffset(found.offset, found.offset_epoch)
 
     async def commit(
         self,
@@ -59,6 +72,7 @@ class Offsets:
         *,
         timeout_s: float | None = None,
         only: str = "",
+        epoch: int | None = None,
     ) -> None:
         """Commit a group's offset in a queue. The offset may also be lowered.
 
@@ -72,6 +86,7 @@ class Offsets:
             timeout_s: The timeout of each request, including retries. Defaults to the session's.
             only: `ONLY_FIRST` commits only if the group has no offset, `ONLY_HIGHER` only if the
                 offset increases. Older brokers and Apache RocketMQ ignore the condition.
+            epoch: An epoch from `lookup`. The commit has no effect if the offset was reset since.
 
         Durability:
             On return, a majority of replicas has the offset. After an error, the outcome is
@@ -82,6 +97,7 @@ class Offsets:
             topic=queue.topic,
             queue_id=queue.queue_id,
             commit_offset=offset,
+            offset_epoch=epoch,
         )
         ext, code = to_ext(header), RequestCode.UPDATE_CONSUMER_OFFSET
         request = partial(self._session.call_leader, queue.broker_name, code, timeout_s=timeout_s)

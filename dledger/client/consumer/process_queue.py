@@ -49,6 +49,7 @@ class ProcessQueue:
         self._start = start
         self.next_offset = start  # where the next pull starts
         self.committed_offset = UNKNOWN  # the offset that the broker is known to have
+        self.offset_epoch: int | None = None  # of `start`; a later reset fences this window
         self.finished_ms = 0  # wall time at which a message last finished
         self.dropped = False  # revoked: no message may be delivered
         self.moved = False  # the offset was reset: nothing may be committed either

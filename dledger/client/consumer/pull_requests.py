@@ -60,6 +60,7 @@ class Puller:
         bytes_max: int,
         suspend_s: float,
         has_unfinished: bool = False,
+        epoch: int | None = None,
         committed: Callable[[], int | None] = lambda: None,
     ) -> PullResult:
         """Pull messages from a queue, leaving compressed bodies compressed.
@@ -73,6 +74,8 @@ class Puller:
             has_unfinished: Whether earlier messages are still unprocessed. If so, the broker
                 reports an offset reset even if its target equals `offset`, because the reset
                 invalidates those messages.
+            epoch: The offset epoch at which the member started. The broker reports a later reset
+                even if another member has followed it.
             committed: Returns this member's last committed offset, if it is certain. The pull
                 repeats it, in case a delayed commit of the previous owner has overwritten it.
 
@@ -93,6 +96,7 @@ class Puller:
             subscription=subscription.expression,
             expression_type=subscription.expression_type,
             bytes_max=bytes_max,
+            offset_epoch=epoch,
         )
         address = await self._address(queue)
         # Send the offset only on the connection that carries commits. On any other, it could arrive

@@ -27,7 +27,6 @@ from dledger.client.consumer.ack_and_send import (
     input_id,
     is_sending,
 )
-from dledger.client.consumer.assigned_queues import ReleasedError
 from dledger.client.consumer.call_order import CallOrder
 from dledger.client.consumer.coordinator import ConsumerCoordinator
 from dledger.client.consumer.manual_ack import ManualAckQueue
@@ -149,9 +148,6 @@ class PulledInputs:
             while True:
                 try:
                     return await self._attempt(work, outputs)
-                except ReleasedError as error:
-                    refusals.append(error)
-                    continue  # without an offset to commit
                 except QueueLostError as error:
                     refusals.append(error)
                     if await self._is_taken_over(call.message, queue, window):
@@ -187,6 +183,7 @@ class PulledInputs:
                 client_id=self._queues.owner_name(queue),
                 is_ordered=self._is_ordered,
                 commit_offset=commit_offset,
+                offset_epoch=None if window is None else window.offset_epoch,
             )
             commit = functools.partial(self._queues.commit_at, window, commit_offset)
             source = Input(queue, request, QueueLostError)

@@ -94,6 +94,8 @@ class AckAndSend(Struct, frozen=True, kw_only=True):
         client_id: The push consumer, or the name under which it has locked the queue.
         is_ordered: Whether the push consumer must hold the queue's lock.
         commit_offset: The offset that the push consumer commits with the outputs, or 0.
+        offset_epoch: The epoch in which it read the queue's offset. After a later reset,
+            `commit_offset` is ignored.
     """
 
     queue_id: _QueueId
@@ -106,6 +108,7 @@ class AckAndSend(Struct, frozen=True, kw_only=True):
     client_id: str = ""
     is_ordered: bool = False
     commit_offset: _Offset = 0
+    offset_epoch: _Offset | None = None
 
 
 class AckAndSendResult(Struct, frozen=True):

@@ -106,7 +106,7 @@ async def test_a_pull_during_a_commit_does_not_undo_the_commit() -> None:
         assert cluster.group.lowered == []
 
 
-async def test_releasing_a_queue_keeps_an_offset_that_has_gone_back() -> None:
+async def test_releasing_a_queue_overwrites_a_late_stale_commit() -> None:
     async with FakeCluster() as cluster:
         await fill(cluster, 4)
         queue = MessageQueue("t", "broker-a", 0)
@@ -114,9 +114,9 @@ async def test_releasing_a_queue_keeps_an_offset_that_has_gone_back() -> None:
             for _ in range(4):
                 assert await reader.poll(60) is not None
             await reader.commit()
-            cluster.group.offsets["cg", "t", 0] = 1  # a reset that the next owner has followed
+            cluster.group.offsets["cg", "t", 0] = 1  # a previous owner's late commit
             await reader.reader._queues.revoke([queue])
-            assert committed(cluster) == {0: 1}
+            assert committed(cluster) == {0: 4}
 
 
 async def test_an_attempt_that_arrives_late_does_not_lower_the_offset(monkeypatch) -> None:

@@ -107,3 +107,31 @@ async def test_the_only_member_follows_a_reset_after_its_request_has_ended(clust
         assert not is_followed
         assert (await member.poll(30)).body == b"0"
         assert stage.committed() == 0
+
+
+async def test_an_owner_that_was_frozen_while_another_member_followed_the_reset(cluster):
+    stage = Stage(cluster)
+    stage.put(b"0", b"1")
+    async with stage.member("a", AsyncPushConsumer, manual_ack=True) as member:
+        queues, is_frozen, thawed = member.reader.queues, asyncio.Event(), asyncio.Event()
+        for _ in range(2):
+            member.ack(await member.poll(30))
+        pull = queues._puller.pull
+
+        async def frozen(queue, *more, **options):
+            if queue == stage.queue:
+                is_frozen.set()
+                await thawed.wait()
+            return await pull(queue, *more, **options)
+
+        queues._puller.pull = frozen
+        await asyncio.to_thread(stage.put, b"2")  # ends the long poll
+        member.ack(await member.poll(30))
+        await until(is_frozen.is_set)
+        await asyncio.to_thread(stage.rewind)
+        await queues.offsets.commit(stage.name, stage.queue, 0)  # as the other member would
+
+        await member.commit()
+        assert stage.committed() == 0
+        thawed.set()
+        assert [(await member.poll(30)).body for _ in range(3)] == [b"0", b"1", b"2"]

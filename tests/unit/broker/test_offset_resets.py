@@ -9,9 +9,10 @@ from broker.replicated.commands import (
     encode_put_topic,
 )
 from broker.replicated.feature_levels import Level
-from broker.replicated.offset_resets import PendingResets, ResetOffsets, ResetsFollowed
+from broker.replicated.offset_resets import PendingResets, ResetOffsets, ResetsFollowed, is_fenced
 from dledger.model import TopicConfig
-from store.state.feature_tables import OFFSET_RESETS
+from dledger.offset_history import EventKind, OffsetEvent
+from store.state.feature_tables import OFFSET_EPOCHS, OFFSET_RESETS
 from tests.support.state_machine import Machine
 
 KEY = ("g", 1, 0)
@@ -90,3 +91,16 @@ def test_a_followed_reset_is_hidden_while_its_proposal_is_in_flight(machine):
     machine.apply(ResetOffsets("g", "t", [(0, 3)]))
     found.changed()
     assert found.target(KEY) == 3, "a newer reset counts at once"
+
+
+def test_each_reset_starts_an_epoch_but_a_skip_does_not(machine):
+    rows = machine.store.rows
+    skip = OffsetEvent(EventKind.SKIPPED, 1, 5, 6)
+    machine.apply(ResetOffsets("g", "t", [(0, 5)]), ResetOffsets("g", "t", [(0, 5)]))
+    machine.apply(ResetOffsets("g", "t", [(0, 6)], [(0, skip)]), ResetsFollowed("g", 1, [(0, 6)]))
+    assert [is_fenced(rows, KEY, epoch) for epoch in (1, 2, None)] == [True, False, False]
+    assert not is_fenced(rows, ("g", 1, 1), 0)
+    machine.apply(ResetOffsets("h", "t", [(0, 5)]), encode_delete_group("g"))
+    assert len(rows.scan(OFFSET_EPOCHS, b"")) == 1
+    machine.apply(encode_delete_topic("t"))
+    assert rows.scan(OFFSET_EPOCHS, b"") == []
