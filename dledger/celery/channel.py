@@ -19,7 +19,7 @@ from dledger.celery import follow_ups, worker
 from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import CLOSE_S
 from dledger.celery.delayed_tasks import revoke
-from dledger.celery.payload import REVOKED_HEADER, is_task, to_message
+from dledger.celery.payload import REVOKED_HEADER, is_task, task_id_of, to_message
 from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
 from dledger.celery.routing import Destination
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
@@ -190,7 +190,7 @@ class Channel(RoutingChannel):
         if run.is_postponed:  # kombu has cached the declarations that the run skipped
             self.connection.client.declared_entities.clear()
         task_ids = {
-            payload["properties"].get("correlation_id")
+            task_id_of(payload)
             for payload, destination in messages
             if not destination.topic.endswith("%replies") and not self._is_event(payload)
         }

@@ -123,6 +123,12 @@ def is_task(payload: Mapping[str, Any]) -> bool:
     return "task" in (payload.get("headers") or {})
 
 
+def task_id_of(payload: Mapping[str, Any]) -> str | None:
+    """Return a task's id. Celery's protocol 1 has it only as the default correlation id."""
+    found: str | None = (payload.get("headers") or {}).get("id")
+    return found or payload["properties"].get("correlation_id")
+
+
 def is_dropped(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
     """Return whether a message has expired and is to be discarded by the transport.
 

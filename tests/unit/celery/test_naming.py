@@ -6,7 +6,7 @@ import time
 import pytest
 
 from dledger.celery.options import nameservers, read_options, read_tls
-from dledger.celery.payload import due, has_expired, to_message, to_payload
+from dledger.celery.payload import due, has_expired, task_id_of, to_message, to_payload
 from dledger.celery.routing import Names, expression_of, is_for_replies, is_process_private
 from dledger.errors import ConfigError, MessageRejectedError
 from dledger.message import ReceivedMessage, validate_group, validate_topic
@@ -185,3 +185,9 @@ def test_messages_expire():
     assert has_expired({"properties": {"expiration": "4000"}}, message)
     assert not has_expired({"properties": {"expiration": "60000"}}, message)
     assert not has_expired({"properties": {}}, message)
+
+
+def test_a_task_is_identified_by_its_id_and_not_by_a_custom_correlation_id():
+    properties = {"correlation_id": "order-7"}
+    assert task_id_of({"headers": {"id": "a"}, "properties": properties}) == "a"
+    assert task_id_of({"headers": None, "properties": properties}) == "order-7"
