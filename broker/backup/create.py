@@ -41,7 +41,7 @@ from broker.backup.manifest import (
     read_manifest,
     write_manifest,
 )
-from broker.backup.thinning import snapshots_to_keep
+from broker.backup.thinning import retentions_in_force, snapshots_to_keep
 from broker.config import BrokerConfig
 from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedError
 from dledger.remoting.bodies.membership import GroupConfiguration
@@ -57,6 +57,7 @@ from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
 
 ATTEMPTS_MAX: Final = 10
+_UNLIMITED_MS: Final = 1 << 62
 
 Progress = Callable[[int, int], None]  # bytes copied, total bytes
 
@@ -82,6 +83,7 @@ def take_backup(
     *,
     taken_ms: int,
     commit_index: int = 0,
+    is_retention_known: bool = True,
     progress: Progress | None = None,
 ) -> Manifest:
     """Copy a replica's data, or the changes since the previous backup.
@@ -92,6 +94,7 @@ def take_backup(
         configuration: The members of the broker group.
         taken_ms: The time after which acknowledged entries may be missing.
         commit_index: An entry that the backup must include.
+        is_retention_known: Whether `config` has the retention in force. If not, nothing expires.
         progress: Called after each segment.
 
     Returns:
@@ -126,7 +129,11 @@ def take_backup(
                 f"{target} holds entries up to {newest.last_index}, but {config.replica_id} "
                 f"only up to {log.last_index}: back up into another folder"
             )
-        window_ms = int(config.store.retention_hours * 3_600_000)
+        retentions, window_ms = newest.retentions if newest else {}, _UNLIMITED_MS
+        if is_retention_known:
+            retention_ms = int(config.store.retention_hours * 3_600_000)
+            retentions = retentions_in_force(retentions, retention_ms, taken_ms)
+            window_ms = max(retentions)
         with store_errors(target):
             kept = {snapshot.applied_index: _facts(target, snapshot, previous)} if snapshot else {}
             is_continued = previous is not None and _continues(target, log, previous)
@@ -147,6 +154,7 @@ def take_backup(
             log_end=log.end,
             segments=log.segments,
             snapshots={index: kept[index] for index in kept if index >= log.first_index},
+            retentions=retentions,
         )
         cut = newest.cut if newest and newest.cut and newest.cut.groups else None
         loses_cut = (

@@ -77,6 +77,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
         earlier_cuts: The index of each earlier cut within this log, by its time.
         retired_ms: The time of the first backup of the cluster without this broker group.
+        retentions: The cluster's recent retentions, each with the last time a backup saw it, in ms.
     """
 
     version: int = VERSION
@@ -94,6 +95,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     cut: Cut | None = None
     earlier_cuts: dict[int, int] = {}
     retired_ms: int | None = None
+    retentions: dict[int, int] = {}
 
     def cut_indexes(self) -> dict[int, int]:
         """Return the index of each cut within this log by its time, the latest cut included."""

@@ -42,7 +42,9 @@ def back_up_survivor(
         raise BackupError(f"{config.data_directory} holds no replica's data")
     found = describe(stored_configuration(members))
     taken_ms = int(time.time() * 1000)
-    manifest = take_backup(config, target, found, taken_ms=taken_ms, progress=progress)
+    manifest = take_backup(
+        config, target, found, taken_ms=taken_ms, is_retention_known=False, progress=progress
+    )
     return amend_manifest(target, manifest, cut=Cut(taken_ms, manifest.last_index, []))
 
 

@@ -16,6 +16,22 @@ from broker.backup.manifest import SnapshotFacts
 SNAPSHOTS_MAX: Final = 12
 
 
+def retentions_in_force(
+    earlier: Mapping[int, int], retention_ms: int, now_ms: int
+) -> dict[int, int]:
+    """Return `Manifest.retentions` after a backup has seen `retention_ms` in the cluster.
+
+    A longer retention stays in force for its own duration. Otherwise a mistaken setting would also
+    delete the backup that could repair its effect.
+    """
+    longer = {
+        each: seen_ms
+        for each, seen_ms in earlier.items()
+        if each > retention_ms and seen_ms + each > now_ms
+    }
+    return longer | {retention_ms: now_ms}
+
+
 def snapshots_to_keep(
     snapshots: Mapping[int, SnapshotFacts], first_index: int, window_ms: int
 ) -> list[int]:

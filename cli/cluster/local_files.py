@@ -1,6 +1,7 @@
 """The files of a local cluster: its layout and each broker's configuration.
 
 DIR/cluster.json    the layout, and the path of DIR when it was last written
+DIR/restoring       exists until `dledger restore` has ended
 DIR/nameserver-0/{pid,nameserver.log,key-values.json}
 DIR/broker-a-0/{broker.toml,pid,broker.log,log/,state/}
 """
@@ -8,8 +9,10 @@ DIR/broker-a-0/{broker.toml,pid,broker.log,log/,state/}
 from __future__ import annotations
 
 import json
+import os
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -30,8 +33,10 @@ from cli.errors import CommandError, UsageError
 from dledger.config import read_config_text, read_toml, render_toml
 from dledger.errors import ConfigError
 from dledger.runtime.private_files import make_folder, write_atomic
+from store.durable_io import sync_directory
 
 FORMAT_VERSION = 1
+_RESTORING = "restoring"
 # The keys of broker.toml that a new replica does not take from an existing one.
 _OWN_SETTINGS = frozenset(
     {
@@ -95,6 +100,32 @@ def save_layout(
         write_atomic(layout_path(directory), json.dumps(content, indent=2).encode() + b"\n")
     except OSError as error:
         raise CommandError(f"cannot write {directory}: {error.strerror or error}") from error
+
+
+@contextmanager
+def restoring(directory: Path, layout: LocalLayout) -> Iterator[None]:
+    """Save a layout whose replicas the block restores. Until it has, the cluster cannot start.
+
+    If the block raises, it must have removed the data that it restored.
+
+    Raises:
+        CommandError: The directory is not writable.
+    """
+    marker = directory / _RESTORING
+    try:
+        make_folder(directory)
+        write_atomic(marker, b"")
+    except OSError as error:
+        raise CommandError(f"cannot write {directory}: {error.strerror or error}") from error
+    try:
+        save_layout(directory, layout)
+        yield
+    except BaseException:
+        layout_path(directory).unlink(missing_ok=True)
+        raise
+    finally:
+        marker.unlink()
+        sync_directory(directory)  # or a power failure could bring the marker back
 
 
 def follow_move(directory: Path, layout: LocalLayout) -> None:
@@ -195,9 +226,14 @@ def load_layout(directory: Path) -> LocalLayout | None:
     """Return the layout stored in a data directory, or None if there is none.
 
     Raises:
-        CommandError: The layout file is unreadable or invalid.
+        CommandError: The layout file is unreadable or invalid, or a restore has not ended.
     """
     path = layout_path(directory)
+    if os.path.exists(directory / _RESTORING):
+        raise CommandError(
+            f"the restore into {directory} has not ended; if it was interrupted, restore into a "
+            "new directory"
+        )
     try:
         content = json.loads(path.read_bytes())
         if content["version"] != FORMAT_VERSION:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cli.cluster import probe
-from cli.cluster.layout import GROUPS_MAX, ClusterSpec, group_name, plan, without_group
-from cli.cluster.local_files import layout_path, load_layout, save_layout
+from cli.cluster.layout import GROUPS_MAX, ClusterSpec, LocalLayout, group_name, plan, without_group
+from cli.cluster.local_files import load_layout, restoring
 from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 SETTLE_S = 10.0
 _PROGRESS_S = 2.0
-_UNKNOWN_RETENTION_HOURS = 1e6
 
 DataDirectory = Annotated[
     Path | None,
@@ -140,24 +139,27 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     with Admin(nameserver=";".join(settings.nameservers)) as admin:
         members = admin.replicas(name)
     _wait_replicated(settings, commit_index)
+    live = _with_live_retention(settings)
     return take_backup(
-        _with_live_retention(settings),
+        live or settings,
         target,
         members,
         taken_ms=taken_ms,
         commit_index=commit_index,
+        is_retention_known=live is not None,
         progress=_Progress(name),
     )
 
 
-def _with_live_retention(settings: BrokerConfig) -> BrokerConfig:
-    """Return settings with the retention in force, which `dledger config set` may have changed."""
+def _with_live_retention(settings: BrokerConfig) -> BrokerConfig | None:
+    """Return settings with the retention that `dledger config set` has set, or None if unknown."""
     live = None
     with suppress(NotPermittedError):
         live = probe.settings(settings.replica.address)
     if live is None:
         print_notice(f"cannot read the retention of {settings.replica_id}: no old data is removed")
-    hours = _UNKNOWN_RETENTION_HOURS if live is None else float(live["store.retention_hours"])
+        return None
+    hours = float(live["store.retention_hours"])
     return replace(settings, store=replace(settings.store, retention_hours=hours))
 
 
@@ -219,21 +221,22 @@ def restore(
     existing = {
         n: manifests[n] for n in selection.existing_groups(manifests, until_ms)
     } or manifests
-    if data is not None:
-        _plan_local(data, source, existing, replicas, port_base)
+    _check_one_source(data, config, cluster)
     common = command_line("restore", until=moment_text(selection.common_time_ms(existing)))
-    try:
-        configs = list(_configs(data, config, cluster, replica))
+    with ExitStack() as stack:
+        if data is None:
+            configs = list(_configs(data, config, cluster, replica))
+        else:
+            layout = _plan_local(data, source, existing, replicas, port_base)
+            stack.enter_context(restoring(data, layout))
+            configs = list(_local_configs(data, layout))
         for settings in configs:
             _check_in_backup(source, groups, settings.broker_name)
             _check_not_running(settings)
-        _restore_all(source, manifests, configs, until_ms, is_quiet=json_output)
-    except BaseException as error:
-        if data is not None:
-            layout_path(data).unlink()  # otherwise `dledger up` would start an empty cluster
-        if not isinstance(error, UnknownCopyTimeError):
-            raise
-        raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
+        try:
+            _restore_all(source, manifests, configs, until_ms, is_quiet=json_output)
+        except UnknownCopyTimeError as error:
+            raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
     if cluster is not None:
         planned = read_plan(cluster.absolute())
         names = {planned.config(entry).broker_name for entry in planned.replicas()}
@@ -366,8 +369,7 @@ def _configs(
     """Yield the settings of the replicas that the options select."""
     from broker.config import load_broker_config
 
-    if sum(option is not None for option in (data, config, cluster)) > 1:
-        raise UsageError("give one of --data, --config and --cluster")
+    _check_one_source(data, config, cluster)
     if config is not None:
         yield use_replica_credentials(load_broker_config(config))
     elif cluster is not None:
@@ -389,9 +391,19 @@ def _configs(
         layout = load_layout(home)
         if layout is None:
             raise UsageError(f"{home} holds no cluster; see --data, --config and --cluster")
-        yield from (
-            load_broker_config(home / entry.id / "broker.toml") for _, entry in layout.replicas()
-        )
+        yield from _local_configs(home, layout)
+
+
+def _check_one_source(*options: Path | None) -> None:
+    if sum(option is not None for option in options) > 1:
+        raise UsageError("give one of --data, --config and --cluster")
+
+
+def _local_configs(data: Path, layout: LocalLayout) -> Iterator[BrokerConfig]:
+    from broker.config import load_broker_config
+
+    for _, entry in layout.replicas():
+        yield load_broker_config(data / entry.id / "broker.toml")
 
 
 def _by_group(configs: Iterator[BrokerConfig]) -> dict[str, list[BrokerConfig]]:
@@ -484,7 +496,7 @@ def _plan_local(
     manifests: Mapping[str, Manifest],
     replicas: int,
     port_base: int | None,
-) -> None:
+) -> LocalLayout:
     if load_layout(data) is not None:
         raise UsageError(f"{data} already holds a cluster; restore into a new folder")
     groups = sorted(manifests)
@@ -498,9 +510,8 @@ def _plan_local(
     for name in [name for name in names[:count] if name not in groups][: count - len(groups)]:
         layout = without_group(layout, name)
     for group in layout.groups:
-        # before saving: a leftover layout would block a retry
         _check_in_backup(source, groups, group.name)
-    save_layout(data, layout)
+    return layout
 
 
 def _moment_ms(text: str) -> int:

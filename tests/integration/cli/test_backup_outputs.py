@@ -208,3 +208,25 @@ def test_a_restore_that_fails_halfway_leaves_no_cluster(old, tmp_path):
         assert restore(tmp_path) != 0
     assert restore(tmp_path) == 0
     assert restored(tmp_path) == ([b"1", b"last"],) * 2
+
+
+def test_a_shortened_retention_does_not_prune_the_backup_at_once(old, tmp_path, monkeypatch):
+    windows_ms = set()
+    monkeypatch.setattr(generations, "prune", lambda _, window_ms: windows_ms.add(window_ms))
+    place = ("--nameserver", old.cluster.nameserver)
+    for retention in ("30d", "1h"):
+        assert dledger("config", "set", f"store.retention_hours={retention}", *place) == 0
+        assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert windows_ms == {30 * 86_400_000}
+
+
+def test_a_restore_that_is_killed_leaves_a_directory_that_does_not_start(old, tmp_path):
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+
+    def copy_directory(*_, **__):
+        shutil.copytree(tmp_path / "new", tmp_path / "killed")
+
+    with mock.patch.object(backup, "_restore_all", copy_directory):
+        assert restore(tmp_path) == 0
+    with pytest.raises(CommandError, match="has not ended"):
+        LocalCluster(tmp_path / "killed").start()

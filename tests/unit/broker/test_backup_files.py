@@ -13,7 +13,7 @@ from broker.backup.files import BackupError
 from broker.backup.generations import generations
 from broker.backup.manifest import Cut, Manifest, read_manifest
 from broker.backup.restore import restore_replica
-from broker.backup.thinning import SNAPSHOTS_MAX
+from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.filesystem import OsFileSystem
@@ -455,3 +455,8 @@ def test_only_damage_in_a_needed_segment_fails_a_restore(
     flip(needed, 2000)  # before the snapshot's index, but it may hold retained messages
     with pytest.raises(BackupError, match=f"{needed} is damaged at physical offset"):
         restored_last_index(target)
+
+
+def test_a_longer_retention_stays_in_force_for_its_own_duration():
+    assert retentions_in_force({100: 1000, 5: 1050}, 10, 1099) == {100: 1000, 10: 1099}
+    assert retentions_in_force({100: 1000, 10: 1099}, 10, 1100) == {10: 1100}
