@@ -30,6 +30,7 @@ from broker.runtime.timer_bodies import until_deadline
 from dledger.errors import DiskFullError
 from store.state import keys
 from store.state.index_buffer import Queue
+from store.state.message_index import MessageIndex
 from store.state.queue_extents import Extent
 
 logger = logging.getLogger(__name__)
@@ -40,9 +41,12 @@ TIMERS_PER_COMMAND: Final = 256
 _UNITS_PER_READ: Final = 1024
 
 
-def moved_bytes(extents: Iterable[Extent]) -> int:
-    """Return the space that messages take in the log once they are moved."""
-    return sum(each.size_bytes + (each.stop - each.first) * MESSAGE_HEAD.size for each in extents)
+def moved_bytes(index: MessageIndex, queue: Queue, extents: Iterable[Extent]) -> int:
+    """Return the space that some of a queue's messages take in the log once they are moved."""
+    return sum(
+        index.message_bytes(queue, first, stop) + (stop - first) * MESSAGE_HEAD.size
+        for first, stop, *_ in extents
+    )
 
 
 def unqueued_bytes(context: BrokerContext, end: int) -> int:
@@ -113,7 +117,7 @@ class Compactor:
         positions, oldest, live_bytes = self._positions, {}, 0
         for number, queue in enumerate(queues, 1):
             if extents := list(positions.extents_before(queue, end)):
-                live_bytes += moved_bytes(extents)
+                live_bytes += moved_bytes(self._context.store.index, queue, extents)
                 part = min(extent.part for extent in extents)
                 firsts = [extent.first for extent in extents if extent.part == part]
                 oldest[queue] = min(positions.current(queue, first) for first in firsts)

@@ -81,11 +81,11 @@ async def survey_log(
         with skipping_on_error(context.tasks.health, queue):
             expected, age = store.queue_bounds(*queue)[0], 0
             for number, run in positions.runs(queue, ends):
-                live[number] += moved_bytes([run])
+                live[number] += moved_bytes(store.index, queue, [run])
                 if run.first < kept_from and (run.first == expected or skips_gaps):
                     part = run.within(run.first, kept_from)
                     age = max(age, age_of(positions.origin(queue, part.stop - 1)))
-                    deletable[age][number] += moved_bytes([part])
+                    deletable[age][number] += moved_bytes(store.index, queue, [part])
                     stops[queue].append((age, part.stop))
                     expected = part.stop
                 await asyncio.sleep(0)

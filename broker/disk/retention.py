@@ -390,7 +390,9 @@ class Retention:
         store, sizes = self._stores.store, Counter[int]()
         async for queue, start in paced(first_kept.items()):
             stop = store.queue_bounds(*queue)[1]
-            sizes[queue[0]] += moved_bytes(store.index.extents(queue, start, stop))
+            sizes[queue[0]] += moved_bytes(
+                store.index, queue, store.index.extents(queue, start, stop)
+            )
         return sizes
 
     def _holders(

@@ -68,8 +68,8 @@ class RemainingMessagesProcessor:
                     unread[name] += len(offsets)
                     if offsets and policy_of(topic).keep_until_consumed:
                         queue = topic_id, queue_id
-                        extents = store.index.extents(queue, offsets.start, offsets.stop)
-                        kept_bytes[name] += sum(extent.size_bytes for extent in extents)
+                        first, stop = offsets.start, offsets.stop
+                        kept_bytes[name] += store.index.message_bytes(queue, first, stop)
             if number % QUEUES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         body = Remaining(

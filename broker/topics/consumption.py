@@ -177,8 +177,9 @@ class Consumption:
         if (bytes_left := policy.backlog_bytes_max - size_bytes) < 0:
             return stop + 1
         for extent in reversed(list(self._store.index.extents(queue, start, stop))):
-            if extent.size_bytes <= bytes_left:
-                bytes_left -= extent.size_bytes
+            extent_bytes = self._store.index.message_bytes(queue, extent.first, extent.stop)
+            if extent_bytes <= bytes_left:
+                bytes_left -= extent_bytes
                 continue
             for end in range(extent.stop, extent.first, -_UNITS_PER_READ):
                 first = max(extent.first, end - _UNITS_PER_READ)

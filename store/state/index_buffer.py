@@ -35,6 +35,7 @@ Queue = tuple[int, int]  # topic id, queue id
 SIZE_BYTES_MAX: Final = 16 << 20
 LOG_BYTES_MAX: Final = 256 << 20
 ENTRIES_MAX: Final = 200_000
+UNITS_PER_TOTAL: Final = 256
 
 _BUCKET_MASK: Final = 2047
 _HASH_BYTES: Final = 3
@@ -75,6 +76,14 @@ class IndexChanges:
         self.origins: list[int] = []  # original physical offsets of moved messages
 
 
+def message_bytes(units: bytes | bytearray) -> int:
+    """Return the total size of the messages that packed units refer to."""
+    sizes = array("I", units)[2 :: keys.UNIT_BYTES // 4]
+    if sys.byteorder == "little":
+        sizes.byteswap()
+    return sum(sizes)
+
+
 @dataclass(slots=True)
 class Run:
     """The units of one queue at the consecutive offsets [first, stop)."""
@@ -83,16 +92,20 @@ class Run:
     stop: int
     units: bytearray
     part: int  # the first log index of the run's buffer
-    measured: tuple[int, int] = (0, 0)  # length of `units` and result of the last `message_bytes`
+    # The size of the messages before every `UNITS_PER_TOTAL`-th unit, as far as it was needed.
+    totals: list[int] | None = None
 
-    def message_bytes(self) -> int:
-        """Return the total size of the messages. Only units added since the last call are read."""
-        length, total = self.measured
-        sizes = array("I", self.units[length:])[2 :: keys.UNIT_BYTES // 4]
-        if sys.byteorder == "little":
-            sizes.byteswap()
-        self.measured = len(self.units), total + sum(sizes)
-        return self.measured[1]
+    def bytes_before(self, offset: int) -> int:
+        """Return the total size of the run's messages before an offset."""
+        number, rest = divmod(offset - self.first, UNITS_PER_TOTAL)
+        size_bytes = message_bytes(self.slice(offset - rest, offset))
+        if not number:
+            return size_bytes
+        totals = self.totals = self.totals or [0]
+        while len(totals) <= number:
+            end = self.first + len(totals) * UNITS_PER_TOTAL
+            totals.append(totals[-1] + message_bytes(self.slice(end - UNITS_PER_TOTAL, end)))
+        return totals[number] + size_bytes
 
     def slice(self, first: int, stop: int) -> bytearray:
         """Return a copy of the units that lie within [first, stop)."""

@@ -5,6 +5,8 @@ gets that name. It can be rebuilt from the log.
 
     "k", bucket u16                          -> the bucket's slots (see `index_buffer`)
     "q", topic id, queue id, end offset u64  -> up to 203 units, which end at that queue offset
+    "r", topic id, queue id, end offset u64  -> the size of the run's messages before it, u64; only
+                                                for the "q" rows of a run that has several
     "s"                                      -> msgpack of `Summary`
 
 The file ends with a checksum for each page (`checked_file`). A file without them is rebuilt. Every
@@ -27,7 +29,7 @@ from dledger.codes import ResponseCode
 from dledger.errors import RepairPendingError
 from store.durable_io import sync_directory
 from store.state import keys
-from store.state.index_buffer import Buffer, IndexBuffer, IndexRange, Queue
+from store.state.index_buffer import Buffer, IndexBuffer, IndexRange, Queue, Run, message_bytes
 from store.state.lmdb_env import SortedFile, UnusableStateError, store_errors, write_sorted
 
 logger = logging.getLogger(__name__)
@@ -41,6 +43,7 @@ _BUCKET_KEY: Final = Struct(">cH")
 _UNITS_KEY: Final = Struct(">cIIQ")
 _SUMMARY_KEY: Final = b"s"
 _CRC_BYTES: Final = 4
+_TOTAL_BYTES: Final = 8
 # Mapped pages count toward the process's RSS until the file is closed.
 _READS_PER_OPEN: Final = 256
 
@@ -74,7 +77,7 @@ def write_index_file(directory: Path, buffer: IndexBuffer) -> Summary:
     Durability: synced on return.
     """
     extents = (
-        EXTENT.pack(*queue, run.first, run.stop, run.message_bytes())
+        EXTENT.pack(*queue, run.first, run.stop, message_bytes(run.units))
         for queue, runs in buffer.runs.items()
         for run in runs
     )
@@ -99,12 +102,23 @@ def write_index_file(directory: Path, buffer: IndexBuffer) -> Summary:
 def _rows(buffer: IndexBuffer, summary: Summary) -> Iterator[tuple[bytes, Buffer]]:
     for number in sorted(buffer.buckets):
         yield _BUCKET_KEY.pack(b"k", number), buffer.buckets[number]
-    for queue in sorted(buffer.runs):
-        for run in buffer.runs[queue]:
-            for first in range(run.first, run.stop, UNITS_PER_VALUE):
-                stop = min(first + UNITS_PER_VALUE, run.stop)
-                yield _UNITS_KEY.pack(b"q", *queue, stop), run.slice(first, stop)
+    runs = [(queue, run) for queue in sorted(buffer.runs) for run in buffer.runs[queue]]
+    for queue, run in runs:
+        for stop, units in _values(run):
+            yield _UNITS_KEY.pack(b"q", *queue, stop), units
+    for queue, run in runs:
+        total = 0
+        for stop, units in _values(run) if run.stop - run.first > UNITS_PER_VALUE else ():
+            total += message_bytes(units)
+            yield _UNITS_KEY.pack(b"r", *queue, stop), total.to_bytes(_TOTAL_BYTES)
     yield _SUMMARY_KEY, msgspec.msgpack.encode(summary)
+
+
+def _values(run: Run) -> Iterator[tuple[int, bytearray]]:
+    """Yield the end offset and the units of each of a run's "q" rows."""
+    for first in range(run.first, run.stop, UNITS_PER_VALUE):
+        stop = min(first + UNITS_PER_VALUE, run.stop)
+        yield stop, run.slice(first, stop)
 
 
 def read_summary(path: Path) -> Summary | None:
@@ -147,6 +161,32 @@ class IndexFile:
         if key[:-8] != wanted[:-8] or first > start:
             raise self._damaged(f"queue offset {start} is missing")
         return units[(start - first) * keys.UNIT_BYTES : (stop - first) * keys.UNIT_BYTES]
+
+    def message_bytes(self, queue: Queue, start: int, stop: int) -> int:
+        """Return the total size of the messages [start, stop), which must be in one run.
+
+        Cost: at most four reads.
+        """
+        units = self.read(queue, start, stop)
+        middle = start + len(units) // keys.UNIT_BYTES
+        if middle == stop:
+            return message_bytes(units)
+        end, end_bytes = self._total_from(queue, stop)
+        if stop < end:
+            end_bytes -= message_bytes(self.read(queue, stop, end))
+        return message_bytes(units) + end_bytes - self._total_from(queue, middle)[1]
+
+    def _total_from(self, queue: Queue, offset: int) -> tuple[int, int]:
+        """Return the end offset and the value of a queue's first "r" row from an offset on."""
+        wanted = _UNITS_KEY.pack(b"r", *queue, offset)
+        try:
+            key, value = self._opened().first_from(wanted)
+            total = _without_crc(value)
+        except UnusableStateError as error:
+            raise self._damaged(str(error)) from error
+        if key[:-8] != wanted[:-8]:
+            raise self._damaged(f"the size at queue offset {offset} is missing")
+        return int.from_bytes(key[-8:]), int.from_bytes(total)
 
     def bucket(self, number: int) -> bytes:
         """Return the slots of a bucket."""

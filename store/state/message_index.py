@@ -225,10 +225,31 @@ class MessageIndex:
         while start < stop:
             holder, end = self._locate(queue, start, stop)
             if isinstance(holder, Run):
-                holder = Extent(holder.first, holder.stop, holder.part, holder.message_bytes())
+                holder = Extent(holder.first, holder.stop, holder.part)
             if holder is not None:
                 yield holder.within(start, end)
             start = end
+
+    def message_bytes(self, queue: Queue, start: int, stop: int) -> int:
+        """Return the total size of a queue's indexed messages [start, stop).
+
+        Cost: a few reads for each extent of which the range covers only a part.
+
+        Raises:
+            IndexRebuildingError: An index file is damaged.
+        """
+        size_bytes = 0
+        while start < stop:
+            holder, end = self._locate(queue, start, stop)
+            if isinstance(holder, Run):
+                size_bytes += holder.bytes_before(end) - holder.bytes_before(start)
+            elif holder is not None:
+                known_bytes = holder.within(start, end).known_bytes
+                size_bytes += known_bytes or self._reading(holder.part).message_bytes(
+                    queue, start, end
+                )
+            start = end
+        return size_bytes
 
     def range_of(self, extent: Extent) -> IndexRange:
         """Return the part of the log that the file or buffer with an extent covers."""

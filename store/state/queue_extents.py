@@ -13,19 +13,20 @@ class Extent(NamedTuple):
 
     Attributes:
         part: The first log index of the index file or buffer that holds the units.
-        size_bytes: The total size of the messages. After `within`, it is an estimate.
+        known_bytes: The total size of the messages, or 0 if it has to be read from the index
+            (`MessageIndex.message_bytes`).
     """
 
     first: int
     stop: int
     part: int
-    size_bytes: int
+    known_bytes: int = 0
 
     def within(self, first: int, stop: int) -> Extent:
         """Return the part of the extent that overlaps [first, stop), which must not be empty."""
-        first, stop = max(first, self.first), min(stop, self.stop)
-        size_bytes = self.size_bytes * (stop - first) // (self.stop - self.first)
-        return Extent(first, stop, self.part, size_bytes)
+        if first <= self.first and self.stop <= stop:
+            return self
+        return Extent(max(first, self.first), min(stop, self.stop), self.part)
 
 
 class QueueExtents:

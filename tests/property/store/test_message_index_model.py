@@ -1,13 +1,14 @@
 """The message index against a dict, with replaced units, sealing, expiry and reloading."""
 
 import tempfile
+from itertools import combinations
 from pathlib import Path
 from unittest.mock import patch
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from store.state import index_file, keys, message_index
+from store.state import index_buffer, index_file, keys, message_index
 from store.state.index_buffer import IndexChanges
 from store.state.message_index import MessageIndex
 
@@ -25,6 +26,7 @@ def test_the_newest_unit_of_each_offset_and_every_key_are_found(script, base):
     with (
         tempfile.TemporaryDirectory() as directory,
         patch.object(index_file, "UNITS_PER_VALUE", 4),
+        patch.object(index_buffer, "UNITS_PER_TOTAL", 3),
         patch.object(message_index, "FILES_OPEN_MAX", 1),
     ):
         index = MessageIndex(Path(directory), 0)
@@ -38,7 +40,7 @@ def test_the_newest_unit_of_each_offset_and_every_key_are_found(script, base):
                 stem = keys.key_stem(queue[0], b"k", unique=False)
                 for offset in range(first, first + count):
                     position += 100
-                    units[queue][offset] = keys.UNIT.pack(position, 100, offset)
+                    units[queue][offset] = keys.UNIT.pack(position, 1 + position * 7 % 97, offset)
                     keyed[queue[0]].insert(0, position)
                     changes.keys[len(stem) + 8].append(stem + keys.KEY_TAIL.pack(position, 5))
                 run = b"".join(units[queue][offset] for offset in range(first, first + count))
@@ -66,7 +68,9 @@ def check_queue(index, queue, units):
         assert index.read(queue, start, OFFSETS) == b"".join(map(units.get, range(start, stop)))
     extents = list(index.extents(queue, 0, OFFSETS))
     assert [n for extent in extents for n in range(extent.first, extent.stop)] == sorted(units)
-    assert sum(extent.size_bytes for extent in extents) == 100 * len(units)
+    sizes = [keys.UNIT.unpack(units[n])[1] if n in units else 0 for n in range(OFFSETS)]
+    for start, stop in combinations(range(OFFSETS + 1), 2):
+        assert index.message_bytes(queue, start, stop) == sum(sizes[start:stop])
     for extent in extents:
         positions = [keys.UNIT.unpack(units[n])[0] for n in range(extent.first, extent.stop)]
         covered = index.range_of(extent)
