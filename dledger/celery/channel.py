@@ -187,8 +187,6 @@ class Channel(RoutingChannel):
         if run is None:
             send()
             return
-        if run.is_postponed:  # kombu has cached the declarations that the run skipped
-            self.connection.client.declared_entities.clear()
         task_ids = {
             task_id_of(payload)
             for payload, destination in messages
@@ -303,9 +301,7 @@ class Channel(RoutingChannel):
         topic = binding.destination.topic
         exchange_bindings, client = self._exchange(queue, topic), self.cluster_client
         with client.failing_fast(topic):
-            follow_ups.prepare_send(
-                lambda: client.run(exchange_bindings.add([binding.rule])), may_skip=False
-            )
+            follow_ups.prepare_send(lambda: client.run(exchange_bindings.add([binding.rule])))
         declared = self.connection.bindings.setdefault(queue, {}).setdefault(topic, [])
         if binding not in declared:
             declared.append(binding)
@@ -361,8 +357,6 @@ class Channel(RoutingChannel):
         """Cancel a consumer."""
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
-        if worker.is_stopping():  # Celery has no signal for a shutdown by remote control
-            follow_ups.announce_shutdown()
         if queue is None:
             return
         mailbox = self.connection.mailbox(queue)

@@ -7,13 +7,11 @@ between them that a transport could use. So the consuming process gives each tas
 looks for it before it acknowledges the task.
 
 A redelivery cannot undo a failure that a chord has counted, so a task in a chord repeats a failed
-send. When its worker shuts down, it *postpones* the next step of its chain or the chord's body: it
-skips that send, and is delivered again. Any other send may be the task's own, and raises instead.
+send until it succeeds. A warm shutdown waits for that, as for any running task.
 """
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import itertools
@@ -43,7 +41,6 @@ _PROPERTY: Final = "dledger_delivery"  # in the task's request; never sent to a 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - writable in read-only containers too
 _RESEND_PAUSE_S: Final = 1.0
 _UNKNOWN: Final = object()  # stands for the id of a task that Celery has not announced
-_STOP: Final = "stop"  # in place of a marker's number: the file that announces a shutdown
 _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
 _runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
@@ -92,27 +89,6 @@ def take_marker(request: Any) -> Disposition | None:
     return Disposition.REQUEUE if mark is _Mark.REQUEUE else Disposition.DEAD_LETTER
 
 
-def worker_started() -> None:
-    """Keep the shutdown of an earlier worker of this process from affecting new tasks."""
-    _marker_prefix.cache_clear()
-
-
-def announce_shutdown(**_: Any) -> None:
-    """Tell this worker's tasks to stop repeating their sends."""
-    path = _marker_prefix(os.getpid()) + _STOP
-    try:
-        write_atomic(Path(path), b"")
-    except OSError as error:
-        logger.warning("cannot tell the running tasks of the shutdown: error=%s", error)
-        return
-    atexit.register(_remove, path)
-
-
-def _remove(path: str) -> None:
-    with contextlib.suppress(OSError):
-        os.unlink(path)
-
-
 # --- in the task's process ----------------------------------------------------------------------
 
 
@@ -128,7 +104,6 @@ class Run:
         self._has_claimed = False  # stays true if the claim expires during a repetition
         self._transient: set[Hashable] = set()  # the failures that another run may not have
         self._is_marked = False
-        self.is_postponed = False
         self.publishing: Hashable = _UNKNOWN  # the id of the task that Celery is about to send
 
     @functools.cached_property
@@ -143,34 +118,22 @@ class Run:
     def _body_ids(self) -> set[str]:
         return chords.task_ids(self._request.chord)
 
-    @functools.cached_property
-    def _follow_up_ids(self) -> set[str]:
-        """The ids of the tasks that Celery itself sends, and sends again on the next delivery."""
-        request = self._request
-        if self._is_unlock:
-            return {request.id, *chords.task_ids(request.args)}
-        if request.chord:  # a task that its chord has counted may run again only to send the body
-            return self._body_ids
-        return chords.task_ids([self._chain, request.callbacks])
-
     def send(self, call: Callable[[], object], task_ids: Collection[str | None]) -> None:
         """Call a function that sends some tasks, and record whether they were sent."""
-        self._attempt(call, task_ids, may_skip=True)
+        self._attempt(call, task_ids)
         self._forget(task_ids)
         self.publishing = _UNKNOWN
 
-    def prepare_send(self, call: Callable[[], object], *, may_skip: bool) -> None:
+    def prepare_send(self, call: Callable[[], object]) -> None:
         """Call a function that precedes a send, and record its failure."""
         key = self.publishing
         had_failed = key in self._failures  # in the send itself, or for other unknown tasks
-        self._attempt(call, [key], may_skip=may_skip)
+        self._attempt(call, [key])
         if not had_failed:
             self._forget([key])
 
-    def _attempt(
-        self, call: Callable[[], object], keys: Collection[Hashable], *, may_skip: bool
-    ) -> None:
-        """Call a function, repeatedly in a chord, or postpone the call."""
+    def _attempt(self, call: Callable[[], object], keys: Collection[Hashable]) -> None:
+        """Call a function, repeatedly in a chord, and record its failure."""
         if not keys or not self._marker:
             call()
             return
@@ -178,26 +141,16 @@ class Run:
         if is_body and not self._has_claimed:
             self._has_claimed = chords.claim_left_s(self._task.backend, self._request.group) > 0
         is_claimed = is_body and self._has_claimed
-        is_lost = is_body and not is_claimed  # no redelivery would send it
         mark = _Mark.REQUEUE
         if is_claimed:
             mark = _Mark.REQUEUE_IF_CHORD_IS_OPEN
         elif self._is_in_chord and not self._is_unlock:
             mark = _Mark.DEAD_LETTER  # Celery fails the chord if the process ends here
-        if is_claimed or is_lost:  # a time limit may end the process before the call fails
+        if is_body:  # a time limit may end the process before the call fails
             self._record(keys, mark)
-
-        def postpone() -> bool:
-            return may_skip and not is_lost and self._postpone(keys, is_claimed=is_claimed)
-
-        if self.is_postponed and postpone():
-            return
         try:
             self._repeat(call, keys, mark)
         except Exception as error:
-            is_interrupted = _is_transient(error) or _is_soft_time_limit(error)
-            if is_interrupted and self._is_in_chord and postpone():
-                return
             if is_invalid(error):
                 self._record(keys, _Mark.DEAD_LETTER)
             raise
@@ -207,8 +160,7 @@ class Run:
             raise
 
     def _repeat(self, call: Callable[[], object], keys: Collection[Hashable], mark: _Mark) -> None:
-        """Call a function until it succeeds, a redelivery can repeat it, or the worker stops."""
-        stop_path = f"{self._marker.rpartition('-')[0]}-{_STOP}"
+        """Call a function until it succeeds, or until a redelivery can repeat it."""
         while True:
             try:
                 call()
@@ -218,23 +170,10 @@ class Run:
                 if _is_transient(error):
                     self._transient.update(keys)
                 must_repeat = self._is_in_chord or not self._is_marked
-                if not _is_transient(error) or not must_repeat or os.access(stop_path, os.F_OK):
+                if not _is_transient(error) or not must_repeat:
                     raise
                 logger.warning("cannot send a task's follow-up, retrying: error=%s", error)
             time.sleep(_RESEND_PAUSE_S)
-
-    def _postpone(self, keys: Collection[Hashable], *, is_claimed: bool) -> bool:
-        """Leave a send to the task's next delivery; return False if that would not make it."""
-        if not self._follow_up_ids.issuperset(keys):
-            return False
-        if not self._is_marked or self._task.app.conf.worker_deduplicate_successful_tasks:
-            return False
-        if is_claimed and not chords.release_claim(self._task.backend, self._request.group):
-            return False
-        self._failures.clear()  # the next delivery repeats those sends too
-        self._record(keys, _Mark.REQUEUE_IF_CHORD_IS_OPEN if is_claimed else _Mark.REQUEUE)
-        self.is_postponed = True
-        return True
 
     def succeeded(self) -> None:
         """Forget the failures that the task's own code has handled.
@@ -252,12 +191,11 @@ class Run:
             self._forget(list(self._failures))
 
     def _record(self, keys: Collection[Hashable], mark: _Mark) -> None:
-        if not self.is_postponed:
-            self._failures.update(dict.fromkeys(keys, mark))
-            self._update_marker()
+        self._failures.update(dict.fromkeys(keys, mark))
+        self._update_marker()
 
     def _forget(self, keys: Collection[Hashable]) -> None:
-        if self._failures and not self.is_postponed:
+        if self._failures:
             for key in keys:
                 self._failures.pop(key, None)
             self._update_marker()
@@ -280,12 +218,6 @@ def _has_success_handler(task: Any) -> bool:
 
     is_overridden = getattr(task.on_success, "__func__", None) is not Task.on_success
     return is_overridden or len(signals.task_success.receivers) > 1  # one is `task_succeeded`
-
-
-def _is_soft_time_limit(error: BaseException) -> bool:
-    from celery.exceptions import SoftTimeLimitExceeded
-
-    return isinstance(error, SoftTimeLimitExceeded)
 
 
 def _is_transient(error: BaseException) -> bool:
@@ -312,16 +244,13 @@ def current_run() -> Run | None:
     return run
 
 
-def prepare_send(step: Callable[[], object], *, may_skip: bool = True) -> None:
-    """Connect or declare. An error counts as a failed send of the running task, if any.
-
-    `may_skip` says that later sends on the same connection are safe without the step.
-    """
+def prepare_send(step: Callable[[], object]) -> None:
+    """Connect or declare. An error counts as a failed send of the running task, if any."""
     run = None if _is_optional.get() else current_run()
     if run is None:
         step()
     else:
-        run.prepare_send(step, may_skip=may_skip)
+        run.prepare_send(step)
 
 
 @contextlib.contextmanager

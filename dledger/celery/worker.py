@@ -36,16 +36,6 @@ def may_block() -> bool:
     return "celery.concurrency.prefork" not in pools
 
 
-def is_stopping() -> bool:
-    """Return whether this process is a Celery worker that has begun to shut down."""
-    if not _workers:
-        return False
-    from celery.bootsteps import CLOSE
-
-    blueprints = [getattr(worker, "blueprint", None) for worker in _running()]
-    return any(steps is not None and steps.state == CLOSE for steps in blueprints)
-
-
 def chord_claim_left_s(group_id: str | None) -> float:
     """Return for how long a header task of a chord could not send the chord's body."""
     backends = [worker.app.backend for worker in _running()] if group_id else []
@@ -64,7 +54,6 @@ def revoke(task_id: str) -> bool:
 
 def _worker_init(sender: Any, **_: Any) -> None:
     _workers.add(sender)
-    follow_ups.worker_started()
 
 
 def _task_received(request: Any, **_: Any) -> None:
@@ -96,7 +85,6 @@ with contextlib.suppress(ImportError):  # kombu can be used without Celery
     signals.worker_init.connect(_worker_init)
     signals.task_received.connect(_task_received)
     signals.task_prerun.connect(_task_prerun)
-    signals.worker_shutting_down.connect(follow_ups.announce_shutdown)
     signals.before_task_publish.connect(follow_ups.task_publishing)
     signals.task_success.connect(follow_ups.task_succeeded)
     signals.task_postrun.connect(follow_ups.task_ended)

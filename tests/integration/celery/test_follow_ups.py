@@ -255,36 +255,19 @@ def test_a_chord_survives_refused_sends_in_its_header(shop):
     assert shop.notes() == dict.fromkeys(["head", "tail", "retry", "after-retry", "body"], 1)
 
 
-def send_header_chain(shop):
-    """Send the first task of a chain in a chord's header, whose next step is refused."""
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_a_warm_shutdown_waits_for_a_repeated_send(shop, pool):
     shop.fill()
     step = shop.task("note", queue="full", chord=shop.task("note"))
-    step.freeze()  # as `chain` does
     shop.task("note", "head").apply_async(chain=[step])
-
-
-@pytest.mark.parametrize(("pool", "how"), [("prefork", "remote"), ("solo", "signal")])
-def test_a_shutdown_ends_a_repeated_send_and_keeps_the_task(shop, pool, how):
-    send_header_chain(shop)
     worker = shop.start_worker(pool)
     shop.wait_for_repeats()
-    if how == "signal":
-        worker.terminate()
-    else:
-        shop.app.control.shutdown()
-    worker.wait(30)
-    log = (shop.folder / "log").read_text()
-    assert "task is requeued" in log
-    assert "raised" not in log
-
-
-def test_a_body_that_no_redelivery_would_send_leaves_a_dead_letter(shop):
-    shop.fill()
-    shop.task("gather").delay()
-    worker = shop.start_worker("threads")
-    shop.wait_for_repeats()
     worker.terminate()
-    shop.wait_for_dead_letter()
+    shop.wait_for_repeats(3)
+    shop.open()
+    worker.wait(30)
+    assert sum(each.offset_max for each in shop.admin.bounds(shop.topic("full"))) == 1
+    assert "could not send" not in (shop.folder / "log").read_text()
 
 
 def test_a_time_limit_that_fails_a_chord_leaves_a_dead_letter(shop):

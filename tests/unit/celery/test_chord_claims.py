@@ -3,7 +3,7 @@
 import json
 import weakref
 from types import SimpleNamespace
-from unittest.mock import MagicMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery, signals
@@ -39,13 +39,12 @@ def task():
     backend = SimpleNamespace(
         redis=SimpleNamespace(RedisError=OSError), client=Redis(), get_key_for_group=str.__add__
     )
-    conf = SimpleNamespace(worker_deduplicate_successful_tasks=False)
     return SimpleNamespace(
         name="head",
         acks_late=True,
         on_success=Task().on_success,
         backend=backend,
-        app=SimpleNamespace(conf=conf, backend=backend),
+        app=SimpleNamespace(backend=backend),
         request=Context(id="head", group="g", chord={"options": {"task_id": "body"}}),
     )
 
@@ -71,12 +70,16 @@ def test_a_process_that_dies_in_the_first_send_of_a_body_is_not_acknowledged(tas
     assert seen == [Disposition.REQUEUE if is_open else Disposition.DEAD_LETTER]
 
 
-def test_an_interrupted_body_is_left_to_the_next_delivery(task):
+@pytest.mark.parametrize("is_open", [True, False])
+def test_a_task_whose_body_was_interrupted_is_not_acknowledged(task, is_open):
     request, run = start(task)
-    run.send(Mock(side_effect=SoftTimeLimitExceeded), ["body"])
+    with pytest.raises(SoftTimeLimitExceeded):
+        run.send(Mock(side_effect=SoftTimeLimitExceeded), ["body"])
+    if not is_open:
+        del task.backend.client["g.s"]
     run.succeeded()
-    assert task.backend.client["g.c"] == "released"
-    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+    ending = Disposition.REQUEUE if is_open else Disposition.DEAD_LETTER
+    assert follow_ups.take_marker(request) is ending
 
 
 @pytest.mark.parametrize(("claim", "delay_s"), [(b"token", 21), (b"done", 0)])
@@ -116,7 +119,7 @@ def test_an_interrupted_send_of_the_task_itself_has_not_failed(
     request, run = start(task)
     steps = {
         "send": lambda call: run.send(call, ["mail"]),
-        "declaration": lambda call: run.prepare_send(call, may_skip=True),
+        "declaration": lambda call: run.prepare_send(call),
     }
     with pytest.raises(interruption):
         steps[step](Mock(side_effect=interruption))
@@ -133,37 +136,16 @@ def test_an_interruption_keeps_an_earlier_failure(task):
     assert follow_ups.take_marker(request) is Disposition.REQUEUE
 
 
-@pytest.mark.parametrize("follow_up", ["body", "next"])
-def test_a_soft_time_limit_in_a_repeated_declaration_keeps_the_chord(task, monkeypatch, follow_up):
+def test_a_soft_time_limit_in_a_repeated_declaration_leaves_a_dead_letter(task, monkeypatch):
     monkeypatch.setattr(follow_ups, "_RESEND_PAUSE_S", 0)
-    if follow_up == "next":
-        del task.backend.client["g.c"]
-        task.request.chain = [{"options": {"task_id": "next", "chord": task.request.chord}}]
-        task.request.chord = None
+    task.request.chain = [{"options": {"task_id": "next", "chord": task.request.chord}}]
+    task.request.chord = None
     request, run = start(task)
-    run.publishing = follow_up
-    run.prepare_send(Mock(side_effect=[ConnectionError, SoftTimeLimitExceeded]), may_skip=True)
-    run.send(Mock(side_effect=AssertionError), [follow_up])
-    run.succeeded()
-    assert follow_ups.take_marker(request) is Disposition.REQUEUE
-
-
-def test_a_shutdown_postpones_a_body_whose_claim_has_expired(task):
-    request, run = start(task)
-
-    def declare():
-        del task.backend.client["g.c"]
-        follow_ups.announce_shutdown()
-        raise ConnectionError
-
-    run.publishing = "body"
-    try:
-        run.prepare_send(declare, may_skip=True)
-        run.send(Mock(side_effect=ConnectionError), ["body"])
-    finally:
-        follow_ups.worker_started()
-    assert task.backend.client["g.c"] == "released"
-    assert follow_ups.take_marker(request) is Disposition.REQUEUE
+    run.publishing = "next"
+    with pytest.raises(SoftTimeLimitExceeded):
+        run.prepare_send(Mock(side_effect=[ConnectionError, SoftTimeLimitExceeded]))
+    run.end("FAILURE")
+    assert follow_ups.take_marker(request) is Disposition.DEAD_LETTER
 
 
 @pytest.mark.parametrize(
@@ -210,53 +192,13 @@ def test_a_step_that_celery_has_taken_from_the_chain_is_still_repeated(task, mon
     assert follow_ups.take_marker(request) is None
 
 
-@pytest.fixture
-def stopping():
-    follow_ups.announce_shutdown()
-    yield
-    follow_ups.worker_started()
-
-
-@pytest.mark.parametrize("own", ["mail", "head", "argument"])  # "head" is a retry
-@pytest.mark.parametrize("step", ["send", "declaration"])
-@pytest.mark.parametrize("error", [ConnectionError, SoftTimeLimitExceeded])
-def test_a_send_of_the_task_itself_is_never_postponed(task, stopping, own, step, error):
-    del task.backend.client["g.c"]
-    task.request.chord["kwargs"] = {"task_id": "argument"}
-    request, run = start(task)
-    run.publishing = own
-    steps = {
-        "send": lambda call: run.send(call, [own]),
-        "declaration": lambda call: run.prepare_send(call, may_skip=True),
-    }
-    for each in (ConnectionError, error):
-        with pytest.raises(each):
-            steps[step](Mock(side_effect=each))
-    run.succeeded()
-    assert follow_ups.take_marker(request) is None
-
-
-@pytest.mark.parametrize("handler", ["on_success", "after_return"])
-def test_a_handler_still_sends_after_a_postponed_body(task, stopping, handler):
-    task.on_success = Mock()
-    request, run = start(task)
-    run.send(Mock(side_effect=ConnectionError), ["body"])
-    if handler == "after_return":
-        run.succeeded()
-    with pytest.raises(ConnectionError):
-        run.send(Mock(side_effect=ConnectionError), ["receipt"])
-    if handler == "on_success":
-        run.succeeded()
-    assert follow_ups.take_marker(request) is Disposition.REQUEUE
-
-
 def test_a_declaration_that_kombu_has_retried_does_not_repeat_the_task(task):
     task.request.chord, task.on_success = None, Mock()
     request, run = start(task)
     run.publishing = "next"
     with pytest.raises(ConnectionError):
-        run.prepare_send(Mock(side_effect=ConnectionError), may_skip=True)
-    run.prepare_send(Mock(), may_skip=True)
+        run.prepare_send(Mock(side_effect=ConnectionError))
+    run.prepare_send(Mock())
     run.send(Mock(), ["next"])
     run.succeeded()
     assert follow_ups.take_marker(request) is None
@@ -297,27 +239,6 @@ def test_a_run_knows_which_task_a_declaration_serves(monkeypatch, protocol):
 
         trace(app, sender)
     assert seen == ["mail"]
-
-
-def test_a_task_that_its_chord_counts_does_not_postpone_a_callback(task, stopping):
-    del task.backend.client["g.c"]
-    task.request.callbacks = [{"options": {"task_id": "link"}}]
-    request, run = start(task)
-    with pytest.raises(ConnectionError):
-        run.send(Mock(side_effect=ConnectionError), ["link"])
-    assert follow_ups.take_marker(request) is Disposition.DEAD_LETTER
-
-
-def test_kombu_forgets_a_skipped_declaration(task, stopping, monkeypatch):
-    request, run = start(task)
-    monkeypatch.setattr(follow_ups, "current_run", lambda: run)
-    run.publishing = "body"
-    run.prepare_send(Mock(side_effect=ConnectionError), may_skip=True)
-    channel = MagicMock()
-    declared = channel.connection.client.declared_entities = {"queue"}
-    Channel.send_confirmed(channel, [], Mock())
-    assert not declared
-    assert follow_ups.take_marker(request) is Disposition.REQUEUE
 
 
 def test_publishing_on_a_closed_channel_makes_kombu_retry():
