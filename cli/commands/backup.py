@@ -175,7 +175,8 @@ Until = Annotated[
     typer.Option(
         metavar="TIME",
         help=(
-            "Restore the state after the last message before this time, such as 2026-01-31T12:00."
+            "Restore the state after the last message before this time, such as "
+            "2026-01-31T12:00Z. Without a zone, it is this host's local time."
         ),
     ),
 ]
@@ -212,6 +213,8 @@ def restore(
     if not groups:
         raise UsageError(f"{source} holds no backup")
     until_ms = None if until is None else _moment_ms(until)
+    if until_ms is not None and data is None:
+        print_notice(f"restoring to {moment_text(until_ms)}: every replica needs the same instant")
     unfinished = [path for path in folders if path.name not in groups]
     if data is not None and unfinished:
         raise CommandError(
