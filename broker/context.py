@@ -106,14 +106,14 @@ class BrokerContext:
         if self.authorizer is not None:
             self.authorizer.require(command, *required)
 
-    def check_room_for_outputs(self, size_bytes: int) -> None:
+    def check_room_for_outputs(self, size_bytes: int, *, is_forwarded: bool = False) -> None:
         """Raise `DiskFullError` if a consumer's outputs would take the room that consumers need.
 
         They count as copies, not as new data: a backlog that has filled the disk may have no other
         way out.
         """
         unwritten_bytes = max(self.appender.pending_bytes, self.raft.pending_bytes)
-        self.gate.check_later_copies(unwritten_bytes + size_bytes)
+        self.gate.check_later_copies(unwritten_bytes + size_bytes, is_forwarded=is_forwarded)
 
     def may(self, command: Command, need: RequiredPermission) -> bool:
         """Return whether the request's principal has a permission."""

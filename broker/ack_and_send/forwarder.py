@@ -52,6 +52,7 @@ BATCH_BYTES_MAX: Final = 1 << 20
 SCAN_S: Final = 1.0
 TIMEOUT_S: Final = 2.0  # below the time after which a consumer repeats its request
 _SHARED_SETS_MAX: Final = 64
+_CHECK_WAIT_S: Final = 0.2  # short, so that the caller still gets a definite error
 _POLL_S: Final = 0.02
 _NO_HOST: Final = bytes(8)
 
@@ -164,10 +165,24 @@ class OutputForwarder:
             raise FlowControlError(f"the outputs were not accepted: {error}") from error
         except OlderVersionError as error:
             # The client would send these outputs itself, ahead of the pending ones.
-            rows = self._context.store.rows
-            if any(pending_outputs.oldest(rows, each) is not None for each in sets):
+            if await self._wait_forwarded(sets, _CHECK_WAIT_S) is not None:
                 raise FlowControlError(f"earlier outputs are not stored yet: {error}") from error
             raise
+
+    async def _wait_forwarded(
+        self, destinations: Iterable[Destination], timeout_s: float
+    ) -> Destination | None:
+        """Wait until the sets that are pending now are stored. Return a destination that lags."""
+        loop, rows = asyncio.get_running_loop(), self._context.store.rows
+        deadline, newest = loop.time() + timeout_s, pending_outputs.counts(rows)[0]
+        for destination in destinations:
+            while (
+                number := pending_outputs.oldest(rows, destination)
+            ) is not None and number <= newest:
+                if loop.time() >= deadline:
+                    return destination
+                await asyncio.sleep(_POLL_S)
+        return None
 
     async def _check(self, destination: Destination, outputs: OutputSet) -> None:
         """Check a set. Small sets of one loop iteration share a request, unless that fails."""
@@ -225,15 +240,8 @@ class OutputForwarder:
         Raises:
             TargetUnavailableError: They may still be pending, or a broker group did not respond.
         """
-        loop, rows = asyncio.get_running_loop(), self._context.store.rows
-        deadline, newest = loop.time() + TIMEOUT_S, pending_outputs.counts(rows)[0]
-        for destination in sets:
-            while (
-                number := pending_outputs.oldest(rows, destination)
-            ) is not None and number <= newest:
-                if loop.time() >= deadline:
-                    raise self._pending_error(destination)
-                await asyncio.sleep(_POLL_S)
+        if (lagging := await self._wait_forwarded(sets, TIMEOUT_S)) is not None:
+            raise self._pending_error(lagging)
         found = await asyncio.gather(
             *(self._find(destination, each) for destination, each in sets.items())
         )

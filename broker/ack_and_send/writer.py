@@ -114,7 +114,8 @@ class OutputWriter:
             found.update(known)
             if action is not Action.FIND and None in _locations(sends, found):
                 self._context.gate.check()
-                self._context.check_room_for_outputs(sum(len(send.body) for send in sends))
+                size_bytes = sum(len(send.body) for send in sends)
+                self._context.check_room_for_outputs(size_bytes, is_forwarded=True)
             is_trial = action is Action.CHECK
             if action is Action.FIND or not writer.append(
                 sends, found, born_host, done, is_trial=is_trial, is_output=True

@@ -146,13 +146,16 @@ class WriteGate:
         if end > limit.offset:
             raise DiskFullError(_no_room(limit.replicas))
 
-    def check_later_copies(self, size_bytes: int) -> None:
+    def check_later_copies(self, size_bytes: int, *, is_forwarded: bool = False) -> None:
         """Like `check_messages`, for copies of messages behind an unacknowledged one.
 
-        They leave half of the room between the limits for new data and for copies. A quarter
-        suffices for that, because the limit for copies counts each byte twice.
+        Their margin holds the oldest message's copy, of any size with the default settings. The
+        limit for copies counts each byte twice, so a margin of half a unit would refuse them
+        together with new data. Outputs that another broker group has forwarded free nothing here,
+        and leave room for this broker group's own.
         """
-        self.check_messages(size_bytes + self._disk_free_min_bytes // 4)
+        sixteenths = 7 if is_forwarded else 6
+        self.check_messages(size_bytes + self._disk_free_min_bytes * sixteenths // 16)
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""

@@ -453,6 +453,21 @@ async def test_outputs_are_accepted_for_longer_than_sends(running):
         await until(lambda: group.bounds("clicks") == (0, 1))
 
 
+async def test_forwarded_outputs_leave_room_for_local_ones_and_the_oldest_copy(running):
+    async with running() as group:
+        await group.run_retention(1)
+        reserves, gate = group.reserves(), group.context.gate
+        left_bytes = reserves.for_copies + reserves.unit_bytes * 13 // 16
+        group.leave_free(left_bytes - group.leader.log.preallocated_bytes)
+        gate.measure()
+        with pytest.raises(DiskFullError):
+            gate.check_later_copies(0, is_forwarded=True)
+        gate.check_later_copies(0)
+        with pytest.raises(DiskFullError):
+            gate.check_later_copies(reserves.unit_bytes // 16)
+        gate.check_messages(reserves.unit_bytes // 3)  # more than 4 MiB with the default unit
+
+
 async def test_retries_leave_room_for_the_delivery_of_delayed_messages(running):
     async with running(store={"segment_bytes": 512 * KIB}) as group:
         await group.commit("jobs", 0)
@@ -521,7 +536,7 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
         await group.send("jobs", 90)
         await group.skip(HOUR)
         group.leave_free(1 << 30)
-        group.leave_free(group.reserves().for_copies + 344 * KIB)  # room for a part of one scan
+        group.leave_free(group.reserves().for_copies + 472 * KIB)  # room for a part of one scan
         await group.run_retention(1)
         for _ in range(3):
             assert "disk" in (await group.client.pull("jobs")).remark

@@ -435,3 +435,15 @@ def test_a_client_does_not_overtake_outputs_that_an_older_version_is_storing(sta
             wait_until(lambda: stage.outputs(stage.far))
             consumer.ack_and_send(message, Message(stage.far, b"2"))
     assert stage.outputs(stage.far) == [b"1", b"2"]
+
+
+def test_outputs_that_became_pending_after_a_call_do_not_hold_it_back(stage):
+    others = import_module(f"{SERVERS}.broker.other_groups")
+    stage.put(b"input")
+    with (
+        mock.patch.object(OutputForwarder, "_check", side_effect=others.OlderVersionError("old")),
+        mock.patch.object(forwarder.pending_outputs, "oldest", return_value=1 << 40),
+        stage.simple(config=IMPATIENT) as consumer,
+    ):
+        consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"output"))
+    assert stage.outputs(stage.far) == [b"output"]
