@@ -7,12 +7,12 @@ do not all pass on a `producer` option. The producer is therefore replaced there
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from celery import Celery
+from celery import Celery, signals
 from kombu import Producer
 from kombu.exceptions import OperationalError
 
@@ -83,7 +83,7 @@ class BaseOutboxCelery(Celery):
             InvalidParameterError: The task is for another broker, or its transaction is unclear.
         """
         task = (name, args, kwargs, countdown, eta, task_id)
-        writer = None if self._is_continuation(name, args, task_id, options) else self._writer()
+        writer = None if self._is_retry(task_id) else self._writer()
         producer = producer or options.pop("publisher", None)
         if isinstance(producer, _UnpooledProducer):
             producer = None
@@ -141,21 +141,13 @@ class BaseOutboxCelery(Celery):
         with self.connection_for_write() as connection:  # connects on first use
             yield _UnpooledProducer(connection, auto_declare=False)
 
-    def _is_continuation(
-        self, name: str, args: Sequence[Any] | None, task_id: str | None, options: Mapping[str, Any]
-    ) -> bool:
-        """Return whether the running task is retrying or replacing itself.
+    def _is_retry(self, task_id: str | None) -> bool:
+        """Return whether the running task is retrying itself.
 
-        Both end with an exception, which would roll back the row while the worker acknowledges.
+        That ends with an exception, which would roll back the row while the worker acknowledges.
         """
         running = self.current_worker_task
-        if running is None:
-            return False
-        if name == "celery.chord_unlock" and args:
-            options = args[1]["options"]  # of the chord's body
-        nesting = running.request.get("replaced_task_nesting") or 0
-        is_replacement = (options.get("replaced_task_nesting") or 0) > nesting
-        return is_replacement or (task_id is not None and task_id == running.request.id)
+        return running is not None and task_id is not None and task_id == running.request.id
 
     def _names_on(self, connection: Any) -> Names:
         """Return the application's topic names, after checking that the relay can serve it."""
@@ -194,6 +186,25 @@ class _OutboxProducer:
         publication = render(self._names, body, options)
         self._declarations.ensure(publication, options.get("declare") or ())
         self._rendered.append(publication)
+
+
+def _replace_at_once(task: Any, **_: Any) -> None:
+    """Make `Task.replace` bypass the outbox, because it ends with an exception like a retry.
+
+    The method is wrapped on the task itself, since its class need not derive from `app.Task`.
+    """
+    if not isinstance(task.app, BaseOutboxCelery) or "replace" in vars(task):
+        return
+    original = task.replace
+
+    def replace(*args: Any, **kwargs: Any) -> Any:
+        with nullcontext() if task.request.is_eager else task.app.without_outbox():
+            return original(*args, **kwargs)
+
+    task.replace = replace
+
+
+signals.task_prerun.connect(_replace_at_once)
 
 
 def _place(connection: Any) -> tuple[object, ...]:

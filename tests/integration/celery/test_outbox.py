@@ -13,7 +13,7 @@ from pathlib import Path
 import kombu.pools
 import pytest
 import sqlalchemy as sa
-from celery import chain, chord, group, signals
+from celery import Task, chain, chord, group, signals
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
@@ -223,6 +223,19 @@ def test_a_retry_or_a_replacement_survives_the_rollback_that_it_causes(make_shop
         assert fickle.delay().get(timeout=60, interval=0.05) == ([3] if how == "group" else 3)
     assert shop.relay() == 0
     assert (99,) not in shop.ran
+
+
+def test_a_replacement_that_drops_its_options_survives_the_rollback(make_shop):
+    shop = make_shop()
+
+    @shop.app.task(bind=True, base=Task, name="split", shared=False)
+    def split(self):
+        with shop.transaction():
+            raise self.replace(shop.add.chunks([(1,), (2,), (3,)], 2))
+
+    with start_worker(shop.app):
+        split.delay()
+        wait_until(lambda: sorted(shop.ran) == [(1,), (2,), (3,)])
 
 
 def test_signals_fire_and_the_event_waits_for_the_commit(make_shop):
