@@ -16,12 +16,14 @@ from typing import Final
 
 import msgspec
 
+from dledger.checksum import crc32
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.durable_io import replace_file
 
 NAME: Final = "backup.json"
 VERSION: Final = 1
+_CHECKSUM: Final = "checksum"  # the CRC-32 of the other fields, as compact JSON
 
 
 class SourceFile(msgspec.Struct, frozen=True, array_like=True):
@@ -133,19 +135,26 @@ def read_manifest(directory: Path) -> Manifest | None:
     """
     path = directory / NAME
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Manifest)
+        text = path.read_bytes()
+        found = msgspec.json.decode(text, type=Manifest)
+        fields = msgspec.json.decode(text)
     except FileNotFoundError:
         return None
-    except (msgspec.DecodeError, OSError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, OSError) as error:
         raise StoreError(f"{path} cannot be read: {error}") from error
     if found.version != VERSION:
         raise StoreError(
             f"{path} has format version {found.version}; this release supports version {VERSION}"
         )
+    checksum = fields.pop(_CHECKSUM, None)  # released versions wrote none
+    if checksum is not None and checksum != crc32(msgspec.json.encode(fields)):
+        raise StoreError(f"{path} is damaged: its checksum does not match")
     return found
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> None:
     """Write the manifest, which marks the backup as complete. Durability: synced on return."""
-    text = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
+    fields = msgspec.json.decode(msgspec.json.encode(manifest))
+    fields[_CHECKSUM] = crc32(msgspec.json.encode(fields))
+    text = msgspec.json.format(msgspec.json.encode(fields), indent=2)
     replace_file(directory / NAME, text + b"\n")

@@ -1,5 +1,6 @@
 """Tests for backup and restore of a replica's files: a backup is complete or fails."""
 
+import contextlib
 import errno
 import os
 import shutil
@@ -11,7 +12,7 @@ from broker.backup import create, restore
 from broker.backup.create import amend_manifest, take_backup
 from broker.backup.files import BackupError
 from broker.backup.generations import generations
-from broker.backup.manifest import Cut, Manifest, read_manifest
+from broker.backup.manifest import Cut, Manifest, read_manifest, write_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
 from dledger.errors import StoreError
@@ -460,3 +461,28 @@ def test_only_damage_in_a_needed_segment_fails_a_restore(
 def test_a_longer_retention_stays_in_force_for_its_own_duration():
     assert retentions_in_force({100: 1000, 5: 1050}, 10, 1099) == {100: 1000, 10: 1099}
     assert retentions_in_force({100: 1000, 10: 1099}, 10, 1100) == {10: 1100}
+
+
+def test_no_flipped_bit_changes_a_manifest_unnoticed(tmp_path):
+    manifest = Manifest(
+        cluster_name="c",
+        broker_name="b",
+        replica_id="r",
+        taken_ms=5,
+        configuration=GroupConfiguration(index=1, term=1, next_incarnation=1, members=()),
+        first_index=1,
+        last_index=315,
+        last_term=1,
+        log_end=9,
+        segments={},
+        cut=Cut(5, 315, ["b"]),
+        earlier_cuts={4: 200},
+    )
+    write_manifest(tmp_path, manifest)
+    assert read_manifest(tmp_path) == manifest
+    intact = (tmp_path / "backup.json").read_bytes()
+    for bit in range(8 * len(intact)):
+        damaged = (int.from_bytes(intact) ^ 1 << bit).to_bytes(len(intact))
+        (tmp_path / "backup.json").write_bytes(damaged)
+        with contextlib.suppress(StoreError):
+            assert read_manifest(tmp_path) == manifest
