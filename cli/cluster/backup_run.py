@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from broker.backup.consistent_cut import take_cut
 from broker.backup.create import amend_manifest, locked_for_run
 from broker.backup.manifest import Cut, Manifest, read_manifest
+from broker.backup.selection import common_time_ms
 from cli.errors import CommandError
 from cli.output import print_notice
 from cli.runner import run_admin
@@ -41,8 +42,10 @@ def back_up_groups(
 def _run(
     target: Path, names: Sequence[str], nameserver: str, copy: Callable[[str], Manifest]
 ) -> dict[str, Manifest]:
-    manifests = {name: copy(name) for name in names}
+    # A broker group that is retired during the copies may have messages that they lack.
     known = run_admin(nameserver, _known_groups, needs=())
+    manifests = {name: copy(name) for name in names}
+    known |= run_admin(nameserver, _known_groups, needs=())
     cuts: dict[str, Cut] = {}
     if others := sorted(known.difference(names)):
         print_notice(f"this backup does not cover {', '.join(others)}")
@@ -50,8 +53,8 @@ def _run(
         cuts = _update_to_cut(manifests, nameserver, copy)
     for name, manifest in manifests.items():
         manifests[name] = amend_manifest(target / name, manifest, cut=cuts.get(name))
-    if cuts:
-        _mark_retired(target, cuts[names[0]])
+    if not others:
+        _mark_retired(target, names, common_time_ms(manifests))
     return manifests
 
 
@@ -92,13 +95,13 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
         return {}
 
 
-def _mark_retired(target: Path, cut: Cut) -> None:
+def _mark_retired(target: Path, groups: Sequence[str], time_ms: int) -> None:
     """Mark the copies of broker groups that the cluster no longer has."""
     for folder in sorted(target.iterdir()):
-        if folder.name not in cut.groups and (folder / "log").is_dir():
+        if folder.name not in groups and (folder / "log").is_dir():
             manifest = read_manifest(folder)
             if manifest is not None and manifest.retired_ms is None:
-                amend_manifest(folder, manifest, retired_ms=cut.taken_ms)
+                amend_manifest(folder, manifest, retired_ms=time_ms)
                 print_notice(
                     f"{folder.name} is retired: only `restore --until` still uses {folder}"
                 )

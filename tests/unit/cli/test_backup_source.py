@@ -186,3 +186,22 @@ async def test_a_user_who_may_not_hold_back_commits_gets_a_backup_without_a_cut(
     client = SimpleNamespace(migration=lambda: SimpleNamespace(hold_commits=refuse))
     assert await backup_run._take_cuts(client, ["g"]) == {}
     assert "needs Update" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("known_before", "retired_ms"), [({"a"}, 7), ({"a", "b"}, None)])
+def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
+    monkeypatch, tmp_path, known_before, retired_ms
+):
+    (tmp_path / "b" / "log").mkdir(parents=True)
+    manifests = {name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None) for name in "ab"}
+    responses = iter([known_before, {"a"}, {}])
+
+    def amend(_, manifest, **changes):
+        vars(manifest).update(changes)
+        return manifest
+
+    monkeypatch.setattr(backup_run, "run_admin", lambda *_, **__: next(responses))
+    monkeypatch.setattr(backup_run, "read_manifest", lambda folder: manifests[folder.name])
+    monkeypatch.setattr(backup_run, "amend_manifest", amend)
+    backup_run.back_up_groups(tmp_path, ["a"], "", manifests.get)
+    assert manifests["b"].retired_ms == retired_ms
