@@ -6,13 +6,14 @@ do not all pass on a `producer` option. The producer is therefore replaced there
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from celery import Celery, signals
+from celery import Celery, Task
 from kombu import Producer
 from kombu.exceptions import OperationalError
 
@@ -188,23 +189,23 @@ class _OutboxProducer:
         self._rendered.append(publication)
 
 
-def _replace_at_once(task: Any, **_: Any) -> None:
-    """Make `Task.replace` bypass the outbox, because it ends with an exception like a retry.
+def _bypassing_outbox(replace: Callable[..., Any]) -> Callable[..., Any]:
+    """Make `Task.replace` send at once in an outbox application: it ends with an exception too.
 
-    The method is wrapped on the task itself, since its class need not derive from `app.Task`.
+    Celery does not mark all of its sends, and a task's class need not derive from `app.Task`. So
+    the method of the base class is wrapped. Other applications are not affected.
     """
-    if not isinstance(task.app, BaseOutboxCelery) or "replace" in vars(task):
-        return
-    original = task.replace
 
-    def replace(*args: Any, **kwargs: Any) -> Any:
-        with nullcontext() if task.request.is_eager else task.app.without_outbox():
-            return original(*args, **kwargs)
+    @functools.wraps(replace)
+    def wrapper(task: Any, *args: Any, **kwargs: Any) -> Any:
+        is_sent = isinstance(task.app, BaseOutboxCelery) and not task.request.is_eager
+        with task.app.without_outbox() if is_sent else nullcontext():
+            return replace(task, *args, **kwargs)
 
-    task.replace = replace
+    return wrapper
 
 
-signals.task_prerun.connect(_replace_at_once)
+Task.replace = _bypassing_outbox(Task.replace)
 
 
 def _place(connection: Any) -> tuple[object, ...]:

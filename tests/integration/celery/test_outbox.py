@@ -233,8 +233,12 @@ def test_a_replacement_that_drops_its_options_survives_the_rollback(make_shop):
         with shop.transaction():
             raise self.replace(shop.add.chunks([(1,), (2,), (3,)], 2))
 
+    @shop.app.task(name="caller", shared=False)
+    def caller():
+        split()
+
     with start_worker(shop.app):
-        split.delay()
+        caller.delay()
         wait_until(lambda: sorted(shop.ran) == [(1,), (2,), (3,)])
 
 
