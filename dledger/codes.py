@@ -267,7 +267,7 @@ class Permission(IntFlag):
 # EXT_ONLY: makes an offset commit conditional. ONLY_FIRST requires that there is no committed
 # offset; ONLY_HIGHER also accepts a lower committed offset.
 # EXT_KEPT: the offset that remains committed when a conditional commit has no effect.
-# EXT_OFFSET_EPOCH: the number of resets of a group's offset in a queue. A client reads it with the
+# EXT_OFFSET_EPOCH: rises with each reset of a group's offset in a queue. A client reads it with the
 # offset and repeats it in its pulls and commits, which a later reset then fences.
 # EXT_WALL_MS: the broker's wall time, in the response to GET_MAX_OFFSET.
 # EXT_LINGER_MS: how long acknowledgements may wait to share a log entry with others.

@@ -12,7 +12,7 @@ When a member pulls from the new offset or commits it, a log entry ends the pend
 has to be online for a reset, and resets survive leader changes.
 
 A former owner of the queue may learn of the reset only after it has ended. From
-`Level.FIFTH_RELEASE` on, each reset therefore increments the queue's *offset epoch*. A client that
+`Level.FIFTH_RELEASE` on, each reset therefore raises the queue's *offset epoch*. A client that
 states an older epoch is treated as if the reset were still pending.
 
 The key of a row is the group name, preceded by its length (u8), topic id u32, queue id u32. The
@@ -52,6 +52,8 @@ _QueueId = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF)]
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF_FFFF_FFFF)]
 
 Key = tuple[str, int, int]  # group, topic id, queue id
+# The row with the newest epoch, so that none is used again after a group was deleted.
+_NEWEST: Final[Key] = ("", 0, 0)
 
 
 class ResetOffsets(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -97,8 +99,9 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         key = consumer_offset_key(group, topic.topic_id, queue_id)
         batch.rows.put(OFFSET_RESETS, key, CONSUMER_OFFSET.pack(offset))
         if batch.level >= Level.FIFTH_RELEASE and queue_id not in skips:
-            epoch = offset_epoch(batch.rows, (command.group, topic.topic_id, queue_id))
-            batch.rows.put(OFFSET_EPOCHS, key, _EPOCH.pack(epoch + 1))
+            epoch = _EPOCH.pack(offset_epoch(batch.rows, _NEWEST) + 1)
+            batch.rows.put(OFFSET_EPOCHS, key, epoch)
+            batch.rows.put(OFFSET_EPOCHS, consumer_offset_key(b"", *_NEWEST[1:]), epoch)
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.SECOND_RELEASE:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
@@ -135,7 +138,7 @@ def is_pending(rows: RowReader | RowChanges, group: str, topic_id: int, queue_id
 
 
 def offset_epoch(rows: RowReader | RowChanges, key: Key) -> int:
-    """Return how often a consumer group's offset in a queue was reset."""
+    """Return the epoch of a consumer group's latest reset in a queue, or 0 without one."""
     group, topic_id, queue_id = key
     raw = rows.get(OFFSET_EPOCHS, consumer_offset_key(group.encode(), topic_id, queue_id))
     return 0 if raw is None else int(_EPOCH.unpack(raw)[0])

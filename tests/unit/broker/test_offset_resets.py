@@ -101,6 +101,8 @@ def test_each_reset_starts_an_epoch_but_a_skip_does_not(machine):
     assert [is_fenced(rows, KEY, epoch) for epoch in (1, 2, None)] == [True, False, False]
     assert not is_fenced(rows, ("g", 1, 1), 0)
     machine.apply(ResetOffsets("h", "t", [(0, 5)]), encode_delete_group("g"))
-    assert len(rows.scan(OFFSET_EPOCHS, b"")) == 1
+    assert len(rows.scan(OFFSET_EPOCHS, b"")) == 2, "h and the newest epoch"
+    machine.apply(ResetOffsets("g", "t", [(0, 5)]))
+    assert is_fenced(rows, KEY, 2), "a member that has outlived its group"
     machine.apply(encode_delete_topic("t"))
-    assert rows.scan(OFFSET_EPOCHS, b"") == []
+    assert len(rows.scan(OFFSET_EPOCHS, b"")) == 1
