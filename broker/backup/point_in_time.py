@@ -33,11 +33,18 @@ def is_dated_from(log: CommitLog, index: int) -> bool:
     return _stored_ms(log, index) is not None
 
 
-def retired_from(log: CommitLog, index: int) -> list[str]:
-    """Return the other broker groups that left the cluster at or after an index."""
-    entries = (entry for batch in batches(log, index, log.last_index) for entry in batch)
-    removals = (each.body for each in entries if each.body[0] == CommandType.REMOVE_DEDUP_PEER)
-    return sorted({decode_entry(body).name for body in removals} - {""})
+def retired_from(log: CommitLog, index: int) -> dict[str, int]:
+    """Return the first entry from an index on at which each other broker group left the cluster."""
+    found: dict[str, int] = {}
+    for entry in (entry for batch in batches(log, index, log.last_index) for entry in batch):
+        if entry.body[0] == CommandType.REMOVE_DEDUP_PEER:
+            found.setdefault(decode_entry(entry.body).name, entry.index)
+    return {name: at for name, at in found.items() if name}
+
+
+def is_undated(log: CommitLog, first: int, last: int) -> bool:
+    """Return whether no time separates two entries, of which the last is not dated."""
+    return _stored_ms(log, first) == _stored_ms(log, last)
 
 
 def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:

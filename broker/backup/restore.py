@@ -22,13 +22,14 @@ from broker.backup.files import (
     read_facts,
     read_first_index,
 )
-from broker.backup.generations import Generation, generations, last_finished
+from broker.backup.generations import Generation, generations, last_finished, newest_manifest
 from broker.backup.manifest import Manifest
 from broker.backup.point_in_time import (
     OutOfReachError,
     cut,
     index_after,
     is_dated_from,
+    is_undated,
     retired_from,
 )
 from broker.backup.replay import replaying
@@ -155,14 +156,8 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
             low = max([index_after(log, until_ms), *after_cuts])
         else:
             low = (exact.index if exact else log.last_index) + 1
+        low = _after_retirements(generation.root, log, low, until_ms)
         has_later = is_dated_from(log, low)
-        for name in retired_from(log, low):
-            if not (generation.root / name).is_dir():
-                logger.warning(
-                    "the backup has no copy of a broker group that was retired after the restored "
-                    "time; any messages that it had then are missing: broker=%s",
-                    name,
-                )
         is_cut = (until_ms is not None or low <= log.last_index) and cut(log, snapshots, low)
         snapshot = _keep_newest_usable(snapshots, log)
         if snapshot is None and log.first_index > 1:
@@ -179,6 +174,25 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     if may_lack_messages:
         complete(staging, config)
     return has_later
+
+
+def _after_retirements(root: Path, log: CommitLog, low: int, until_ms: int | None) -> int:
+    """Return the first entry to drop, from `low` on, so that omitted broker groups have left.
+
+    Warn about each broker group that leaves later and has no copy.
+    """
+    for name, index in retired_from(log, low).items():
+        if not (root / name).is_dir():
+            logger.warning(
+                "the backup has no copy of a broker group that was retired after the restored "
+                "time; any messages that it had then are missing: broker=%s",
+                name,
+            )
+        elif until_ms is not None and (theirs := newest_manifest(root / name)) is not None:
+            is_omitted = theirs.retired_ms is not None and theirs.retired_ms <= until_ms
+            if is_omitted and is_undated(log, low, index):
+                low = index + 1
+    return low
 
 
 def _open_log(config: BrokerConfig) -> CommitLog:

@@ -12,12 +12,20 @@ from broker.backup.point_in_time import OutOfReachError
 def existing_groups(manifests: Mapping[str, Manifest], until_ms: int | None) -> list[str]:
     """Return the broker groups that had not been retired by a time, or by the newest backup.
 
+    One counts as retired only if the copies of all others are newer, and so have its messages.
+
     Raises:
         OutOfReachError: One may have had messages then that neither its copy nor another has.
     """
     found = []
+    active = {name: each for name, each in manifests.items() if each.retired_ms is None}
+    reached_ms = common_time_ms(active) if active else 0
     for name, manifest in manifests.items():
-        if manifest.retired_ms is None or (until_ms is not None and until_ms <= manifest.taken_ms):
+        if (
+            manifest.retired_ms is None
+            or reached_ms < manifest.retired_ms
+            or (until_ms is not None and until_ms <= manifest.taken_ms)
+        ):
             found.append(name)
         elif until_ms is not None and until_ms < manifest.retired_ms:
             raise OutOfReachError(

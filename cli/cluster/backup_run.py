@@ -53,8 +53,7 @@ def _run(
         cuts = _update_to_cut(manifests, nameserver, copy)
     for name, manifest in manifests.items():
         manifests[name] = amend_manifest(target / name, manifest, cut=cuts.get(name))
-    if not others:
-        _mark_retired(target, names, common_time_ms(manifests))
+    _mark_retired(target, known.union(names), common_time_ms(manifests))
     return manifests
 
 
@@ -95,7 +94,7 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
         return {}
 
 
-def _mark_retired(target: Path, groups: Sequence[str], time_ms: int) -> None:
+def _mark_retired(target: Path, groups: set[str], time_ms: int) -> None:
     """Mark the copies of broker groups that the cluster no longer has."""
     for folder in sorted(target.iterdir()):
         if folder.name not in groups and (folder / "log").is_dir():

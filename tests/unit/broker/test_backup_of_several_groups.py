@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from broker.backup import restore
 from broker.backup.consistent_cut import HOLD_MS, take_cut
 from broker.backup.create import locked_for_run
 from broker.backup.files import BackupError
@@ -103,6 +104,12 @@ def test_a_time_around_a_retirement_is_refused():
         existing_groups(copies, 101)
 
 
+def test_a_retired_group_is_restored_while_another_copy_may_lack_its_messages():
+    copies = {"a": copy(900), "b": copy(499), "c": copy(100, retired_ms=500)}
+    assert existing_groups(copies, None) == ["a", "b", "c"]
+    assert existing_groups(copies | {"b": copy(500)}, None) == ["a", "b"]
+
+
 def manifest(first_index, forwarded):
     snapshots = {index: SnapshotFacts(forwarded_ms=at_ms) for index, at_ms in forwarded.items()}
     return SimpleNamespace(
@@ -161,3 +168,16 @@ def test_outputs_that_are_sent_again_precede_those_that_were_still_pending(tmp_p
             for destination in (near, far)
         ]
     assert found == [[large, b"new", b"pending"], [b"untouched"]]
+
+
+@pytest.mark.parametrize(
+    ("until_ms", "is_undated", "low"), [(500, True, 13), (100, True, 10), (500, False, 10)]
+)
+def test_a_restore_without_a_retired_group_includes_its_removal(
+    tmp_path, monkeypatch, until_ms, is_undated, low
+):
+    (tmp_path / "b").mkdir()
+    monkeypatch.setattr(restore, "retired_from", lambda *_: {"b": 12})
+    monkeypatch.setattr(restore, "is_undated", lambda *_: is_undated)
+    monkeypatch.setattr(restore, "newest_manifest", lambda _: copy(100, retired_ms=500))
+    assert restore._after_retirements(tmp_path, None, 10, until_ms) == low
