@@ -22,8 +22,10 @@ from broker.replicated import pop_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, Change, ChangeVisibility, attached_ack
 from broker.replicated.pop_table import pack_bits
+from broker.runtime.consumer_activity import GroupQueue
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.consumption import check_room_for_copy
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, encode_properties
 from dledger.model import GroupConfig, TopicConfig
@@ -195,9 +197,9 @@ class PopDeadLetters:
         ack = Ack(
             group.name, topic, queue_id, dead.key, pack_bits(1 << dead.offset - dead.key.start)
         )
-        if not self._is_oldest(group.name, topic, queue_id, dead):
-            context = self._context
-            context.gate.check_later_copies(context.appender.pending_bytes + dead.size_bytes)
+        is_oldest = self._is_oldest(group.name, topic, queue_id, dead)
+        queue = GroupQueue(group.name, topic, queue_id)
+        check_room_for_copy(self._context, queue, dead.size_bytes, is_oldest=is_oldest)
         stored = bytes(self._context.log.read(dead.physical_offset, dead.size_bytes))
         message = decode_stored(stored, decompress=False)
         failed = message.reconsume_times + dead.deliveries - 1

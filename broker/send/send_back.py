@@ -16,9 +16,11 @@ from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.messages.delays import Parking
 from broker.replicated.messages_command import EncodedMessage
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader, real_topic
 from broker.send.lite_admission import check_retry
 from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.consumption import check_room_for_copy
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -106,11 +108,10 @@ class SendBackProcessor:
         )
         if not back.is_dead:
             check_retry(self._context, message.topic, group.name)
-        committed = self._context.store.consumer_offset(group.name, message.topic, message.queue_id)
-        if committed is not None and message.queue_offset > committed:
-            self._context.gate.check_later_copies(
-                self._context.appender.pending_bytes + len(stored)
-            )
+        queue = GroupQueue(group.name, message.topic, message.queue_id)
+        committed = self._context.store.consumer_offset(*queue)
+        is_oldest = committed is None or message.queue_offset <= committed
+        check_room_for_copy(self._context, queue, len(stored), is_oldest=is_oldest)
         topic = self._context.store.topic(back.topic)
         source = (group.name, message.topic)
 

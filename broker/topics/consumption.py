@@ -24,7 +24,9 @@ from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import topic_groups
 from broker.replicated.feature_levels import Level
+from broker.runtime.consumer_activity import GroupQueue
 from dledger.codes import REPLAY_GROUP
+from dledger.errors import DiskFullError
 from dledger.model import TopicConfig
 from store.state import keys
 from store.state.state_store import StateStore
@@ -71,6 +73,31 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
     else:
         groups.update(store.groups_in(topic))
     return _of_users(groups)
+
+
+def check_room_for_copy(
+    context: BrokerContext, queue: GroupQueue, size_bytes: int, *, is_oldest: bool
+) -> None:
+    """Raise `DiskFullError` if a retry or a dead letter would take the room of a more urgent one.
+
+    The last room is for the copy that lets a queue shrink: that of a consumer group's oldest
+    message, unless the topic also waits for a slower group.
+    """
+    try:
+        context.gate.check_later_copies(context.appender.pending_bytes + size_bytes)
+    except DiskFullError:
+        if not is_oldest or _waits_for_slower_group(context, queue):
+            raise
+
+
+def _waits_for_slower_group(context: BrokerContext, queue: GroupQueue) -> bool:
+    group, name, queue_id = queue
+    topic = context.store.topic(name)
+    if topic is None or not policy_of(topic).keep_until_consumed:
+        return False
+    consumption = Consumption(context.store, {name: awaited_groups(context, name)})
+    slowest = consumption.first_unconsumed(topic, queue_id).offset
+    return slowest < consumption.position(group, topic, queue_id)
 
 
 def _of_users(groups: Iterable[str]) -> set[str]:

@@ -504,6 +504,22 @@ async def test_the_oldest_message_can_be_sent_back_when_later_ones_have_filled_t
         assert (await send_back(group.client, "g", oldest, delay_ms=0)).code == 0
 
 
+async def test_only_the_slowest_consumer_group_gets_the_last_room(running):
+    async with running() as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 2)
+        oldest, later = messages(await group.client.pull("jobs"))
+        place = {"consumerGroup": "ahead", "topic": "jobs", "queueId": 0, "commitOffset": 1}
+        assert (await group.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
+        group.leave_free(3 * MIB)
+        await group.run_retention(1)
+        for _ in range(1000):
+            if (answer := await send_back(group.client, "ahead", later, delay_ms=0)).code:
+                break
+        assert "disk" in answer.remark
+        assert (await send_back(group.client, "g", oldest, delay_ms=0)).code == 0
+
+
 async def test_the_oldest_popped_message_can_be_rejected_when_later_ones_have_filled_the_disk(
     running,
 ):
