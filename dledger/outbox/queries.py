@@ -134,7 +134,7 @@ class Queries:
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Return a block that is one transaction. Its locks end if the process freezes."""
-        with self._limited_silence(), self._connection.transaction():
+        with self._mysql_session(), self._connection.transaction():
             if self._vendor == SQLITE:  # it cannot wait for the lock once a transaction has read
                 self._execute(f"UPDATE {self._table} SET attempts = 0 WHERE 0")
             elif self._vendor == POSTGRESQL:
@@ -145,17 +145,20 @@ class Queries:
             yield
 
     @contextmanager
-    def _limited_silence(self) -> Iterator[None]:
-        """Set MySQL's timeout, which applies to the whole session, for the time of a block."""
+    def _mysql_session(self) -> Iterator[None]:
+        """Set MySQL's session variables for the time of a block.
+
+        The timeout ends a frozen relay's locks. Safe-update mode would refuse the joins by id.
+        """
         if self._vendor != MYSQL or self._connection.is_nested:
             yield
             return
-        [[usual_s]] = self._execute("SELECT @@session.wait_timeout")
-        self._execute(f"SET SESSION wait_timeout = {SILENCE_MAX_S:d}")
+        [[usual_s, mode]] = self._execute("SELECT @@session.wait_timeout, @@sql_safe_updates")
+        self._execute(f"SET SESSION wait_timeout = {SILENCE_MAX_S:d}, sql_safe_updates = 0")
         try:
             yield
         finally:
-            self._execute(f"SET SESSION wait_timeout = {usual_s:d}")
+            self._execute(f"SET SESSION wait_timeout = {usual_s:d}, sql_safe_updates = {mode:d}")
 
     # --- ranges of an index ---------------------------------------------------------------------
 

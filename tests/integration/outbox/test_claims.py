@@ -269,6 +269,17 @@ def test_a_pooled_connection_keeps_its_timeout(shop):
         assert connection.exec_driver_sql("SELECT @@session.wait_timeout").scalar() == 1234
 
 
+@pytest.mark.parametrize("database", ["mariadb"])
+def test_a_relay_works_in_safe_update_mode_and_keeps_it(shop):
+    shop.fill(["k"])
+    with shop.engine.connect() as connection:
+        connection.exec_driver_sql("SET SESSION sql_safe_updates = 1")
+    shop.store.finish(ids(shop.claim()), [], [])
+    assert not shop.rows()
+    with shop.engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT @@sql_safe_updates").scalar() == 1
+
+
 def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
     class Logging(MariaDB):
         def _serve_command(self):
