@@ -303,6 +303,19 @@ class AssignedQueues:
         await self.offsets.flush()
         await self._unlock(window.queue for window in windows)
 
+    async def unlock_unwanted(self, topic: str, wanted: Iterable[MessageQueue]) -> bool:
+        """Unlock a topic's other queues, which a reset or a slow handler has left locked.
+
+        Returns:
+            Whether none is locked any more. One with an unacknowledged message stays locked.
+        """
+        if (locks := self._locks) is None:
+            return True
+        kept = {*wanted, *self.windows}
+        unwanted = [queue for queue in locks.queues if queue.topic == topic and queue not in kept]
+        await self._unlock(filter(locks.is_held, unwanted))
+        return not any(map(locks.is_held, unwanted))
+
     async def _commit_last(self, window: ProcessQueue) -> None:
         """Commit the offset of a revoked queue, unless its new owner has committed a higher one."""
         try:

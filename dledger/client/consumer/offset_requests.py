@@ -22,7 +22,7 @@ from dledger.remoting.headers import (
 
 
 class CommittedOffset(NamedTuple):
-    """A consumer group's offset in a queue, and its epoch if the broker reports one."""
+    """A consumer group's offset in a queue, and its epoch unless the offset is local."""
 
     offset: int
     epoch: int | None = None
@@ -62,7 +62,8 @@ class Offsets:
                 return None
             raise
         found = response.header(OffsetResponse)
-        return CommittedOffset(found.offset, found.offset_epoch)
+        # An older broker reports none, but may be upgraded while the caller keeps the queue.
+        return CommittedOffset(found.offset, found.offset_epoch or 0)
 
     async def commit(
         self,

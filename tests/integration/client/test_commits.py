@@ -138,3 +138,11 @@ async def test_an_attempt_that_arrives_late_does_not_lower_the_offset(monkeypatc
             assert await reader.committed(queue) == 51
             await reader.commit(queue, 7)
             assert await reader.committed(queue) == 7
+
+
+async def test_an_offset_from_a_broker_without_epochs_is_fenced_by_its_first_reset():
+    async with FakeCluster() as cluster, consumer(cluster) as member:
+        await fill(cluster, 1, 1)
+        queue = MessageQueue("t", "broker-a", 0)
+        await member.reader.queues.offsets.commit("cg", queue, 1)
+        assert (await member.reader.queues.offsets.lookup("cg", queue)).epoch == 0

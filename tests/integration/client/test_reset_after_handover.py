@@ -135,3 +135,18 @@ async def test_an_owner_that_was_frozen_while_another_member_followed_the_reset(
         assert stage.committed() == 0
         thawed.set()
         assert [(await member.poll(30)).body for _ in range(3)] == [b"0", b"1", b"2"]
+
+
+async def test_a_reset_does_not_leave_a_lost_queue_locked(cluster):
+    stage = Stage(cluster)
+    stage.put(b"0", b"1")
+    options = {"ordered": True, "manual_ack": True}
+    async with stage.member("b", AsyncPushConsumer, **options) as old:
+        old.ack(await old.poll(30))
+        message = await old.poll(30)
+        await asyncio.to_thread(stage.rewind)
+        await until(lambda: stage.queue not in old.reader.queues.windows)
+        async with stage.member("a", AsyncPushConsumer, **options) as new:
+            await until(lambda: not old.reader._rebalance._wanted[stage.name])
+            old.ack(message)
+            assert (await new.poll(30)).body == b"0", "sooner than the lock expires"
