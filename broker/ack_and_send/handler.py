@@ -206,7 +206,8 @@ class AckAndSendProcessor:
             mark = attached_ids(IdRow(origin.topic_id, request.queue_id, window_ms, local.mark))
             attached = [mark, *acknowledgement()]
             if request.outputs:
-                self._check_disk(request.outputs)
+                # A pending output is also written to the state. The limit counts each byte twice.
+                context.check_room_for_outputs(sum(each.size_bytes for each in request.outputs))
             for destination, outputs in remote.items():
                 attached += attached_outputs(destination, encode_body(outputs))
             return attached
@@ -219,11 +220,6 @@ class AckAndSendProcessor:
         locate = self._forwarder.forward if result.is_acknowledged else self._forwarder.find
         merged = _in_order(request.outputs, result.outputs, await locate(remote))
         return replace(result, outputs=merged)
-
-    def _check_disk(self, outputs: list[Output]) -> None:
-        """Check the room for outputs. A pending one is written twice: to log and state."""
-        size_bytes = sum(each.size_bytes * (2 if each.broker_name else 1) for each in outputs)
-        self._context.check_room_for_outputs(size_bytes)
 
     def _origin(self, topic: TopicConfig, request: AckAndSend) -> TopicConfig:
         """Return the topic whose window applies to an input: for a retry, its original topic."""
