@@ -25,7 +25,6 @@ import msgspec
 
 from broker.backup import generations
 from broker.backup.files import (
-    STAGING,
     STEP_BYTES,
     BackupError,
     copy_file,
@@ -43,6 +42,7 @@ from broker.backup.manifest import (
 )
 from broker.backup.thinning import retentions_in_force, snapshots_to_keep
 from broker.config import BrokerConfig
+from broker.disk.join_marker import STAGING
 from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private

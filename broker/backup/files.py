@@ -18,7 +18,6 @@ from store.log.record import HEADER, HEADER_BYTES
 from store.state import keys
 from store.state.lmdb_env import ReadOnlyFile
 
-STAGING: Final = "staging"
 STEP_BYTES: Final = 4 * 1024 * 1024
 
 

@@ -148,7 +148,7 @@ def read_manifest(directory: Path) -> Manifest | None:
         )
     checksum = fields.pop(_CHECKSUM, None)  # released versions wrote none
     if checksum is not None and checksum != crc32(msgspec.json.encode(fields)):
-        raise StoreError(f"{path} is damaged: its checksum does not match")
+        raise StoreError(f'{path} is damaged; to use it anyway, set its "{_CHECKSUM}" to null')
     return found
 
 

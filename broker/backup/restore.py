@@ -15,7 +15,6 @@ from pathlib import Path
 from broker.backup import forwarded_outputs
 from broker.backup.completeness import complete
 from broker.backup.files import (
-    STAGING,
     BackupError,
     copy_file,
     copy_snapshot,
@@ -34,7 +33,7 @@ from broker.backup.point_in_time import (
 )
 from broker.backup.replay import replaying
 from broker.config import BrokerConfig
-from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, Joining, write_joining
+from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
 from dledger.errors import CorruptRecordError
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
 from dledger.runtime.private_files import chown_to_parent

@@ -23,6 +23,7 @@ from store.state.lmdb_env import store_errors
 
 JOIN_FILE: Final = "join"
 # The entries of a data directory that must not survive a rebuild.
+STAGING: Final = "staging"  # where a restore builds the data, and a backup its new files
 DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE)
 
 

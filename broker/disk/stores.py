@@ -10,7 +10,7 @@ from functools import partial
 from broker.config import BrokerConfig
 from broker.disk.indexer import recover_index
 from broker.disk.install_marker import Installation, finish_installation
-from broker.disk.join_marker import DATA_NAMES
+from broker.disk.join_marker import DATA_NAMES, STAGING
 from dledger.clock import Clock
 from dledger.errors import ConfigError, Corruption, CorruptRecordError, StoreError
 from dledger.runtime.private_files import make_private
@@ -96,6 +96,11 @@ def open_stores(
         make_directory(directory)
     except OSError as error:
         raise ConfigError("data_directory", str(directory), str(error)) from error
+    if (directory / STAGING).exists() and not (directory / "log").exists():
+        raise StoreError(
+            f"the restore into {directory} has not ended; if it was interrupted, empty the data "
+            "directories of all replicas and restore again"
+        )
     make_private(directory / name for name in DATA_NAMES)
     log_config = StoreConfig(
         segment_bytes=section.segment_bytes,

@@ -15,6 +15,8 @@ from broker.backup.generations import generations
 from broker.backup.manifest import Cut, Manifest, read_manifest, write_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
+from broker.disk.stores import open_stores
+from dledger.clock import ManualClock
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.filesystem import OsFileSystem
@@ -486,3 +488,11 @@ def test_no_flipped_bit_changes_a_manifest_unnoticed(tmp_path):
         (tmp_path / "backup.json").write_bytes(damaged)
         with contextlib.suppress(StoreError):
             assert read_manifest(tmp_path) == manifest
+
+
+def test_a_replica_does_not_start_in_an_unfinished_restore(tmp_path):
+    replica = {"id": "a", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}
+    config = config_for(tmp_path, "a", [replica])
+    (config.data_directory / "staging").mkdir(parents=True)
+    with pytest.raises(StoreError, match="has not ended"):
+        open_stores(config, OsFileSystem(), ManualClock())
