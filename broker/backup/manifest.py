@@ -79,7 +79,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
         earlier_cuts: The index of each earlier cut within this log, by its time.
         retired_ms: The time of the first backup of the cluster without this broker group.
-        retentions: The cluster's recent retentions, each with the last time a backup saw it, in ms.
+        retentions: The cluster's recent retentions, each with the latest time it may have applied.
     """
 
     version: int = VERSION

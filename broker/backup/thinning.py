@@ -24,6 +24,8 @@ def retentions_in_force(
     A longer retention stays in force for its own duration. Otherwise a mistaken setting would also
     delete the backup that could repair its effect.
     """
+    if earlier:  # the previous backup's retention may have been in force until now
+        earlier = {**earlier, min(earlier): now_ms}
     longer = {
         each: seen_ms
         for each, seen_ms in earlier.items()

@@ -461,6 +461,7 @@ def test_only_damage_in_a_needed_segment_fails_a_restore(
 
 
 def test_a_longer_retention_stays_in_force_for_its_own_duration():
+    assert retentions_in_force({100: 1}, 10, 1000) == {100: 1000, 10: 1000}
     assert retentions_in_force({100: 1000, 5: 1050}, 10, 1099) == {100: 1000, 10: 1099}
     assert retentions_in_force({100: 1000, 10: 1099}, 10, 1100) == {10: 1100}
 
