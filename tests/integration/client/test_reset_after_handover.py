@@ -150,3 +150,28 @@ async def test_a_reset_does_not_leave_a_lost_queue_locked(cluster):
             await until(lambda: not old.reader._rebalance._wanted[stage.name])
             old.ack(message)
             assert (await new.poll(30)).body == b"0", "sooner than the lock expires"
+
+
+async def test_a_rebalance_leaves_a_queue_locked_until_its_last_commit(cluster):
+    stage = Stage(cluster)
+    stage.put(b"0", b"1")
+    options = {"ordered": True, "manual_ack": True}
+    async with stage.member("b", AsyncPushConsumer, **options) as old:
+        old.ack(await old.poll(30))
+        old.ack(await old.poll(30))
+        queues, is_waiting, may_commit = old.reader.queues, asyncio.Event(), asyncio.Event()
+        commit_last = queues._commit_last
+
+        async def late(window):
+            if window.queue == stage.queue:
+                is_waiting.set()
+                await may_commit.wait()
+            await commit_last(window)
+
+        queues._commit_last = late
+        async with stage.member("a", AsyncPushConsumer, **options) as new:
+            await until(is_waiting.is_set)
+            await old.reader._rebalance._rebalance(stage.name)
+            may_commit.set()
+            await asyncio.to_thread(stage.put, b"2")
+            assert (await new.poll(30)).body == b"2"
