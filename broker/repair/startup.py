@@ -188,7 +188,7 @@ class _ClosedLog:
             # The peer's records may be of other sizes, and no later segment has a record.
             files.remove_segments_after(damage.offset)
             entries = decision
-        files.cover(damage.offset)
+        files.cover(damage.offset, sum(len(entry.record) for entry in entries))
         end = write_entries(files, entries, files.next_base(damage.offset), peer_id)
         limit = self._synced_offset if damage.after is None else damage.after.offset
         self._damage = Damage(end, files.intact_before(end), damage.after) if end < limit else None

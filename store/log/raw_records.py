@@ -20,7 +20,7 @@ from store.log.recovery import remove_segment, remove_segments_before
 from store.log.segment import parse_segment_name, segment_name
 
 _SEARCH_STEP_BYTES = 256 << 10
-_EXTENDED_BYTES_MAX = 1 << 30  # positions in a segment have 32 bits
+_EXTENDED_BYTES_MIN = 4 << 20
 
 
 class RecordId(NamedTuple):
@@ -114,15 +114,20 @@ class RawRecords:
                 start = following
         return None
 
-    def cover(self, offset: int) -> None:
-        """Begin a segment at an offset of a closed log, unless one can be extended to it.
+    def cover(self, offset: int, size_bytes: int) -> None:
+        """Begin a segment at an offset of a closed log, unless one can take `size_bytes` there.
+
+        No segment is extended beyond the size of the largest, because that size sets the reserve on
+        the disks of all replicas.
 
         Durability: synced on return.
         """
-        if self.covers(offset) and (
-            offset - self._base_of(offset) < _EXTENDED_BYTES_MAX or self.read(offset, 1)
-        ):
-            return
+        if self.covers(offset):
+            position = offset - self._base_of(offset)
+            if not position or self.read(offset, 1):
+                return
+            if position + size_bytes <= max(_EXTENDED_BYTES_MIN, self._largest_bytes()):
+                return
         self._fs.close(self._fs.create(self._directory / segment_name(offset), 0))
         self._fs.sync_directory(self._directory)
         insort(self._bases, offset)
@@ -168,6 +173,13 @@ class RawRecords:
         with self._opened(offset) as (file, position):
             self._fs.truncate(file, position)
             self._fs.sync(file)
+
+    def _largest_bytes(self) -> int:
+        sizes = []
+        for base in self._bases:
+            with self._opened(base) as (file, _):
+                sizes.append(self._fs.size(file))
+        return max(sizes)
 
     def _base_of(self, offset: int) -> int:
         return self._bases[bisect_right(self._bases, offset) - 1]
