@@ -22,8 +22,8 @@ from store.durable_io import make_directory, replace_file, sync_directory
 from store.state.lmdb_env import store_errors
 
 JOIN_FILE: Final = "join"
-# The entries of a data directory that must not survive a rebuild.
 STAGING: Final = "staging"  # where a restore builds the data, and a backup its new files
+# The entries of a data directory that hold a replica's data.
 DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE)
 
 
@@ -58,7 +58,7 @@ def move_aside(directory: Path, stamp: str) -> Path | None:
 
     The data must not be in use. An interrupted call can be repeated.
     """
-    found = [directory / name for name in DATA_NAMES if (directory / name).exists()]
+    found = [directory / name for name in (*DATA_NAMES, STAGING) if (directory / name).exists()]
     if not found:
         return None
     aside = directory / f"old-{stamp}"

@@ -98,8 +98,8 @@ def open_stores(
         raise ConfigError("data_directory", str(directory), str(error)) from error
     if (directory / STAGING).exists() and not (directory / "log").exists():
         raise StoreError(
-            f"the restore into {directory} has not ended; if it was interrupted, empty the data "
-            "directories of all replicas and restore again"
+            f"the restore into {directory} has not ended; if it was interrupted, restore this "
+            "replica again, or use `dledger replica rebuild` if its broker group is serving"
         )
     make_private(directory / name for name in DATA_NAMES)
     log_config = StoreConfig(

@@ -15,6 +15,7 @@ from broker.backup.generations import generations
 from broker.backup.manifest import Cut, Manifest, read_manifest, write_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
+from broker.disk.join_marker import move_aside
 from broker.disk.stores import open_stores
 from dledger.clock import ManualClock
 from dledger.errors import StoreError
@@ -497,3 +498,5 @@ def test_a_replica_does_not_start_in_an_unfinished_restore(tmp_path):
     (config.data_directory / "staging").mkdir(parents=True)
     with pytest.raises(StoreError, match="has not ended"):
         open_stores(config, OsFileSystem(), ManualClock())
+    move_aside(config.data_directory, "rebuilt")
+    open_stores(config, OsFileSystem(), ManualClock()).close(clean=True)
