@@ -189,23 +189,24 @@ class _OutboxProducer:
         self._rendered.append(publication)
 
 
-def _bypassing_outbox(replace: Callable[..., Any]) -> Callable[..., Any]:
-    """Make `Task.replace` send at once in an outbox application: it ends with an exception too.
+def _bypassing_outbox(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Make a method of `Task` send at once in an outbox application.
 
     Celery does not mark all of its sends, and a task's class need not derive from `app.Task`. So
     the method of the base class is wrapped. Other applications are not affected.
     """
 
-    @functools.wraps(replace)
+    @functools.wraps(method)
     def wrapper(task: Any, *args: Any, **kwargs: Any) -> Any:
         is_sent = isinstance(task.app, BaseOutboxCelery) and not task.request.is_eager
         with task.app.without_outbox() if is_sent else nullcontext():
-            return replace(task, *args, **kwargs)
+            return method(task, *args, **kwargs)
 
     return wrapper
 
 
-Task.replace = _bypassing_outbox(Task.replace)
+Task.replace = _bypassing_outbox(Task.replace)  # its exception rolls the transaction back
+Task.add_to_chord = _bypassing_outbox(Task.add_to_chord)  # the chord counts the task at once
 
 
 def _place(connection: Any) -> tuple[object, ...]:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import kombu.pools
 import pytest
@@ -240,6 +241,20 @@ def test_a_replacement_that_drops_its_options_survives_the_rollback(make_shop):
     with start_worker(shop.app):
         caller.delay()
         wait_until(lambda: sorted(shop.ran) == [(1,), (2,), (3,)])
+
+
+def test_a_task_that_is_added_to_a_chord_is_sent_at_once(make_shop):
+    shop = make_shop()
+
+    @shop.app.task(bind=True, name="grow", shared=False)
+    def grow(self):
+        with shop.transaction():
+            self.add_to_chord(shop.add.s(1))
+
+    grow.backend = Mock()
+    grow.push_request(group="g", chord={"task": "add"})
+    grow.run()
+    assert (grow.backend.add_to_chord.call_count, shop.count(), shop.relay()) == (1, 1, 0)
 
 
 def test_signals_fire_and_the_event_waits_for_the_commit(make_shop):
