@@ -315,6 +315,8 @@ def is_record_at(view: memoryview, base: int, position: int, record_bytes_max: i
 
 def check_record(record: memoryview, physical_offset: int, index: int) -> ScanStop | None:
     """Validate a record against its expected offset and index. Return the defect or None."""
+    if len(record) < HEADER_BYTES:  # the file was truncated
+        return ScanStop.BAD_LENGTH
     magic, checksum, body_bytes, flags, offset, index_here, _ = HEADER.unpack_from(record)
     if magic != MAGIC:
         return ScanStop.BAD_MAGIC

@@ -16,6 +16,7 @@ from store.log.record import (
     LogEntry,
     RecordScanner,
     ScanStop,
+    check_record,
     decode_records,
     encode_record,
     find_record,
@@ -214,3 +215,8 @@ def test_tail_cache_can_be_disabled() -> None:
     cache.add(entry(1), 0)
     cache.add(entry(2), 10)
     assert len(cache) == 0 and cache.get(2) is None and cache.find(5) is None
+
+
+@pytest.mark.parametrize("size_bytes", [0, 1, HEADER_BYTES - 1])
+def test_a_record_behind_the_end_of_a_truncated_file_is_damage(size_bytes):
+    assert check_record(memoryview(bytes(size_bytes)), 0, 1) is ScanStop.BAD_LENGTH
