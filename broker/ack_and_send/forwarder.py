@@ -48,6 +48,8 @@ logger = logging.getLogger(__name__)
 
 TASK: Final = "output-forwarding"
 PENDING_BYTES_MAX: Final = 256 << 20
+_PENDING_BYTES_MIN: Final = 8 << 20
+_DISK_FRACTION: Final = 16
 BATCH_BYTES_MAX: Final = 1 << 20
 SCAN_S: Final = 1.0
 TIMEOUT_S: Final = 2.0  # below the time after which a consumer repeats its request
@@ -152,11 +154,7 @@ class OutputForwarder:
                     f"are not stored yet: {failure}; see "
                     f"`dledger broker-group blocked-outputs {self._context.config.broker_name}`"
                 )
-        if pending_outputs.counts(self._context.store.rows)[1] >= PENDING_BYTES_MAX:
-            raise FlowControlError(
-                f"{PENDING_BYTES_MAX} bytes of outputs are waiting for other broker groups: see "
-                f"the background task {TASK} in `dledger doctor`"
-            )
+        self.check_pending(0)
         try:
             await asyncio.gather(
                 *(self._check(destination, each) for destination, each in sets.items())
@@ -168,6 +166,24 @@ class OutputForwarder:
             if await self._wait_forwarded(sets, _CHECK_WAIT_S) is not None:
                 raise FlowControlError(f"earlier outputs are not stored yet: {error}") from error
             raise
+
+    def check_pending(self, size_bytes: int) -> None:
+        """Raise `FlowControlError` if further outputs would exceed the limit of pending ones.
+
+        A pending output is in the log, the state and any snapshot, and the state's file never
+        shrinks. The limit therefore depends on the disk, and counts entries that are not applied.
+        """
+        context = self._context
+        share_bytes = max(context.gate.usable_bytes // _DISK_FRACTION, _PENDING_BYTES_MIN)
+        limit = min(PENDING_BYTES_MAX, share_bytes)
+        pending_bytes = pending_outputs.counts(context.store.rows)[1]
+        if size_bytes:
+            pending_bytes += max(context.appender.pending_bytes, context.raft.pending_bytes)
+        if pending_bytes and pending_bytes + size_bytes >= limit:
+            raise FlowControlError(
+                f"{limit} bytes of outputs are waiting for other broker groups: see "
+                f"the background task {TASK} in `dledger doctor`"
+            )
 
     async def _wait_forwarded(
         self, destinations: Iterable[Destination], timeout_s: float

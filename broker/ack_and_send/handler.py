@@ -208,6 +208,10 @@ class AckAndSendProcessor:
             if request.outputs:
                 # A pending output is also written to the state. The limit counts each byte twice.
                 context.check_room_for_outputs(sum(each.size_bytes for each in request.outputs))
+            if remote:
+                self._forwarder.check_pending(
+                    sum(each.size_bytes for each in request.outputs if each.broker_name)
+                )
             for destination, outputs in remote.items():
                 attached += attached_outputs(destination, encode_body(outputs))
             return attached

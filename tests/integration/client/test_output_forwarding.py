@@ -193,6 +193,17 @@ def test_the_size_of_pending_outputs_is_limited(cluster, stage, monkeypatch):
         assert consumer.ack_and_send(message, Message(other.far, b""))
 
 
+def test_pending_outputs_get_a_share_of_the_disk_that_unapplied_entries_use_too():
+    context = mock.Mock()
+    context.store.rows.get.return_value = None
+    context.gate.usable_bytes, context.appender.pending_bytes = 160 << 20, 0
+    context.raft.pending_bytes = 7 << 20
+    pending = OutputForwarder(context, None, None, None)
+    pending.check_pending(2 << 20)
+    with pytest.raises(DLedgerError, match=f"{10 << 20} bytes of outputs are waiting"):
+        pending.check_pending(3 << 20)
+
+
 @pytest.mark.parametrize("has_local", [False, True])
 def test_outputs_that_do_not_fit_a_log_entry_are_refused(stage, has_local):
     stage.put(b"in")
