@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from broker.backup.consistent_cut import take_cut
 from broker.backup.create import amend_manifest, locked_for_run
 from broker.backup.manifest import Cut, Manifest, read_manifest
+from broker.backup.retirements import records_removal
 from broker.backup.selection import common_time_ms
 from cli.errors import CommandError
 from cli.output import print_notice
@@ -53,7 +54,7 @@ def _run(
         cuts = _update_to_cut(manifests, nameserver, copy)
     for name, manifest in manifests.items():
         manifests[name] = amend_manifest(target / name, manifest, cut=cuts.get(name))
-    _mark_retired(target, known.union(names), common_time_ms(manifests))
+    _mark_retired(target, known, manifests)
     return manifests
 
 
@@ -94,13 +95,22 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
         return {}
 
 
-def _mark_retired(target: Path, groups: set[str], time_ms: int) -> None:
-    """Mark the copies of broker groups that the cluster no longer has."""
+def _mark_retired(target: Path, known: set[str], copies: dict[str, Manifest]) -> None:
+    """Mark the copies of the broker groups whose removal this run's `copies` record."""
     for folder in sorted(target.iterdir()):
-        if folder.name not in groups and (folder / "log").is_dir():
-            manifest = read_manifest(folder)
-            if manifest is not None and manifest.retired_ms is None:
-                amend_manifest(folder, manifest, retired_ms=time_ms)
-                print_notice(
-                    f"{folder.name} is retired: only `restore --until` still uses {folder}"
-                )
+        if folder.name in known or folder.name in copies or not (folder / "log").is_dir():
+            continue
+        manifest = read_manifest(folder)
+        if manifest is None or manifest.retired_ms is not None:
+            continue
+        if any(
+            records_removal(target / name, copy, folder.name, manifest.taken_ms)
+            for name, copy in copies.items()
+        ):
+            amend_manifest(folder, manifest, retired_ms=common_time_ms(copies))
+            print_notice(f"{folder.name} is retired: only `restore --until` still uses {folder}")
+        else:
+            print_notice(
+                f"the nameservers do not know {folder.name}, but no log records its retirement: a "
+                f"restore still uses {folder}"
+            )

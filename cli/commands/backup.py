@@ -235,6 +235,11 @@ def restore(
             configs = list(_local_configs(data, layout))
         for settings in configs:
             _check_in_backup(source, groups, settings.broker_name)
+            if settings.broker_name not in existing:
+                raise UsageError(
+                    f"{settings.broker_name} had been retired by the restored time, and the other "
+                    "broker groups have its messages: leave it out of the new cluster"
+                )
             _check_not_running(settings)
         try:
             _restore_all(source, manifests, configs, until_ms, is_quiet=json_output)

@@ -188,9 +188,12 @@ async def test_a_user_who_may_not_hold_back_commits_gets_a_backup_without_a_cut(
     assert "needs Update" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("known_before", "retired_ms"), [({"a"}, 7), ({"a", "b"}, None)])
+@pytest.mark.parametrize(
+    ("known_before", "is_recorded", "retired_ms"),
+    [({"a"}, True, 7), ({"a", "b"}, True, None), ({"a"}, False, None)],
+)
 def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
-    monkeypatch, tmp_path, known_before, retired_ms
+    monkeypatch, tmp_path, known_before, is_recorded, retired_ms
 ):
     (tmp_path / "b" / "log").mkdir(parents=True)
     manifests = {name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None) for name in "ab"}
@@ -203,5 +206,6 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
     monkeypatch.setattr(backup_run, "run_admin", lambda *_, **__: next(responses))
     monkeypatch.setattr(backup_run, "read_manifest", lambda folder: manifests[folder.name])
     monkeypatch.setattr(backup_run, "amend_manifest", amend)
+    monkeypatch.setattr(backup_run, "records_removal", lambda *_: is_recorded)
     backup_run.back_up_groups(tmp_path, ["a"], "", manifests.get)
     assert manifests["b"].retired_ms == retired_ms
