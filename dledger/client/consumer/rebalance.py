@@ -162,9 +162,9 @@ class Rebalancer:
                 [tuple(queue[1:]) for queue in change.revoked],
             )
         is_complete = await self._apply(topic, change, has_others=len(members) > 1)
-        if is_complete and all(moving != topic for moving, _ in self._moving):
-            # A move that is still running needs its locks for its last commits.
-            is_complete = await self._assigned.unlock_unwanted(topic, wanted)
+        # A move that is still running needs its locks for its last commits.
+        if all(moving != topic for moving, _ in self._moving):
+            is_complete &= await self._assigned.unlock_unwanted(topic, wanted)
         if topic == self._retry_topic and self._lacks_broker_group(names):
             self._session.refresh_soon(topic)
             return False

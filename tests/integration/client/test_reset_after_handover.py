@@ -137,7 +137,8 @@ async def test_an_owner_that_was_frozen_while_another_member_followed_the_reset(
         assert [(await member.poll(30)).body for _ in range(3)] == [b"0", b"1", b"2"]
 
 
-async def test_a_reset_does_not_leave_a_lost_queue_locked(cluster):
+@pytest.mark.parametrize("is_waiting_for_others", [False, True])
+async def test_a_reset_does_not_leave_a_lost_queue_locked(cluster, is_waiting_for_others):
     stage = Stage(cluster)
     stage.put(b"0", b"1")
     options = {"ordered": True, "manual_ack": True}
@@ -148,6 +149,8 @@ async def test_a_reset_does_not_leave_a_lost_queue_locked(cluster):
         await until(lambda: stage.queue not in old.reader.queues.windows)
         async with stage.member("a", AsyncPushConsumer, **options) as new:
             await until(lambda: not old.reader._rebalance._wanted[stage.name])
+            if is_waiting_for_others:
+                old.reader._rebalance._apply = mock.AsyncMock(return_value=False)
             old.ack(message)
             assert (await new.poll(30)).body == b"0", "sooner than the lock expires"
 
