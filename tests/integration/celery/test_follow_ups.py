@@ -10,6 +10,7 @@ from collections import Counter
 
 import pytest
 from celery import Celery
+from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from dledger import Admin
@@ -90,6 +91,17 @@ def gather():
 def kill_group(pid):
     with contextlib.suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
+
+
+class CountingSet(set):
+    """A set that counts the lookups of its members."""
+
+    lookups = 0
+
+    def __contains__(self, item):
+        is_member = super().__contains__(item)
+        self.lookups += is_member
+        return is_member
 
 
 class Shop:
@@ -179,6 +191,23 @@ def test_chains_drain_a_queue_that_is_at_its_limit(shop):
     shop.start_worker("prefork")
     shop.wait_for([f"after-{word}" for word in "abcd"])
     assert set(shop.notes().values()) == {1}
+
+
+def test_tasks_wait_in_their_exchange_while_their_queue_has_used_up_its_share(shop):
+    queue = Queue("full", Exchange("jobs", "topic"), "#")
+    with shop.app.connection() as connection:
+        queue(connection).declare()
+        shop.fill()
+        refusals = shop.refused = CountingSet(shop.refused)
+        connection.Producer().publish("task", "key", exchange=queue.exchange)
+
+        def stored():
+            return sum(each.offset_max for each in shop.admin.bounds(shop.topic("full")))
+
+        wait_until(lambda: refusals.lookups >= 3 or stored())
+        assert not stored()
+        shop.open()
+        wait_until(stored)
 
 
 def test_a_task_fans_out_beyond_the_limits_of_all_queues(shop):
