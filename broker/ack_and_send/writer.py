@@ -108,6 +108,8 @@ class OutputWriter:
             for each in request.sets
             for output in each.outputs
         ]
+        for send in sends:
+            send.is_accepted = action is Action.STORE
         found: Found = {}
 
         def proceed(known: Found, done: _Callback) -> None:

@@ -51,6 +51,7 @@ class Send:
 
     Attributes:
         is_exempt: No backlog limit refuses the send; see `broker.send.backlog_limits`.
+        is_accepted: The send is a pending output, which has passed a check before.
         digests: The digest of each message's id.
         rows: The records of the new messages' ids, relative to the first of these messages.
         queue_offset, physical_offsets: The offsets of the new messages.
@@ -85,6 +86,7 @@ class Send:
         self.header = header
         self.body = body
         self.is_exempt = is_exempt
+        self.is_accepted = False
         self.digests = digests_of(topic.name, ids)
         self.rows: list[IdRow] = []
         self.queue_offset = 0
@@ -298,7 +300,8 @@ class DeduplicatedSends:
             raise rejection
         send.topic = topic
         header, parking = send.header, None
-        admit_lite(self._context, topic, header.properties, body if header.batch else b"")
+        batch = body if header.batch else b""
+        admit_lite(self._context, topic, header.properties, batch, is_limited=not send.is_accepted)
         target, target_queue_id = topic, send.queue_id
         if not header.batch:
             parking = self._delays.plan(header.properties, topic=topic.name, queue_id=send.queue_id)

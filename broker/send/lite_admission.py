@@ -11,10 +11,18 @@ from dledger.message import Property, decode_properties
 from dledger.model import TopicConfig
 
 
-def admit_lite(context: BrokerContext, topic: TopicConfig, properties: str, batch: bytes) -> None:
+def admit_lite(
+    context: BrokerContext,
+    topic: TopicConfig,
+    properties: str,
+    batch: bytes,
+    *,
+    is_limited: bool = True,
+) -> None:
     """Check a send's lite topics, and that the parent has capacity for the new ones.
 
-    Sends in flight and delayed messages are not counted, so they can exceed the limit.
+    Sends in flight and delayed messages are not counted, so they can exceed the limit. So can an
+    output that another broker group has already accepted, for which `is_limited` is false.
 
     Raises:
         MessageRejectedError: As for `lite_names`.
@@ -25,7 +33,7 @@ def admit_lite(context: BrokerContext, topic: TopicConfig, properties: str, batc
         named = decode_properties(properties.encode(errors="replace"))
         check_retry(context, named.get(Property.RETRY_TOPIC, ""), group)
     names = lite_names(topic, properties, batch)
-    if not names:
+    if not names or not is_limited:
         return
     table, limit = LiteTable(context.store.rows, topic.topic_id), context.config.limits
     free = limit.lite_topics_max - table.parent().topic_count

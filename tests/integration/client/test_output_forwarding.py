@@ -458,3 +458,15 @@ def test_outputs_that_became_pending_after_a_call_do_not_hold_it_back(stage):
     ):
         consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"output"))
     assert stage.outputs(stage.far) == [b"output"]
+
+
+def test_the_limit_of_lite_topics_applies_only_before_an_output_is_accepted(stage):
+    sending = import_module(f"{SERVERS}.broker.send.deduplicated")
+    stage.put(b"input")
+    with (
+        mock.patch.object(sending, "admit_lite", wraps=sending.admit_lite) as admit,
+        stage.simple() as consumer,
+    ):
+        consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"output"))
+    calls = [call for call in admit.call_args_list if call.args[1].name == stage.far]
+    assert [call.kwargs["is_limited"] for call in calls] == [True, False]
