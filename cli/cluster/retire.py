@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 GRACE_S: Final = 35.0  # clients refresh their routes every 30 s
 POLL_S: Final = 1.0
 REPORT_S: Final = 5.0
+_EXCHANGE_SUFFIX = "%exchange"  # see `dledger.celery.routing`
 _CONCLUSIVE_CHECKS: Final = 2  # see GET_REMAINING_MESSAGES
 _NAMED_MAX: Final = 5
 
@@ -85,6 +86,16 @@ class Succession:
     def sole_topics(self) -> list[TopicConfig]:
         """Return the topics that no other broker group has."""
         return [topic for topic in self._topics() if not self._holders(topic.name)]
+
+    def exchange_routes(self) -> list[tuple[str, str, str]]:
+        """Return each exchange's topic with each of its task queues and other broker groups."""
+        return [
+            (topic.name, queue, name)
+            for topic in self._topics()
+            if topic.name.endswith(_EXCHANGE_SUFFIX)
+            for queue in self.own.consumers.get(topic.name, ())
+            for name in self._holders(topic.name)
+        ]
 
     def stranded_topics(self) -> list[str]:
         """Return the topics that other broker groups have, but only as read-only."""
@@ -247,6 +258,16 @@ class Retirement:
                 self._report(f"{name}: copied the users {_some(users)}")
             await copy_consumer_groups(self._admin, [self._name], name, self._report)
         await self._copy_sole_topics(succession)
+        await self._copy_bindings(await self._succession())
+
+    async def _copy_bindings(self, succession: Succession) -> None:
+        """Have the other broker groups of each exchange route its tasks as this one does."""
+        for topic, queue, target in succession.exchange_routes():
+            if not await self._migration.copy_bindings(self._name, target, topic, queue):
+                raise CommandError(
+                    f"{target} cannot route the tasks of {topic} to the queue {queue}: add the "
+                    f"topic {queue} to {target}"
+                )
 
     async def _pass_on_ids(self, succession: Succession) -> None:
         """Copy the deduplication ids. Until all are copied, the others still find them here."""
@@ -271,6 +292,8 @@ class Retirement:
             target = succession.successor
             created = await copy_topics(self._admin, [self._name], target, topics, self._report)
             self._report(f"{target}: created the topics {_some(created)}")
+            if any(topic.name.endswith(_EXCHANGE_SUFFIX) for topic in topics):
+                await self._copy_bindings(await self._succession())
 
     async def _drain(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
