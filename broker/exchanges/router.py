@@ -146,8 +146,6 @@ class ExchangeRouter:
         if target is None:
             return None  # the messages wait until the queue is declared and bound again
         policy, backlog = policy_of(target), Backlog()
-        if policy.keep_until_consumed and not context.gate.kept.accepts(queue):
-            return _FULL_S  # the exchange's topic then fills, and refuses the senders
         if policy.has_backlog_limit:
             backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
         if min(room := backlog.room(policy)) <= 0:

@@ -93,6 +93,11 @@ def routes(rows: RowReader) -> list[tuple[int, str]]:
     ]
 
 
+def queues_of(rows: RowReader, topic_id: int) -> list[str]:
+    """Return the queues to which the broker routes from a topic."""
+    return [key[_NAME_AT:].decode() for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id))]
+
+
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
     """Delete the bindings to a deleted exchange."""
     for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX):

@@ -25,6 +25,7 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.messages.retention_policy import RetentionPolicy, policy_of
+from broker.replicated import bindings
 from broker.send import unacknowledged
 from broker.send.unacknowledged import Unacknowledged
 from broker.task_health import FATAL_ERRORS
@@ -195,6 +196,13 @@ class BacklogLimits:
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause))
+        if gate.kept.is_full and not is_output:
+            # Routing empties an exchange's topic, so its own backlog says nothing. Pausing the
+            # routing instead would keep the messages of all its queues on the disk.
+            for queue in bindings.queues_of(self._context.store.rows, topic.topic_id):
+                if not gate.kept.accepts(queue):
+                    cause = f"the disk is nearly full, and the unconsumed messages of {queue} stay"
+                    raise DiskFullError(self._refusal(topic, cause))
         if not policy.has_backlog_limit:
             self._refusals.pop(topic.name, None)
             return None

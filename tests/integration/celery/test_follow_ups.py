@@ -93,17 +93,6 @@ def kill_group(pid):
         os.killpg(pid, signal.SIGKILL)
 
 
-class CountingSet(set):
-    """A set that counts the lookups of its members."""
-
-    lookups = 0
-
-    def __contains__(self, item):
-        is_member = super().__contains__(item)
-        self.lookups += is_member
-        return is_member
-
-
 class Shop:
     """A Celery application with its own queues and worker processes."""
 
@@ -193,21 +182,19 @@ def test_chains_drain_a_queue_that_is_at_its_limit(shop):
     assert set(shop.notes().values()) == {1}
 
 
-def test_tasks_wait_in_their_exchange_while_their_queue_has_used_up_its_share(shop):
+def test_an_exchange_refuses_senders_while_its_queue_has_used_up_its_share(shop, monkeypatch):
     queue = Queue("full", Exchange("jobs", "topic"), "#")
+    share = type(shop.cluster._hosts["broker-a-0"]._broker._services.context.gate.kept)
     with shop.app.connection() as connection:
         queue(connection).declare()
         shop.fill()
-        refusals = shop.refused = CountingSet(shop.refused)
-        connection.Producer().publish("task", "key", exchange=queue.exchange)
-
-        def stored():
-            return sum(each.offset_max for each in shop.admin.bounds(shop.topic("full")))
-
-        wait_until(lambda: refusals.lookups >= 3 or stored())
-        assert not stored()
+        shop.admin.retention().set(shop.topic("jobs%exchange"), keep_until_consumed=True)
+        monkeypatch.setattr(share, "is_full", True)
+        with pytest.raises(Exception, match="the disk is nearly full"):
+            connection.Producer().publish("task", "key", exchange=queue.exchange)
         shop.open()
-        wait_until(stored)
+        connection.Producer().publish("task", "key", exchange=queue.exchange)
+        wait_until(lambda: any(each.offset_max for each in shop.admin.bounds(shop.topic("full"))))
 
 
 def test_a_task_fans_out_beyond_the_limits_of_all_queues(shop):
