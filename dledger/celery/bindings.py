@@ -65,7 +65,9 @@ class ExchangeBindings:
         wanted = [rule for rules in known or [list(default)] for rule in rules]
         for name, rules in found.items():
             if rules is None and wanted:
-                await self._request(name, BindingChange(add=wanted, from_start=True))
+                # A new broker group has offsets for the queue, although no worker reads there.
+                change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))
+                await self._request(name, change)
 
     async def _broker_names(self) -> list[str]:
         route = await self._client.session.route(self._topic)
