@@ -8,15 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
-
+from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.workqueue.client import WorkQueueClient
-from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import BrokerResponseError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
-from dledger.remoting.bodies.bindings import BindingChange, BindingState
-from dledger.remoting.pop_headers import ChangeBindingsHeader
+from dledger.remoting.bodies.bindings import BindingChange
 
 
 class ExchangeBindings:
@@ -74,17 +70,8 @@ class ExchangeBindings:
         return sorted({queue.broker_name for queue in route.subscribe_queues})
 
     async def _request(self, broker_name: str, change: BindingChange) -> list[BindingRule] | None:
-        """Apply a change; return the resulting rules, or `None` if the broker does not route."""
-        header = ChangeBindingsHeader(consumer_group=self._queue, topic=self._topic)
-        try:
-            response = await self._client.session.call_leader(
-                broker_name, RequestCode.CHANGE_BINDINGS, header, msgspec.json.encode(change)
-            )
-        except BrokerResponseError as error:
-            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise
-            return None
-        return msgspec.json.decode(response.body, type=BindingState).rules
+        session = self._client.session
+        return await change_bindings(session, broker_name, self._topic, self._queue, change)
 
     async def _start_at_end(self) -> None:
         """Have the queue's workers read the topic from its present end, unless they have begun."""

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, TypeVar
 
-import msgspec
-
+from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
-from dledger.message.binding_rules import BindingRule
 from dledger.remoting.bodies import decode_kv_table
-from dledger.remoting.bodies.bindings import BindingChange, BindingState
+from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.bodies.dedup import BlockedOutputs, CopiedIds, CopyIds
 from dledger.remoting.bodies.migration import (
     CopyUsers,
@@ -29,7 +27,6 @@ from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
 from dledger.remoting.broker_groups import remembered_groups
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
 from dledger.remoting.nameserver_headers import GetKvListHeader, WritePermissionHeader
-from dledger.remoting.pop_headers import ChangeBindingsHeader
 
 TIMEOUT_S: Final = 30.0  # of one step, across failovers in both broker groups
 
@@ -110,25 +107,11 @@ class Migration:
         Returns:
             False if that is needed but impossible, because `target` lacks the queue's topic.
         """
-        rules = await self._change_bindings(source, topic, queue, BindingChange())
+        rules = await change_bindings(self._session, source, topic, queue, BindingChange())
         if not rules:
             return True
         change = BindingChange(add=rules, takes_over=True, from_start=True)
-        return await self._change_bindings(target, topic, queue, change) is not None
-
-    async def _change_bindings(
-        self, broker_name: str, topic: str, queue: str, change: BindingChange
-    ) -> list[BindingRule] | None:
-        header = ChangeBindingsHeader(consumer_group=queue, topic=topic)
-        try:
-            response = await self._session.call_leader(
-                broker_name, Code.CHANGE_BINDINGS, header, msgspec.json.encode(change)
-            )
-        except BrokerResponseError as error:
-            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise
-            return None
-        return msgspec.json.decode(response.body, type=BindingState).rules
+        return await change_bindings(self._session, target, topic, queue, change) is not None
 
     async def blocked_outputs(self, broker_name: str) -> list[BlockedOutputs]:
         """Return the outputs of ack-and-send that a broker group fails to forward to others."""
