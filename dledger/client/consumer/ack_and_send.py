@@ -387,6 +387,8 @@ class OutputSender:
         if len(self._turns) > RouteCache.TOPICS_MAX:
             self._turns.clear()
         turn = self._turns[topic] = self._turns[topic] + 1
+        if route.guessed and priority is None and shard_key is None:
+            priority = Priority(0)  # another output may create the topic with priorities
         nearby = [queue for queue in route.publish_queues if queue.broker_name == preferred]
         if nearby and priority is None and shard_key is None and not route.has_priorities:
             return nearby[turn % len(nearby)]

@@ -450,6 +450,7 @@ class TopicAccumulator:
         self._ignored = ignored or IgnoredOptions()
         self.count_max = sys.maxsize  # batch limit due to the topic's quota, until the next route
         self.route: TopicRoute | None = None
+        self._has_seen_priority = False  # a topic that such a message creates has priorities
         self.resolving = False  # a task is fetching the route
         self.shared: deque[Pending] = deque()
         self._batched = 0  # messages in `shared` minus items, due to explicit batches
@@ -491,7 +492,8 @@ class TopicAccumulator:
         self.route = route
         self.count_max = sys.maxsize
         self._spread = self._publish = PublishList(self.name, route.publish_queues)
-        if route.has_priorities:  # a message without a priority has the lowest
+        if route.has_priorities or (route.guessed and self._has_seen_priority):
+            # A message without a priority has the lowest.
             self._spread = PublishList(self.name, self._publish.by_priority(Priority(0)))
         self._spread_buffers = [self.buffer(queue) for queue in self._spread.queues]
 
@@ -512,6 +514,10 @@ class TopicAccumulator:
             self._batched += pending.count - 1
             return
         pending.pinned, pending.target, pending.shard_key = True, queue, shard_key
+        if isinstance(queue, Priority) and not self._has_seen_priority:
+            self._has_seen_priority = True
+            if self.route is not None and self.route.guessed:
+                self.use(self.route)
         if self.route is not None and not self._unplaced:
             try:
                 target = self.choose(queue, shard_key)

@@ -7,10 +7,12 @@ import pytest
 
 from cli.main import run
 from dledger import (
+    Admin,
     AsyncSimpleConsumer,
     ConsumeFrom,
     Message,
     Producer,
+    SimpleConsumer,
 )
 from dledger.codes import RequestCode
 from dledger.errors import InvalidParameterError
@@ -124,6 +126,31 @@ def test_priorities_work_with_the_python_client_and_the_cli():
             return found
 
         assert asyncio.run(read()) == [b"9", b"2", b"1", b"0"]
+
+
+@pytest.mark.parametrize("path", ["send", "ack_and_send"])
+def test_plain_messages_have_priority_0_in_a_topic_that_a_priority_has_just_created(path):
+    bulk = [Message("new", b"bulk") for _ in range(8)]
+    with (
+        LocalCluster(replicas=1) as cluster,
+        Producer(nameserver=cluster.nameserver) as producer,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        if path == "send":
+            producer.send(Message("new", b"urgent"), priority=3)
+            for each in bulk:
+                producer.send(each)
+        else:
+            producer.send(Message("inputs", b"input"))
+            with SimpleConsumer(
+                "stage",
+                subscriptions={"inputs": "*"},
+                consume_from=ConsumeFrom.EARLIEST,
+                nameserver=cluster.nameserver,
+            ) as consumer:
+                [received] = consumer.receive(1, wait_s=20)
+                consumer.ack_and_send(received, [Message("new", b"urgent").with_priority(3), *bulk])
+        assert [bounds.offset_max for bounds in admin.bounds("new")] == [8, 0, 0, 1]
 
 
 def test_priorities_work_with_grpc_clients(tmp_path):
