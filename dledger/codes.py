@@ -311,6 +311,8 @@ PROBE_GROUP = "CLIENT_INNER_PRODUCER"
 # The group under which dead-letter replay stores its offset in each dead-letter topic.
 REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
+# The end of the name of a topic that holds the messages of a Celery exchange.
+EXCHANGE_SUFFIX = "%exchange"
 # A message's own time to live. RocketMQ's property TTL is the timeout of a request.
 TTL_PROPERTY = "DL_TTL_MS"
 # A message's deduplication id. The broker removes the property before it stores the message.

@@ -34,7 +34,7 @@ from dledger import retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
-from store.state import keys
+from store.state.index_buffer import message_bytes
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
@@ -62,8 +62,7 @@ def was_stored(error: DLedgerError | None) -> bool | None:
 
 
 def _size_bytes(store: StateStore, queue: tuple[int, int], first: int, stop: int) -> int:
-    units = store.read_unit_bytes(*queue, first, stop - first)
-    return sum(size for _, size, _ in keys.UNIT.iter_unpack(units))
+    return message_bytes(store.read_unit_bytes(*queue, first, stop - first))
 
 
 class _ByteCount:

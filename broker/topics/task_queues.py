@@ -25,7 +25,7 @@ from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups
-from dledger.codes import TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.model import TopicConfig
@@ -38,7 +38,6 @@ MESSAGES_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 256 * 1024  # or one message
 
 _SMALL_BYTES: Final = 4096
-_EXCHANGE_SUFFIX: Final = "%exchange"  # see `dledger.celery.routing`
 # Taskiq's serializers all write the names of these fields.
 _TASKIQ_FIELDS: Final = (b"task_id", b"task_name", b"labels", b"kwargs")
 
@@ -160,7 +159,7 @@ class TaskQueues:
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are bound to it."""
         return is_undecided(self._context, topic) and (
-            not topic.name.endswith(_EXCHANGE_SUFFIX)
+            not topic.name.endswith(EXCHANGE_SUFFIX)
             or bool(awaited_groups(self._context, topic.name))
         )
 

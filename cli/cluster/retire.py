@@ -31,7 +31,7 @@ from cli.cluster.extend import (
 from cli.diagnosis.causes import plural
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.shell_quoting import command_line
-from dledger.codes import Permission, ResponseCode
+from dledger.codes import EXCHANGE_SUFFIX, Permission, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 GRACE_S: Final = 35.0  # clients refresh their routes every 30 s
 POLL_S: Final = 1.0
 REPORT_S: Final = 5.0
-_EXCHANGE_SUFFIX = "%exchange"  # see `dledger.celery.routing`
 _CONCLUSIVE_CHECKS: Final = 2  # see GET_REMAINING_MESSAGES
 _NAMED_MAX: Final = 5
 
@@ -92,7 +91,7 @@ class Succession:
         return [
             (topic.name, queue, name)
             for topic in self._topics()
-            if topic.name.endswith(_EXCHANGE_SUFFIX)
+            if topic.name.endswith(EXCHANGE_SUFFIX)
             for queue in self.own.consumers.get(topic.name, ())
             for name in self._holders(topic.name)
         ]
@@ -292,7 +291,7 @@ class Retirement:
             target = succession.successor
             created = await copy_topics(self._admin, [self._name], target, topics, self._report)
             self._report(f"{target}: created the topics {_some(created)}")
-            if any(topic.name.endswith(_EXCHANGE_SUFFIX) for topic in topics):
+            if any(topic.name.endswith(EXCHANGE_SUFFIX) for topic in topics):
                 await self._copy_bindings(await self._succession())
 
     async def _drain(self, timeout_s: float) -> None:

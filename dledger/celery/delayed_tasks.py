@@ -16,7 +16,7 @@ from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.payload import as_revoked, encode_key, to_message, to_payload
 from dledger.celery.routing import Destination, Names
 from dledger.client.tasks import run_concurrently
-from dledger.codes import ResponseCode
+from dledger.codes import EXCHANGE_SUFFIX, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     ClientError,
@@ -99,7 +99,7 @@ async def _recall(cluster_client: ClusterClient, broker_name: str, timer: TimerI
         return False  # already due; the worker drops it on the revoke command
     try:
         payload = as_revoked(to_payload(await client.admin.message(timer.offset_message_id)))
-        is_exchange = timer.topic.endswith("%exchange")
+        is_exchange = timer.topic.endswith(EXCHANGE_SUFFIX)
         await cluster_client.send(
             *to_message(payload, Destination(timer.topic, timer.tags, is_exchange))
         )

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-from dledger.codes import GROUP_LENGTH_MAX
+from dledger.codes import EXCHANGE_SUFFIX, GROUP_LENGTH_MAX
 from dledger.message.binding_rules import BindingRule, ExchangeType
 
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]")
@@ -107,7 +107,7 @@ class Names:
 
     def exchange(self, exchange: str) -> str:
         """Return the topic of an exchange."""
-        return self._name(f"{encode(exchange)}%exchange")
+        return self._name(encode(exchange) + EXCHANGE_SUFFIX)
 
     def readers(self) -> str:
         """Return the consumer group of the application's process-private queues."""
