@@ -8,6 +8,9 @@ pipeline from blocking itself:
 * Each holder of such data has a small *allowance*, which is always available. The last stage of a
   pipeline empties its topic, so the stage before it can write, and so on.
 
+An exchange copies messages that were already accepted. Copies stop last, because a message that
+waits for one queue keeps all later messages of the exchange on the disk.
+
 A *holder* is a topic that is kept until consumed, all delayed messages, or all open transactions.
 """
 
@@ -22,6 +25,7 @@ from broker.append.disk_space import UNLIMITED
 SHARE: Final = 2 / 3
 OUTPUT_SHARE: Final = 5 / 6
 ALLOWANCE_SHARE: Final = 1 / 12  # of all holders together
+COPY_SHARE: Final = OUTPUT_SHARE + ALLOWANCE_SHARE  # the most that accepted sends can take
 
 # These holders cannot be mistaken for topics, whose names have no spaces.
 DELAYED: Final = "delayed messages"
@@ -49,7 +53,14 @@ class KeptShare:
 
     def accepts(self, holder: str, *, is_output: bool = False) -> bool:
         """Return whether a holder may grow."""
-        if not self._exceeds(OUTPUT_SHARE if is_output else SHARE):
+        return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE)
+
+    def accepts_copies(self, queue: str) -> bool:
+        """Return whether an exchange may copy messages into a task queue."""
+        return self._may_grow(queue, COPY_SHARE)
+
+    def _may_grow(self, holder: str, share: float) -> bool:
+        if not self._exceeds(share):
             return True
         allowance_bytes = ALLOWANCE_SHARE * max(0, self.usable_bytes) / max(1, len(self.holders))
         return self.holders.get(holder, 0) <= allowance_bytes

@@ -10,7 +10,7 @@ in a batch are rejected rather than delivered immediately.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from broker.messages.delays import is_delayed
@@ -126,6 +126,18 @@ class EncodedRequest(NamedTuple):
         """The only message of a non-batch request."""
         (message,) = () if isinstance(self.messages, UniformMessages) else self.messages
         return message
+
+    def stored(self) -> Iterator[bytes]:
+        """Yield a copy of each message in the stored format, without valid offsets."""
+        messages = self.messages
+        if isinstance(messages, UniformMessages):
+            starts = messages.positions(0)
+            joined = b"".join(messages.pieces(0, starts, 0))
+            yield from (
+                joined[at : at + size] for at, size in zip(starts, messages.sizes, strict=True)
+            )
+        else:
+            yield from (bytes(message.stored) for message in messages)
 
 
 def has_dedup_id(properties: bytes) -> bool:

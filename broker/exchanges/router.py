@@ -4,7 +4,8 @@ The router pops from an exchange's topic on behalf of a queue's consumer group. 
 stores the copies in the queue's topic and acknowledges the originals, so each message is routed
 exactly once, also across leader changes. Clients that pop from a routed topic receive nothing.
 
-While a queue's backlog is at its limit, its messages wait in the exchange's topic.
+While a queue's backlog is at its limit, or has no room for copies on the disk, its messages wait in
+the exchange's topic.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from typing import Final
 import msgspec
 
 from broker.context import BrokerContext
-from broker.exchanges.envelopes import Routing, addressed_copy, routing_of
 from broker.messages.copies import copy_of
+from broker.messages.envelopes import Routing, addressed_copy, is_selected, routing_of
 from broker.messages.retention_policy import policy_of
 from broker.pop.selection import Choice, PopCriteria, QueueView, SelectedMessage
 from broker.replicated import bindings
@@ -146,6 +147,8 @@ class ExchangeRouter:
         if target is None:
             return None  # the messages wait until the queue is declared and bound again
         policy, backlog = policy_of(target), Backlog()
+        if not context.gate.kept.accepts_copies(queue):
+            return _FULL_S
         if policy.has_backlog_limit:
             backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
         if min(room := backlog.room(policy)) <= 0:
@@ -210,10 +213,7 @@ class ExchangeRouter:
         return routing_of(bytes(self._context.log.read(physical_offset, size_bytes)))
 
     def _matches(self, rules: list[BindingRule], physical_offset: int, size_bytes: int) -> bool:
-        routing = self._routing(physical_offset, size_bytes)
-        if routing is None:
-            return bool(rules)  # a worker moves a malformed message to the dead-letter queue
-        return any(rule.matches(routing.exchange, routing.routing_key) for rule in rules)
+        return is_selected(self._routing(physical_offset, size_bytes), rules)
 
     async def _copy(
         self,

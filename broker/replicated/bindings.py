@@ -94,7 +94,7 @@ def routes(rows: RowReader) -> list[tuple[int, str]]:
 
 
 def queues_of(rows: RowReader, topic_id: int) -> list[str]:
-    """Return the queues to which the broker routes from a topic."""
+    """Return the queues to which the broker routes from a topic, even those without rules."""
     return [key[_NAME_AT:].decode() for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id))]
 
 

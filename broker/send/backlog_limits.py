@@ -20,10 +20,12 @@ import asyncio
 import logging
 import sys
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
 from broker.context import BrokerContext
+from broker.messages.envelopes import is_selected, routing_of
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import bindings
 from broker.send import unacknowledged
@@ -47,6 +49,7 @@ LOG_INTERVAL_S: Final = 10.0
 UNITS_PER_STEP: Final = 16_384  # about 10 ms
 IN_FLIGHT_MAX: Final = 4096  # messages in flight that one measurement looks at individually
 _COST_SHARE: Final = 20
+_NO_ROOM: Final = "the disk is nearly full, and unconsumed messages must stay"
 _EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 
@@ -174,13 +177,15 @@ class BacklogLimits:
         count: int,
         size_bytes: int,
         *,
+        stored: Iterable[bytes] = (),
         is_output: bool = False,
         is_exempt: bool = False,
     ) -> Backlog | None:
         """Check that a topic can take a send. Return its backlog if that is limited.
 
-        The caller must report the send to that backlog. `is_output` says that a consumer needs the
-        send to finish a message, and `is_exempt` that the backlog limit does not apply.
+        The caller must report the send to that backlog. `stored` yields its messages, and is read
+        only for an exchange. `is_output` says that a consumer needs the send to finish a message,
+        and `is_exempt` that the backlog limit does not apply.
 
         Raises:
             DiskFullError: The topic is kept until consumed, and the disk is short of space.
@@ -191,17 +196,12 @@ class BacklogLimits:
             return None
         gate = self._context.gate
         if policy.keep_until_consumed and not gate.kept.accepts(topic.name, is_output=is_output):
-            cause = "the disk is nearly full, and unconsumed messages must stay"
+            cause = _NO_ROOM
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause))
-        if gate.kept.is_full and not is_output:
-            # Routing empties an exchange's topic, so its own backlog says nothing. Pausing the
-            # routing instead would keep the messages of all its queues on the disk.
-            for queue in bindings.queues_of(self._context.store.rows, topic.topic_id):
-                if not gate.kept.accepts(queue):
-                    cause = f"the disk is nearly full, and the unconsumed messages of {queue} stay"
-                    raise DiskFullError(self._refusal(topic, cause))
+        if gate.kept.is_full:
+            self._check_bound_queues(topic, stored, is_output=is_output)
         if not policy.has_backlog_limit:
             self._refusals.pop(topic.name, None)
             return None
@@ -212,6 +212,26 @@ class BacklogLimits:
             raise BacklogFullError(self._refusal(topic, reason))
         self._refusals.pop(topic.name, None)
         return backlog
+
+    def _check_bound_queues(
+        self, exchange: TopicConfig, stored: Iterable[bytes], *, is_output: bool
+    ) -> None:
+        """Refuse a send to an exchange if a queue that it reaches would refuse it for lack of room.
+
+        Routing empties an exchange's topic, so its own backlog says nothing.
+        """
+        store, kept = self._context.store, self._context.gate.kept
+        full = [
+            (topic, rules)
+            for queue in bindings.queues_of(store.rows, exchange.topic_id)
+            if not kept.accepts(queue, is_output=is_output)
+            and (topic := store.topic(queue))
+            and (rules := bindings.rules_of(store.rows, exchange.topic_id, queue))
+        ]
+        for routing in dict.fromkeys(map(routing_of, stored)) if full else ():
+            for topic, rules in full:
+                if is_selected(routing, rules):
+                    raise DiskFullError(self._refusal(topic, _NO_ROOM))
 
     def backlog_for(self, topic: TopicConfig, count: int, size_bytes: int) -> Backlog:
         """Return a limited topic's backlog, measured again if a send would exceed the estimate."""

@@ -370,8 +370,9 @@ class DeduplicatedSends:
         for parts in by_topic.values():
             topic = parts[0].send.topic
             is_exempt = any(each.send.is_exempt for each in parts)
+            stored = (message for each in parts for message in each.encoded.stored())
             backlog = self._backlogs.check(
-                topic, *_size(parts), is_output=is_output, is_exempt=is_exempt
+                topic, *_size(parts), stored=stored, is_output=is_output, is_exempt=is_exempt
             )
             body_bytes = sum(
                 len(each.send.body) * len(each.digests) // len(each.send.digests) for each in parts

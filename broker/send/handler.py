@@ -324,6 +324,7 @@ class SendProcessor:
                 topic,
                 count,
                 encoder.size_bytes,
+                stored=encoder.stored(),
                 is_output=header.output,
                 is_exempt=header.output,
             )

@@ -10,7 +10,6 @@ from collections import Counter
 
 import pytest
 from celery import Celery
-from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from dledger import Admin
@@ -180,21 +179,6 @@ def test_chains_drain_a_queue_that_is_at_its_limit(shop):
     shop.start_worker("prefork")
     shop.wait_for([f"after-{word}" for word in "abcd"])
     assert set(shop.notes().values()) == {1}
-
-
-def test_an_exchange_refuses_senders_while_its_queue_has_used_up_its_share(shop, monkeypatch):
-    queue = Queue("full", Exchange("jobs", "topic"), "#")
-    share = type(shop.cluster._hosts["broker-a-0"]._broker._services.context.gate.kept)
-    with shop.app.connection() as connection:
-        queue(connection).declare()
-        shop.fill()
-        shop.admin.retention().set(shop.topic("jobs%exchange"), keep_until_consumed=True)
-        monkeypatch.setattr(share, "is_full", True)
-        with pytest.raises(Exception, match="the disk is nearly full"):
-            connection.Producer().publish("task", "key", exchange=queue.exchange)
-        shop.open()
-        connection.Producer().publish("task", "key", exchange=queue.exchange)
-        wait_until(lambda: any(each.offset_max for each in shop.admin.bounds(shop.topic("full"))))
 
 
 def test_a_task_fans_out_beyond_the_limits_of_all_queues(shop):

@@ -11,7 +11,13 @@ from broker.append.validation import MessageEncoder
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part, SendIdentity
 from broker.replicated.uniform_messages import UniformMessages
 from dledger.errors import MessageRejectedError
-from dledger.message import decode_uniform_batch, encode_batch_element, iter_batch, pack_host
+from dledger.message import (
+    decode_stored,
+    decode_uniform_batch,
+    encode_batch_element,
+    iter_batch,
+    pack_host,
+)
 
 HOSTS = [pack_host("10.0.0.1", 10911), pack_host("::1", 10911)]
 OTHERS = st.sampled_from(
@@ -97,6 +103,16 @@ def test_encoding_by_column_equals_encoding_by_message(bodies, others, key, flag
             quick = Part(1, alone), Part(1, run, identity), Part(1, alone)
             assert command(*quick) == command(*plain)
             assert quick[1].first_bytes == plain[1].first_bytes
+
+
+def test_both_encodings_yield_their_stored_messages():
+    place = {"topic": "t", "queue_id": 7, "born_host": HOSTS[0], "is_batch": True}
+    bodies, taken = [b"y" * n for n in range(1, 20)], intake()
+    body = batch(bodies, (b"", b""), b"%032X", 0)
+    for kind in (list, UniformMessages):
+        encoded = taken.encode(header(), body, **place)
+        assert isinstance(encoded.messages, kind)
+        assert [decode_stored(each).body for each in encoded.stored()] == bodies
 
 
 def test_ordinary_batches_are_encoded_by_column():

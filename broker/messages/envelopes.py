@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 import zlib
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, decode_stored, inflate
-from dledger.message.binding_rules import address_to_queue
+from dledger.message.binding_rules import BindingRule, address_to_queue
 
 _KEY_MAX: Final = 255  # the limit of AMQP, which also bounds the cost of matching
 
@@ -57,6 +58,13 @@ def routing_of(stored: bytes) -> Routing | None:
         (info.routing_key or "")[: _KEY_MAX + 1],
         max(0, priority) if isinstance(priority, int) else 0,
     )
+
+
+def is_selected(routing: Routing | None, rules: Sequence[BindingRule]) -> bool:
+    """Return whether a queue with these rules receives a message."""
+    if routing is None:
+        return bool(rules)  # a worker moves a malformed message to the dead-letter queue
+    return any(rule.matches(routing.exchange, routing.routing_key) for rule in rules)
 
 
 def addressed_copy(stored: bytes, queue: str) -> ReceivedMessage:

@@ -1,0 +1,88 @@
+"""Tests of sends through an exchange while kept messages fill the disk."""
+
+import contextlib
+from importlib import import_module
+from unittest import mock
+
+import pytest
+from kombu import Connection, Exchange, Queue
+
+from dledger import Admin
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+KeptShare = import_module("dledger.testing.server_loader.broker.append.kept_share").KeptShare
+DiskBudget = import_module("dledger.testing.server_loader.broker.disk.disk_budget").DiskBudget
+
+JOBS = Exchange("jobs", "topic")
+TOPIC = "jobs%exchange"
+
+
+class Site:
+    """A broker with the queues `full` and `empty` on one exchange."""
+
+    def __init__(self, cluster, admin, connection):
+        self.admin, self.connection = admin, connection
+        self.gate = cluster._hosts["broker-a-0"]._broker._services.context.gate
+        for name in ("full", "empty"):
+            Queue(name, JOBS, name)(connection).declare()
+        for topic in ("full", "empty", TOPIC):
+            admin.retention().set(topic, keep_until_consumed=True)
+
+    def fill(self, percent):
+        self.gate.kept = KeptShare(10**9, percent * 10**7, {"full": percent * 10**7})
+
+    def publish(self, key, *, is_output=False):
+        producer = self.connection.default_channel.cluster_client.queues.producer
+        with producer.sending_output(TOPIC) if is_output else contextlib.nullcontext():
+            self.connection.Producer().publish("task", key, exchange=JOBS)
+
+    def stored(self, topic):
+        return sum(each.offset_max for each in self.admin.bounds(topic))
+
+
+@pytest.fixture
+def site():
+    with (
+        mock.patch.object(DiskBudget, "limit_kept"),
+        LocalCluster(replicas=1) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Connection(
+            f"dledger://{cluster.nameserver}", transport_options={"send_timeout": 1}
+        ) as connection,
+    ):
+        yield Site(cluster, admin, connection)
+
+
+@pytest.mark.parametrize(
+    ("is_output", "accepted_percent", "refused_percent"), [(False, 66, 67), (True, 83, 84)]
+)
+def test_an_exchange_refuses_only_what_a_full_queue_would_refuse(
+    site, is_output, accepted_percent, refused_percent
+):
+    site.fill(accepted_percent)
+    site.publish("full", is_output=is_output)
+    site.fill(refused_percent)
+    with pytest.raises(Exception, match="topic full refuses sends: the disk is nearly full"):
+        site.publish("full", is_output=is_output)
+    site.publish("empty", is_output=is_output)
+    wait_until(lambda: site.stored("full") == site.stored("empty") == 1)
+    assert site.stored(TOPIC) == 2
+
+
+def test_an_unbound_queue_refuses_nothing(site):
+    Queue("full", JOBS, "full")(site.connection).unbind_from(JOBS, "full")
+    site.fill(70)
+    site.publish("full")
+    assert site.stored(TOPIC) == 1
+
+
+def test_accepted_tasks_wait_in_the_exchange_while_their_queue_has_no_room(site):
+    site.fill(92)
+    with mock.patch.object(KeptShare, "accepts", return_value=True):  # as if they had been delayed
+        site.publish("full")
+        site.publish("empty")
+    wait_until(lambda: site.stored("empty") == 1)
+    assert site.stored("full") == 0
+    site.fill(91)
+    wait_until(lambda: site.stored("full") == 1)
