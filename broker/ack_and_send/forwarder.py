@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -118,6 +119,7 @@ class OutputForwarder:
         self._client = client
         self._scanning: asyncio.Task[None] | None = None
         self._drains: dict[Destination, _Drain] = {}
+        self._proposed: Counter[Destination] = Counter()  # sets that may not be applied yet
         self._checks: dict[Destination, _SharedCheck] = {}  # not sent yet
         self._waiters: dict[tuple[Destination, bytes], asyncio.Future[Locations]] = {}  # by mark
         context.raft.add_listener(self)
@@ -154,7 +156,7 @@ class OutputForwarder:
                     f"are not stored yet: {failure}; see "
                     f"`dledger broker-group blocked-outputs {self._context.config.broker_name}`"
                 )
-        self.check_pending(0)
+        self._check_pending(list(sets), 0)
         try:
             await asyncio.gather(
                 *(self._check(destination, each) for destination, each in sets.items())
@@ -167,13 +169,35 @@ class OutputForwarder:
                 raise FlowControlError(f"earlier outputs are not stored yet: {error}") from error
             raise
 
-    def check_pending(self, size_bytes: int) -> None:
+    @contextmanager
+    def admit(self, destinations: Sequence[Destination], size_bytes: int) -> Iterator[None]:
+        """Admit outputs that are proposed, and applied or given up, before the context ends.
+
+        Raises:
+            FlowControlError: They would exceed the limit of pending outputs.
+        """
+        self._check_pending(destinations, size_bytes)
+        self._proposed += Counter(destinations)
+        try:
+            yield
+        finally:
+            self._proposed -= Counter(destinations)
+
+    def _check_pending(self, destinations: Sequence[Destination], size_bytes: int) -> None:
         """Raise `FlowControlError` if further outputs would exceed the limit of pending ones.
 
         A pending output is in the log, the state and any snapshot, and the state's file never
         shrinks. The limit therefore depends on the disk, and counts entries that are not applied.
+
+        An empty destination always takes one set. Otherwise the outputs that wait for a full topic
+        could block the consumers of that topic.
         """
         context = self._context
+        if not any(
+            each in self._proposed or pending_outputs.oldest(context.store.rows, each) is not None
+            for each in destinations
+        ):
+            return
         share_bytes = max(context.gate.usable_bytes // _DISK_FRACTION, _PENDING_BYTES_MIN)
         limit = min(PENDING_BYTES_MAX, share_bytes)
         pending_bytes = pending_outputs.counts(context.store.rows)[1]

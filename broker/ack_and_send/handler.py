@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import ExitStack
 from functools import partial
 
 from msgspec.structs import replace
@@ -209,14 +210,14 @@ class AckAndSendProcessor:
                 # A pending output is also written to the state. The limit counts each byte twice.
                 context.check_room_for_outputs(sum(each.size_bytes for each in request.outputs))
             if remote:
-                self._forwarder.check_pending(
-                    sum(each.size_bytes for each in request.outputs if each.broker_name)
-                )
+                size_bytes = sum(each.size_bytes for each in request.outputs if each.broker_name)
+                admission.enter_context(self._forwarder.admit(list(remote), size_bytes))
             for destination, outputs in remote.items():
                 attached += attached_outputs(destination, encode_body(outputs))
             return attached
 
-        result = await self._writer.complete(local, born_host, commands)
+        with ExitStack() as admission:
+            result = await self._writer.complete(local, born_host, commands)
         if result.is_acknowledged and request.receipt:
             self._on_acknowledged(topic.name)
         if not remote:

@@ -179,29 +179,33 @@ def test_a_broker_group_that_is_down_leaves_everything_undone(cluster, stage):
     assert stage.outputs(stage.near) == [] and stage.committed() == 1
 
 
-def test_the_size_of_pending_outputs_is_limited(cluster, stage, monkeypatch):
+def test_outputs_that_fill_the_limit_do_not_block_other_topics(cluster, stage, monkeypatch):
     other = Stage(cluster)
     other.put(b"in")
     monkeypatch.setattr(forwarder, "PENDING_BYTES_MAX", 100)
-    with other.simple(config=IMPATIENT) as consumer:
+    with other.simple() as consumer, losing("request", stage.far):
         [message] = consumer.receive()
-        with losing("request", stage.far):
-            leave_pending(stage, Message(stage.far, bytes(100)))
-            with pytest.raises(DLedgerError, match="100 bytes of outputs are waiting"):
-                consumer.ack_and_send(message, Message(other.far, b""))
-    with other.simple() as consumer:
-        assert consumer.ack_and_send(message, Message(other.far, b""))
+        leave_pending(stage, Message(stage.far, bytes(100)))
+        assert consumer.ack_and_send(message, Message(other.far, bytes(1000)))
 
 
-def test_pending_outputs_get_a_share_of_the_disk_that_unapplied_entries_use_too():
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_pending_outputs_get_a_share_of_the_disk_that_unapplied_entries_use_too(is_applied):
     context = mock.Mock()
-    context.store.rows.get.return_value = None
+    context.store.rows.get.return_value, context.store.rows.scan.return_value = None, []
     context.gate.usable_bytes, context.appender.pending_bytes = 160 << 20, 0
     context.raft.pending_bytes = 7 << 20
     pending = OutputForwarder(context, None, None, None)
-    pending.check_pending(2 << 20)
-    with pytest.raises(DLedgerError, match=f"{10 << 20} bytes of outputs are waiting"):
-        pending.check_pending(3 << 20)
+    destinations = [forwarder.Destination("broker-b", "t")]
+    if is_applied:
+        earlier = mock.patch.object(forwarder.pending_outputs, "oldest", return_value=1)
+    else:
+        earlier = pending.admit(destinations, 20 << 20)
+    refusal = pytest.raises(DLedgerError, match=f"{10 << 20} bytes of outputs are waiting")
+    with earlier, pending.admit(destinations, 2 << 20), refusal:
+        pending.admit(destinations, 3 << 20).__enter__()
+    with pending.admit(destinations, 20 << 20):
+        pass
 
 
 @pytest.mark.parametrize("has_local", [False, True])
