@@ -136,12 +136,12 @@ async def copy_consumer_groups(
 
 async def copy_topics(
     admin: AsyncAdmin,
-    sources: Iterable[str],
+    sources: Sequence[str],
     target: str,
     configs: Sequence[TopicConfig],
     report: Report,
 ) -> list[str]:
-    """Create topics with their request modes, and return the sorted names of the new ones."""
+    """Create topics with their request modes and bindings; return the new ones' sorted names."""
     topology, migration = admin.topology(), admin.migration()
     created: list[str] = []
     for start in range(0, len(configs), _TOPICS_PER_REPORT):
@@ -156,6 +156,12 @@ async def copy_topics(
                 if mode.topic in there.topics and (mode.group, mode.topic) not in known:
                     await migration.set_request_mode(target, mode)
                     known.add((mode.group, mode.topic))
+    with _optional("bindings were not copied", report, ResponseCode.NO_PERMISSION):
+        topics = (await migration.metadata(target)).topics
+        for source in sources:
+            for topic, queue in (await migration.metadata(source)).possible_bindings():
+                if topic in topics and queue in topics:
+                    await migration.copy_bindings(source, target, topic, queue)
     return sorted(created)
 
 

@@ -31,7 +31,7 @@ from cli.cluster.extend import (
 from cli.diagnosis.causes import plural
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.shell_quoting import command_line
-from dledger.codes import EXCHANGE_SUFFIX, Permission, ResponseCode
+from dledger.codes import Permission, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
@@ -86,15 +86,13 @@ class Succession:
         """Return the topics that no other broker group has."""
         return [topic for topic in self._topics() if not self._holders(topic.name)]
 
-    def exchange_routes(self) -> list[tuple[str, str, str]]:
-        """Return each exchange's topic with each of its task queues and other broker groups."""
-        return [
-            (topic.name, queue, name)
-            for topic in self._topics()
-            if topic.name.endswith(EXCHANGE_SUFFIX)
-            for queue in self.own.consumers.get(topic.name, ())
-            for name in self._holders(topic.name)
-        ]
+    def binding_targets(self, topic: str, queue: str) -> list[str]:
+        """Return the broker groups that are to route from an exchange's topic to a task queue.
+
+        One that lacks the queue's topic cannot, and is left out unless there is no other.
+        """
+        holders = self._holders(topic)
+        return [name for name in holders if name in self._holders(queue)] or list(holders)
 
     def stranded_topics(self) -> list[str]:
         """Return the topics that other broker groups have, but only as read-only."""
@@ -261,12 +259,13 @@ class Retirement:
 
     async def _copy_bindings(self, succession: Succession) -> None:
         """Have the other broker groups of each exchange route its tasks as this one does."""
-        for topic, queue, target in succession.exchange_routes():
-            if not await self._migration.copy_bindings(self._name, target, topic, queue):
-                raise CommandError(
-                    f"{target} cannot route the tasks of {topic} to the queue {queue}: add the "
-                    f"topic {queue} to {target}"
-                )
+        for topic, queue in succession.own.possible_bindings():
+            for target in succession.binding_targets(topic, queue):
+                if not await self._migration.copy_bindings(self._name, target, topic, queue):
+                    raise CommandError(
+                        f"{target} cannot route the tasks of {topic} to the queue {queue}: add the "
+                        f"topic {queue} to {target}"
+                    )
 
     async def _pass_on_ids(self, succession: Succession) -> None:
         """Copy the deduplication ids. Until all are copied, the others still find them here."""
@@ -291,8 +290,6 @@ class Retirement:
             target = succession.successor
             created = await copy_topics(self._admin, [self._name], target, topics, self._report)
             self._report(f"{target}: created the topics {_some(created)}")
-            if any(topic.name.endswith(EXCHANGE_SUFFIX) for topic in topics):
-                await self._copy_bindings(await self._succession())
 
     async def _drain(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s

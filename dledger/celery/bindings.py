@@ -30,11 +30,7 @@ class ExchangeBindings:
         the routing from workers that read the topic themselves.
         """
         await self._client.ensure_topic(self._topic, is_ordered=True)
-        names = await self._broker_names()
-        if len(names) > 1:
-            await self._spread(names, ())
-        change = BindingChange(add=list(rules), takes_over=is_complete)
-        if None not in [await self._request(name, change) for name in names]:
+        if await self._change(BindingChange(add=list(rules), takes_over=is_complete)):
             return True
         await self._start_at_end()
         return False
@@ -42,8 +38,7 @@ class ExchangeBindings:
     async def remove(self, rules: Sequence[BindingRule]) -> None:
         """Remove rules. Messages that were published before still reach the queue."""
         if await self._client.has_topic(self._topic):
-            for name in await self._broker_names():
-                await self._request(name, BindingChange(remove=list(rules)))
+            await self._change(BindingChange(remove=list(rules)))
 
     async def is_routed(self) -> bool:
         """Wait until earlier messages are routed; return whether all brokers of the topic route."""
@@ -53,6 +48,22 @@ class ExchangeBindings:
     async def repair(self, rules: Sequence[BindingRule]) -> None:
         """Bind the queue in broker groups that the topic has reached since `add`."""
         await self._spread(await self._broker_names(), rules)
+
+    async def _change(self, change: BindingChange) -> bool:
+        """Apply a change in every broker group of the topic, and return whether they all route.
+
+        A broker group that misses a rule skips its messages. The route is therefore fetched again
+        afterwards: a broker group that appears later copies the changed rules from the others.
+        """
+        results: dict[str, list[BindingRule] | None] = {}
+        names = await self._broker_names()
+        while missing := [name for name in names if name not in results]:
+            if change.add and len(names) > 1:
+                await self._spread(names, ())
+            for name in missing:
+                results[name] = await self._request(name, change)
+            names = await self._broker_names(refresh=True)
+        return None not in results.values()
 
     async def _spread(self, names: Sequence[str], default: Sequence[BindingRule]) -> None:
         """Give the broker groups that do not route the rules of the others, or else `default`."""
@@ -65,8 +76,8 @@ class ExchangeBindings:
                 change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))
                 await self._request(name, change)
 
-    async def _broker_names(self) -> list[str]:
-        route = await self._client.session.route(self._topic)
+    async def _broker_names(self, *, refresh: bool = False) -> list[str]:
+        route = await self._client.session.route(self._topic, refresh=refresh)
         return sorted({queue.broker_name for queue in route.subscribe_queues})
 
     async def _request(self, broker_name: str, change: BindingChange) -> list[BindingRule] | None:

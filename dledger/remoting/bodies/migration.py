@@ -7,6 +7,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from dledger.codes import RETRY_PREFIX
 from dledger.errors import MalformedBodyError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.pop import RequestMode
@@ -36,6 +37,19 @@ class Metadata(Struct, frozen=True, kw_only=True):
     live_settings: dict[str, str] = {}
     users: dict[str, dict[str, str]] = {}
     kept_room_bytes: int | None = None
+
+    def possible_bindings(self) -> list[tuple[str, str]]:
+        """Return the pairs of a topic and a task queue between which the broker group may route.
+
+        A task queue is a topic and a consumer group of one name. Any topic can be an exchange.
+        """
+        return [
+            (topic, group)
+            for topic, groups in self.consumers.items()
+            if topic in self.topics and not topic.startswith(RETRY_PREFIX)
+            for group in groups
+            if group != topic and group in self.topics
+        ]
 
 
 class CopyUsers(Struct, frozen=True):

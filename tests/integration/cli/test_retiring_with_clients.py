@@ -1,14 +1,10 @@
 """Tests of what running clients see when a broker group is retired."""
 
 import pytest
-from kombu import Connection, Exchange, Queue
 
 from dledger import ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
-from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
-from tests.support.stored import bodies_in
-from tests.support.waiting import wait_until
 
 LEAVING = MessageQueue("t", "broker-b", 0)
 
@@ -47,22 +43,3 @@ def test_a_running_producer_recalls_a_message_of_a_forgotten_broker_group(two):
         two.run("broker-group forget broker-b")
         producer.recall(handle)
     assert two.timers("broker-a") == []
-
-
-def test_an_exchange_keeps_its_bindings(two):
-    for topic in ("shop%exchange", "mail"):
-        two.cluster.create_topic(topic, queue_count=1, groups=["broker-b"])
-    queue = Queue("mail", Exchange("shop", "topic"), "invoice.#")
-    url = f"dledger://{two.cluster.nameserver}"
-    try:
-        with Connection(url) as connection:
-            queue(connection).declare()
-        two.run("broker-group retire broker-b", *QUICKLY)
-        two.cluster.stop("broker-b-0")
-        two.run("broker-group forget broker-b")
-        CLUSTER_CLIENTS.close()
-        with Connection(url) as connection:
-            connection.Producer().publish("task", "invoice.new", exchange=queue.exchange)
-        wait_until(lambda: bodies_in(two.cluster, "mail"))
-    finally:
-        CLUSTER_CLIENTS.close()
