@@ -15,7 +15,7 @@ class Watch:
 
     def __init__(self, message: ReceivedMessage) -> None:
         self._message = message
-        self._outputs = message.output_state
+        self._outputs = message.output_state  # an earlier failure may be made up for by the outbox
 
     @property
     def is_given_back(self) -> bool:
@@ -32,7 +32,7 @@ class Watch:
             cause = "nack()"
         elif self.is_given_back:
             cause = "suspend(), reject() or change_invisible_duration() without extend=True"
-        elif outputs is not None and outputs.phase is not OutputPhase.DONE and not self._outputs:
+        elif outputs and outputs.phase is not OutputPhase.DONE and outputs != self._outputs:
             cause, remedy = "an ack_and_send() that has not succeeded", "send through the outbox"
         else:
             return None

@@ -205,9 +205,14 @@ class OutputPhase(enum.Enum):
 
 
 class OutputState(msgspec.Struct, frozen=True):
-    """The latest call of `ack_and_send` for a received message, with its outputs once done."""
+    """The latest call of `ack_and_send` for a received message, with its outputs once done.
+
+    Attributes:
+        call_count: The number of calls so far, which tells two failures apart.
+    """
 
     phase: OutputPhase
+    call_count: int
     outputs: tuple[Message, ...] = ()
 
 

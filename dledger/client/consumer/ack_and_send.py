@@ -61,9 +61,6 @@ _ROUTE_PAUSES_S: Final = (0.0, 0.02, 0.08)  # the nameservers learn of a change 
 _STALE_ROUTE_CODES: Final = frozenset(
     {ResponseCode.TOPIC_NOT_EXIST, ResponseCode.NO_PERMISSION, ResponseCode.INVALID_PARAMETER}
 )
-_INTERRUPTED: Final = OutputState(OutputPhase.INTERRUPTED)
-_REJECTED: Final = OutputState(OutputPhase.REJECTED)
-_RUNNING: Final = OutputState(OutputPhase.RUNNING)
 
 Outputs = Message | Sequence[Message]
 Delay = float | datetime.timedelta | None
@@ -108,7 +105,8 @@ def awaits_outputs(message: ReceivedMessage) -> bool:
 
 def is_sending(message: ReceivedMessage) -> bool:
     """Return whether `ack_and_send` is running for a message."""
-    return message.output_state == _RUNNING
+    state = message.output_state
+    return state is not None and state.phase is OutputPhase.RUNNING
 
 
 def returns_coroutine(function: _F) -> _F:
@@ -135,8 +133,10 @@ class Call:
         priority: int | None,
     ) -> None:
         self._is_repeated = awaits_outputs(message)
-        if message.output_state is None:
-            message.output_state = _INTERRUPTED
+        state = message.output_state or OutputState(OutputPhase.INTERRUPTED, 0)
+        self._call_count = state.call_count + 1
+        if state.phase in (OutputPhase.INTERRUPTED, OutputPhase.REJECTED):  # else `run` owns it
+            message.output_state = OutputState(state.phase, self._call_count)
         self.has_started = False
         self.message = message
         self.shard_key = shard_key
@@ -155,21 +155,23 @@ class Call:
         """
         self.has_started = True
         message, before = self.message, self.message.output_state
-        if before == _RUNNING:
+        if is_sending(message):
             raise _second_call_error(message, "is still running")
         if before is not None and before.phase is OutputPhase.DONE:
             messages = self._messages()
             if self._snapshot(messages) != before.outputs:
                 raise _second_call_error(message, "has stored other outputs")
             return await send(messages)
-        message.output_state, outcome = _RUNNING, _INTERRUPTED
+        state = functools.partial(OutputState, call_count=self._call_count)
+        message.output_state, outcome = state(OutputPhase.RUNNING), state(OutputPhase.INTERRUPTED)
         try:
             messages = self._messages()
-            done = OutputState(OutputPhase.DONE, self._snapshot(messages))
+            done = state(OutputPhase.DONE, outputs=self._snapshot(messages))
             results = await send(messages)
             outcome = done
         except Exception as error:
-            outcome = _INTERRUPTED if _is_passing(error) else _REJECTED
+            if not _is_passing(error):
+                outcome = state(OutputPhase.REJECTED)
             raise
         finally:
             message.output_state = outcome

@@ -101,6 +101,14 @@ def test_a_message_that_was_given_back_earlier_is_not_recorded(cluster, record, 
             record(message)
 
 
+def test_every_failed_send_after_the_record_prevents_the_commit(cluster, record):
+    with delivery(cluster, "simple") as (consumer, message):
+        for _ in range(3):
+            with pytest.raises(InvalidParameterError, match="retry would be skipped"):
+                record(message, lambda: fail_to_send(consumer, message))
+        assert record(message)  # as a handler that now sends through the outbox
+
+
 def test_an_extension_keeps_the_record(cluster, record):
     with delivery(cluster, "simple") as (consumer, message):
         consumer.change_invisible_duration(message, 20, extend=True)
