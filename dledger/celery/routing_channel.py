@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+from kombu import Queue
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
@@ -28,12 +30,23 @@ class RoutingChannel(virtual.Channel):
         """Add kombu's `delivery_info` to a message and return the topic and tag to send it to."""
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self.typeof(exchange).type if exchange else "direct"
+        # Only in this case does the type decide the topic. kombu assumes "direct" if it is unsure.
+        if exchange and exchange == routing_key and exchange not in self.state.exchanges:
+            kind = _configured_type(self._configured_queues(), exchange)
         return self._names.sent_to(exchange, kind, routing_key or "")
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
         """Return the queue arguments under their RabbitMQ names."""
         prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **options)
         return prepared
+
+    def _configured_queues(self) -> Iterable[Queue]:
+        """Return the queues of the Celery application, if there is one."""
+        if "celery.app.amqp" not in sys.modules:  # kombu can be used without Celery
+            return ()
+        from celery import current_app
+
+        return list(current_app.amqp.queues.values())
 
     def _binding(self, queue: str, exchange: str | None, routing_key: str) -> Binding | None:
         exchange = exchange or "amq.direct"
@@ -42,6 +55,12 @@ class RoutingChannel(virtual.Channel):
     def _next_delivery_tag(self) -> str:
         """Return an empty tag: the receiving channel assigns its own."""
         return ""
+
+
+def _configured_type(queues: Iterable[Queue], exchange: str) -> str:
+    """Return the type with which a queue is bound to an exchange, or else "direct"."""
+    bound = (each.exchange for queue in queues for each in (queue, *queue.bindings))
+    return next((each.type for each in bound if each and each.name == exchange), "direct")
 
 
 def priority_max_of(arguments: Mapping[str, Any]) -> int:

@@ -95,7 +95,8 @@ class BaseOutboxCelery(Celery):
             if writer is None:
                 return super().send_task(*task, direct, None, *others, **options)
             names = self._names_on(connection or direct.connection)
-            producer = _OutboxProducer(direct, names, self._declarations, rendered)
+            rendering = functools.partial(render, names, self.amqp.queues)
+            producer = _OutboxProducer(direct, rendering, self._declarations, rendered)
             result = super().send_task(*task, producer, None, *others, **options)
         # The insert may wait for a transaction that needs a producer from the same pool.
         for each in rendered:
@@ -170,11 +171,15 @@ class _OutboxProducer:
     """The part of `kombu.Producer` that Celery uses to send a task and its `task-sent` event."""
 
     def __init__(
-        self, direct: Any, names: Names, declarations: Declarations, rendered: list[Publication]
+        self,
+        direct: Any,
+        rendering: Callable[[object, Mapping[str, Any]], Publication],
+        declarations: Declarations,
+        rendered: list[Publication],
     ) -> None:
         self.connection = direct.connection
         self._direct = direct
-        self._names = names
+        self._rendering = rendering
         self._declarations = declarations
         self._rendered = rendered
 
@@ -184,7 +189,7 @@ class _OutboxProducer:
         return self._direct.channel
 
     def publish(self, body: object, **options: Any) -> None:
-        publication = render(self._names, body, options)
+        publication = self._rendering(body, options)
         self._declarations.ensure(publication, options.get("declare") or ())
         self._rendered.append(publication)
 

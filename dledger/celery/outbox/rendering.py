@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import kombu
@@ -29,14 +29,19 @@ class Publication(NamedTuple):
     needs_binding: bool
 
 
-def render(names: Names, body: object, options: Mapping[str, Any]) -> Publication:
+def render(
+    names: Names, queues: Mapping[str, kombu.Queue], body: object, options: Mapping[str, Any]
+) -> Publication:
     """Let kombu publish to a channel that returns the message instead of sending it.
+
+    `queues` are those of the Celery application, which state the types of its exchanges.
 
     Raises:
         EncodeError: The body cannot be serialized.
         MessageRejectedError: The task's ETA is invalid.
     """
-    channel = _RenderingChannel(virtual.Transport(kombu.Connection(transport="memory")), names)
+    transport = virtual.Transport(kombu.Connection(transport="memory"))
+    channel = _RenderingChannel(transport, names, queues)
     producer = kombu.Producer(channel, auto_declare=False)
     publication: Publication = producer.publish(body, **{**options, "retry": False})
     return publication
@@ -45,10 +50,16 @@ def render(names: Names, body: object, options: Mapping[str, Any]) -> Publicatio
 class _RenderingChannel(RoutingChannel):
     """A channel for one message, which notes the declarations that precede it."""
 
-    def __init__(self, connection: virtual.Transport, names: Names) -> None:
+    def __init__(
+        self, connection: virtual.Transport, names: Names, queues: Mapping[str, kombu.Queue]
+    ) -> None:
         super().__init__(connection, names)
+        self._queues = queues
         self._with_priorities: set[str] = set()
         self._bound: set[str] = set()
+
+    def _configured_queues(self) -> Iterable[kombu.Queue]:
+        return list(self._queues.values())
 
     def queue_declare(self, queue: str = "", **kwargs: Any) -> Any:
         if priority_max_of(kwargs.get("arguments") or {}):

@@ -414,3 +414,18 @@ def test_no_producer_of_the_pool_is_kept_while_a_row_is_inserted(make_shop, is_g
     with shop.transaction():
         (group(shop.add.s(2)) if is_group else shop.add.s(2)).delay()
     assert len(inserts) == 2
+
+
+@pytest.mark.parametrize("kind", ["topic", "fanout"])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_an_undeclared_exchange_has_its_configured_type(
+    make_shop, monkeypatch, kind, in_transaction
+):
+    shop = make_shop(task_queues=[Queue("celery"), Queue("mail", Exchange("events", kind), "#")])
+    if not in_transaction:
+        monkeypatch.setattr("celery.current_app", shop.app)
+    with shop.transaction() if in_transaction else contextlib.nullcontext():
+        shop.add.apply_async(exchange="events", routing_key="events")
+    shop.relay()
+    used = [topic for topic, (_, messages) in shop.stored().items() if messages]
+    assert used == ["events%exchange"]
