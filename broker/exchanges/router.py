@@ -160,6 +160,8 @@ class ExchangeRouter:
             return _RETRY_S if any(choice.visible_ms for choice in choices) else None
         context.gate.check()
         sizes = [message.size_bytes for choice in choices for message in choice.messages]
+        if sizes:  # pops whose copies are refused would use up the room for acknowledgements
+            context.check_room_for_outputs(sum(sizes))
         backlog.begin_send(len(sizes), sum(sizes))  # before any other send can take the room
         is_stored = None
         try:

@@ -8,6 +8,7 @@ import pytest
 from kombu import Connection, Exchange, Queue
 
 from dledger import Admin
+from dledger.errors import DiskFullError
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
 
@@ -23,14 +24,14 @@ class Site:
 
     def __init__(self, cluster, admin, connection):
         self.admin, self.connection = admin, connection
-        self.gate = cluster._hosts["broker-a-0"]._broker._services.context.gate
+        self.context = cluster._hosts["broker-a-0"]._broker._services.context
         for name in ("full", "empty"):
             Queue(name, JOBS, name)(connection).declare()
         for topic in ("full", "empty", TOPIC):
             admin.retention().set(topic, keep_until_consumed=True)
 
     def fill(self, percent):
-        self.gate.kept = KeptShare(10**9, percent * 10**7, {"full": percent * 10**7})
+        self.context.gate.kept = KeptShare(10**9, percent * 10**7, {"full": percent * 10**7})
 
     def publish(self, key, *, is_output=False):
         producer = self.connection.default_channel.cluster_client.queues.producer
@@ -85,4 +86,16 @@ def test_accepted_tasks_wait_in_the_exchange_while_their_queue_has_no_room(site)
     wait_until(lambda: site.stored("empty") == 1)
     assert site.stored("full") == 0
     site.fill(91)
+    wait_until(lambda: site.stored("full") == 1)
+
+
+def test_the_router_logs_nothing_while_the_disk_has_no_room_for_copies(site):
+    gate, raft = site.context.gate, site.context.raft
+    with (
+        mock.patch.object(gate, "check_later_copies", side_effect=DiskFullError("full")) as check,
+        mock.patch.object(raft, "submit", wraps=raft.submit) as submit,
+    ):
+        site.publish("full")
+        wait_until(lambda: check.call_count >= 2)
+        assert not [call for call in submit.call_args_list if b"full" in bytes(call.args[0])]
     wait_until(lambda: site.stored("full") == 1)
