@@ -8,10 +8,12 @@ pipeline from blocking itself:
 * Each holder of such data has a small *allowance*, which is always available. The last stage of a
   pipeline empties its topic, so the stage before it can write, and so on.
 
-An exchange copies messages that were already accepted. Copies stop last, because a message that
-waits for one queue keeps all later messages of the exchange on the disk.
+Exchanges, retries and dead letters copy messages that were already accepted. Copies stop last,
+because an original that waits keeps all later messages of its queue on the disk. They must stop
+too: leases and offsets take room in the log, which is reclaimed by moving all kept data.
 
-A *holder* is a topic that is kept until consumed, all delayed messages, or all open transactions.
+A *holder* is a topic that is kept until consumed, all delayed messages, all open transactions, or
+all retries and dead letters.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ COPY_SHARE: Final = OUTPUT_SHARE + ALLOWANCE_SHARE  # the most that accepted sen
 # These holders cannot be mistaken for topics, whose names have no spaces.
 DELAYED: Final = "delayed messages"
 TRANSACTIONS: Final = "open transactions"
+FAILED: Final = "retries and dead letters"
 
 
 @dataclass(frozen=True)
@@ -55,15 +58,15 @@ class KeptShare:
         """Return whether a holder may grow."""
         return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE)
 
-    def accepts_copies(self, queue: str) -> bool:
-        """Return whether an exchange may copy messages into a task queue."""
-        return self._may_grow(queue, COPY_SHARE)
+    def accepts_copies(self, holder: str, copied_bytes: int) -> bool:
+        """Return whether a holder may grow by copies, after `copied_bytes` of unmeasured ones."""
+        return self._may_grow(holder, COPY_SHARE, copied_bytes)
 
-    def _may_grow(self, holder: str, share: float) -> bool:
-        if not self._exceeds(share):
+    def _may_grow(self, holder: str, share: float, added_bytes: int = 0) -> bool:
+        if not self._exceeds(share, added_bytes):
             return True
         allowance_bytes = ALLOWANCE_SHARE * max(0, self.usable_bytes) / max(1, len(self.holders))
-        return self.holders.get(holder, 0) <= allowance_bytes
+        return self.holders.get(holder, 0) + added_bytes <= allowance_bytes
 
-    def _exceeds(self, share: float) -> bool:
-        return self.total_bytes > max(0, share * self.usable_bytes)
+    def _exceeds(self, share: float, added_bytes: int = 0) -> bool:
+        return self.total_bytes + added_bytes > max(0, share * self.usable_bytes)

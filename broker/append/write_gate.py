@@ -40,6 +40,7 @@ class WriteGate:
         usable_bytes: The size to which the log can grow before the broker group is short of space.
         measure: Updates the three attributes above.
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
+        copied_bytes: The size of the copies that were admitted since `kept` was measured.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
@@ -64,6 +65,7 @@ class WriteGate:
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
+        self.copied_bytes = 0
         self.held_topics: Collection[str] = ()
         self.owed_half_bytes = 0
 
@@ -156,6 +158,18 @@ class WriteGate:
         """
         sixteenths = 7 if is_forwarded else 6
         self.check_messages(size_bytes + self._disk_free_min_bytes * sixteenths // 16)
+
+    def admit_copies(self, holder: str, size_bytes: int) -> None:
+        """Count copies toward the kept share, or raise `DiskFullError` if it has no room for them.
+
+        Copies are made so fast that they could fill a small disk between two measurements.
+        """
+        if not self.kept.accepts_copies(holder, self.copied_bytes):
+            raise DiskFullError(
+                f"copies for {holder} wait: the disk is nearly full of messages that must stay; "
+                "start the slowest consumer group, or delete dead letters"
+            )
+        self.copied_bytes += size_bytes
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""

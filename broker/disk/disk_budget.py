@@ -178,7 +178,7 @@ class DiskBudget:
                 "topics that are kept until consumed cannot grow: kept_bytes=%d",
                 kept_bytes,
             )
-        gate.kept = kept
+        gate.kept, gate.copied_bytes = kept, 0
 
     def _update_gate(self) -> None:
         free_bytes = self.measure().own.free_bytes

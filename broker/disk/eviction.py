@@ -8,11 +8,14 @@ up to which messages are deleted, and a prefix out of which all other messages a
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 # Dead bytes are reclaimed instead of messages if that moves at most this much per byte freed.
 AMPLIFICATION: Final = 4
+# The same as a last resort. Kept data may take eleven twelfths of the log; see `kept_share`.
+AMPLIFICATION_STUCK: Final = 16
 # No plan moves more than this per byte that it frees or that a later plan may delete, not even to
 # reach the oldest messages. Once moved, messages are no longer in the way of those later plans.
 AMPLIFICATION_MAX: Final = 64
@@ -48,7 +51,9 @@ class Plan(NamedTuple):
     freed_bytes: int = 0
 
 
-def plan_eviction(usage: Usage, needed_bytes: int, room_bytes: int, *, may_delete: bool) -> Plan:
+def plan_eviction(
+    usage: Usage, needed_bytes: int, room_bytes: int, *, may_delete: bool, is_stuck: bool = False
+) -> Plan:
     """Return the plan that frees `needed_bytes` with the fewest deletions, or else frees the most.
 
     Args:
@@ -56,10 +61,18 @@ def plan_eviction(usage: Usage, needed_bytes: int, room_bytes: int, *, may_delet
         needed_bytes: The space to free.
         room_bytes: By how much the log can grow while messages are moved.
         may_delete: Whether messages may be deleted, or only dead bytes.
+        is_stuck: Whether sends are refused and no cheaper plan frees anything.
     """
+    best_prefix = partial(
+        _best_prefix,
+        usage.sizes,
+        needed_bytes=needed_bytes,
+        room_bytes=room_bytes,
+        amplification=AMPLIFICATION_STUCK if is_stuck else AMPLIFICATION,
+    )
     live, reach = list(usage.live), 0
     later_bytes = sum(sum(each.values()) for each in usage.deletable.values())
-    best = _best_prefix(usage.sizes, live, reach, needed_bytes, room_bytes, later_bytes)
+    best = best_prefix(live, reach, later_bytes)
     for age in sorted(usage.deletable) if may_delete else ():
         if best.freed_bytes >= needed_bytes:
             break
@@ -67,7 +80,7 @@ def plan_eviction(usage: Usage, needed_bytes: int, room_bytes: int, *, may_delet
             live[number] -= size_bytes
             later_bytes -= size_bytes
             reach = max(reach, number + 1)
-        plan = _best_prefix(usage.sizes, live, reach, needed_bytes, room_bytes, later_bytes)
+        plan = best_prefix(live, reach, later_bytes)
         if plan.freed_bytes > best.freed_bytes:
             best = plan._replace(cutoff=age)
     return best
@@ -89,9 +102,11 @@ def _best_prefix(
     sizes: Sequence[int],
     live: Sequence[int],
     reach: int,
+    later_bytes: int,
+    *,
     needed_bytes: int,
     room_bytes: int,
-    later_bytes: int,
+    amplification: int,
 ) -> Plan:
     """Return the shortest worthwhile prefix that frees enough, or else the one that frees most.
 
@@ -105,7 +120,7 @@ def _best_prefix(
         if (
             freed[count] > best.freed_bytes
             and moved[count] <= AMPLIFICATION_MAX * (freed[count] + later_bytes)
-            and moved[count] - moved[reach] <= AMPLIFICATION * (freed[count] - freed[reach])
+            and moved[count] - moved[reach] <= amplification * (freed[count] - freed[reach])
         ):
             best = Plan(NOTHING, count, moved[count], freed[count])
             if best.freed_bytes >= needed_bytes:

@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from broker import system_topics
+from broker.append.kept_share import FAILED
 from broker.context import BrokerContext
 from broker.disk.compaction import Compactor, moved_bytes, unqueued_bytes
 from broker.disk.disk_budget import DiskBudget
@@ -398,13 +399,13 @@ class Retention:
     def _holders(
         self, policies: Mapping[int, RetentionPolicy], sizes: Counter[int]
     ) -> dict[str, int]:
-        """Return the sizes of the kept topics that can refuse sends, by name."""
+        """Return the sizes of the kept topics, by holder of the kept share."""
         kept = (topic_id for topic_id, policy in policies.items() if policy.keep_until_consumed)
-        return {
-            topic.name: sizes[topic.topic_id]
-            for topic in map(self._stores.store.topic_by_id, kept)
-            if topic is not None and not topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
-        }
+        holders = Counter[str]()
+        for topic in filter(None, map(self._stores.store.topic_by_id, kept)):
+            is_failed = topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+            holders[FAILED if is_failed else topic.name] += sizes[topic.topic_id]
+        return holders
 
     async def _age_boundary(self, segments: Sequence[DatedSegment], retention_ms: int) -> int:
         """Return the end of the segments that are older than the cluster's retention, or 0."""

@@ -71,12 +71,18 @@ class SpaceReclaimer:
         affordable = min(bisect_left(ends, start + credit_bytes), WINDOW_SEGMENTS_MAX)
         count = max(affordable, bisect_left(ends, start + needed_bytes)) + 1
 
-        async def plan_within(count: int, *, skips_gaps: bool = False) -> tuple[Survey, Plan]:
+        async def plan_within(count: int, *, is_stuck: bool = False) -> tuple[Survey, Plan]:
+            skips_gaps = is_stuck and may_delete
             survey = await survey_log(
                 context, self._positions, ends[:count], deletable_before, skips_gaps=skips_gaps
             )
             work = partial(
-                plan_eviction, survey.usage, needed_bytes, self._room_bytes(), may_delete=may_delete
+                plan_eviction,
+                survey.usage,
+                needed_bytes,
+                self._room_bytes(),
+                may_delete=may_delete,
+                is_stuck=is_stuck,
             )
             return survey, await self._maintenance.run(work)
 
@@ -84,8 +90,8 @@ class SpaceReclaimer:
         while plan.freed_bytes < needed_bytes and count < len(ends):
             count *= 2
             survey, plan = await plan_within(count)
-        if not plan.freed_bytes and is_stuck and may_delete:
-            survey, plan = await plan_within(count, skips_gaps=True)
+        if not plan.freed_bytes and is_stuck:
+            survey, plan = await plan_within(count, is_stuck=True)
         credit_bytes += AMPLIFICATION * plan.freed_bytes - plan.moved_bytes
         return Eviction(
             await survey.minimums(plan.cutoff), ends[: plan.segment_count], credit_bytes

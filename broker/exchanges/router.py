@@ -147,8 +147,6 @@ class ExchangeRouter:
         if target is None:
             return None  # the messages wait until the queue is declared and bound again
         policy, backlog = policy_of(target), Backlog()
-        if not context.gate.kept.accepts_copies(queue):
-            return _FULL_S
         if policy.has_backlog_limit:
             backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
         if min(room := backlog.room(policy)) <= 0:
@@ -162,6 +160,7 @@ class ExchangeRouter:
         sizes = [message.size_bytes for choice in choices for message in choice.messages]
         if sizes:  # pops whose copies are refused would use up the room for acknowledgements
             context.check_room_for_outputs(sum(sizes))
+            context.gate.admit_copies(queue, sum(sizes))
         backlog.begin_send(len(sizes), sum(sizes))  # before any other send can take the room
         is_stored = None
         try:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from broker import system_topics
+from broker.append.kept_share import FAILED
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
@@ -86,6 +87,7 @@ class ExpiredMessages:
         """Store all copies or none, as far as possible: the next scan would repeat those stored."""
         size_bytes = sum(len(copy.stored) for copy in copies)
         self._context.gate.check_later_copies(self._context.appender.pending_bytes + size_bytes)
+        self._context.gate.admit_copies(FAILED, size_bytes)
         # Only a scan of very large messages needs more than one request.
         for part in [copies] if size_bytes <= REQUEST_BYTES else [[copy] for copy in copies]:
             if error := await self._append(letters, part):

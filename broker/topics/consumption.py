@@ -20,6 +20,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from broker import system_topics
+from broker.append.kept_share import FAILED
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import topic_groups
@@ -85,6 +86,7 @@ def check_room_for_copy(
     """
     try:
         context.gate.check_later_copies(context.appender.pending_bytes + size_bytes)
+        context.gate.admit_copies(FAILED, size_bytes)
     except DiskFullError:
         if not is_oldest or _waits_for_slower_group(context, queue):
             raise

@@ -504,6 +504,30 @@ async def test_the_oldest_message_can_be_sent_back_when_later_ones_have_filled_t
         assert (await send_back(group.client, "g", oldest, delay_ms=0)).code == 0
 
 
+async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(running):
+    store = {"disk_free_min_bytes": 128 * KIB, "retention_free_bytes": 0}
+    async with running(store=store) as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 2)
+        later = messages(await group.client.pull("jobs"))[1]
+        group.leave_free(8 * MIB)
+        await group.run_retention(1)
+        for _ in range(1000):
+            if (answer := await send_back(group.client, "g", later, delay_level=-1)).code:
+                break
+        assert "delete dead letters" in answer.remark
+        await group.run_retention(1)
+        kept = group.context.gate.kept
+        assert 0.9 < kept.total_bytes / kept.usable_bytes < 0.95
+        entry = encode_put_topic(TopicConfig(name="noise", attributes={"text": "x" * 20_000}))
+        for _ in range(150):  # stands for 3 MB of lease renewals
+            group.context.gate.check()
+            await group.leader.raft.submit(entry)
+            await group.run_retention(1)
+        assert group.context.gate.move_room_bytes >= SEGMENT
+        assert group.lost("jobs", "%DLQ%g") == [0, 0]
+
+
 async def test_only_the_slowest_consumer_group_gets_the_last_room(running):
     async with running() as group:
         await group.commit("jobs", 0)
