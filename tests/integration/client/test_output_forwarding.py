@@ -13,7 +13,15 @@ import pytest
 from msgspec.structs import replace
 
 from cli.main import run
-from dledger import AsyncPushConsumer, Message, MessageQueue, SessionConfig, SimpleConsumerConfig
+from dledger import (
+    Admin,
+    AsyncPushConsumer,
+    Message,
+    MessageQueue,
+    Producer,
+    SessionConfig,
+    SimpleConsumerConfig,
+)
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.dedup import Action
@@ -177,6 +185,15 @@ def test_a_broker_group_that_is_down_leaves_everything_undone(cluster, stage):
         assert caught.value.definite
     cluster.mend()
     assert stage.outputs(stage.near) == [] and stage.committed() == 1
+
+
+def test_an_accepted_output_is_stored_although_its_topic_has_reached_its_limit(cluster, stage):
+    with Admin(nameserver=cluster.nameserver) as admin, losing("request", stage.far):
+        admin.retention().set(stage.far, backlog_messages_max=1)
+        leave_pending(stage, Message(stage.far, b"output"))
+        with Producer(nameserver=cluster.nameserver) as producer:
+            producer.send(Message(stage.far, b"filler"))
+    wait_until(lambda: sorted(bodies_in(cluster, stage.far)) == [b"filler", b"output"])
 
 
 def test_outputs_that_fill_the_limit_do_not_block_other_topics(cluster, stage, monkeypatch):
