@@ -5,8 +5,8 @@ often it is moved. But consuming a backlog often writes more of it, so two excep
 pipeline from blocking itself:
 
 * The *outputs* of consumers may go further than the sends that built the backlog.
-* Each holder of such data has a small *allowance*, which is always available. The last stage of a
-  pipeline empties its topic, so the stage before it can write, and so on.
+* Each holder of such data has a small *allowance*, which it can use beyond the share. The last
+  stage of a pipeline empties its topic, so the stage before it can write, and so on.
 
 Exchanges, retries and dead letters copy messages that were already accepted. Copies stop last,
 because an original that waits keeps all later messages of its queue on the disk. They must stop
@@ -54,9 +54,19 @@ class KeptShare:
         """Whether producers have used up their share."""
         return self._exceeds(SHARE)
 
+    @property
+    def is_full_of_failures(self) -> bool:
+        """Whether retries and dead letters have used up their share.
+
+        Producers then lose their allowances: a topic whose messages all fail stays small.
+        """
+        return not self.accepts_copies(FAILED, 0)
+
     def accepts(self, holder: str, *, is_output: bool = False) -> bool:
         """Return whether a holder may grow."""
-        return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE)
+        if is_output:
+            return self._may_grow(holder, OUTPUT_SHARE)
+        return self._may_grow(holder, SHARE) and not self.is_full_of_failures
 
     def accepts_copies(self, holder: str, copied_bytes: int) -> bool:
         """Return whether a holder may grow by copies, after `copied_bytes` of unmeasured ones."""

@@ -82,21 +82,29 @@ def check_room_for_copy(
     """Raise `DiskFullError` if a retry or a dead letter would take the room of a more urgent one.
 
     The last room is for the copy that lets a queue shrink: that of a consumer group's oldest
-    message, unless the topic also waits for a slower group.
+    message, unless the topic also waits for a slower group. That copy may also exceed the kept
+    share if its original is kept, because it takes the original's place.
     """
+    topic = context.store.topic(queue.topic)
+    kept = topic if topic is not None and policy_of(topic).keep_until_consumed else None
+
+    def frees_original() -> bool:
+        return is_oldest and (kept is None or not _waits_for_slower_group(context, kept, queue))
+
     try:
         context.gate.check_later_copies(context.appender.pending_bytes + size_bytes)
+    except DiskFullError:
+        if not frees_original():
+            raise
+    try:
         context.gate.admit_copies(FAILED, size_bytes)
     except DiskFullError:
-        if not is_oldest or _waits_for_slower_group(context, queue):
+        if kept is None or not frees_original():
             raise
 
 
-def _waits_for_slower_group(context: BrokerContext, queue: GroupQueue) -> bool:
+def _waits_for_slower_group(context: BrokerContext, topic: TopicConfig, queue: GroupQueue) -> bool:
     group, name, queue_id = queue
-    topic = context.store.topic(name)
-    if topic is None or not policy_of(topic).keep_until_consumed:
-        return False
     consumption = Consumption(context.store, {name: awaited_groups(context, name)})
     slowest = consumption.first_unconsumed(topic, queue_id).offset
     return slowest < consumption.position(group, topic, queue_id)

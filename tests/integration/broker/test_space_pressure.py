@@ -528,6 +528,25 @@ async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(run
         assert group.lost("jobs", "%DLQ%g") == [0, 0]
 
 
+@pytest.mark.parametrize("topic", ["jobs", "clicks"])
+async def test_a_group_that_fails_every_message_does_not_fill_the_disk(running, topic):
+    store = {"disk_free_min_bytes": 128 * KIB, "retention_free_bytes": 512 * KIB}
+    async with running(store=store) as group:
+        group.leave_free(3 * MIB)
+        for offset in range(1000):
+            await group.commit(topic, offset)
+            await group.run_retention(1)
+            if (answer := await group.client.send(topic, os.urandom(BODY))).code:
+                break
+            [message] = messages(await group.client.pull(topic, offset=offset))
+            if (answer := await send_back(group.client, "g", message, delay_level=-1)).code:
+                break
+        assert "dead letters" in answer.remark
+        kept = group.context.gate.kept
+        assert 0.9 < kept.total_bytes / kept.usable_bytes < 0.95
+        assert await is_stored(group, "ticks")
+
+
 async def test_only_the_slowest_consumer_group_gets_the_last_room(running):
     async with running() as group:
         await group.commit("jobs", 0)
