@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -21,7 +22,7 @@ from broker.append.deduplication import RECHECK_S, still_in_flight_error
 from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
 from broker.dedup.peers import TopicPeers
-from broker.dedup.table import IdTable
+from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import (
@@ -37,6 +38,7 @@ from dledger.remoting.bodies.dedup import FoundIds, StoredSend
 CONTEST_PAUSE_S: Final = 0.005
 CONTESTS_MAX: Final = 8
 ROUND_IDS_MAX: Final = 16_384
+ROUND_DUPLICATES_MAX: Final = 512  # a round is decided in one iteration of the event loop
 
 Found = dict[bytes, StoredSend]
 
@@ -83,7 +85,7 @@ class Admission:
         self._peers = peers
         self._appending: dict[bytes, Append] = {}
         self._ended: list[Append] = []  # those with `resolved_at`
-        # By the IDs of a request's topics: the requests that wait for peers, and the claimed ids.
+        # By the IDs of a request's topics: the waiting requests, and the claimed ids.
         self._waiting: dict[tuple[int, ...], list[Lookup]] = {}
         self._claims: dict[tuple[int, ...], set[bytes]] = {}
         context.raft.add_listener(self)
@@ -98,18 +100,20 @@ class Admission:
             )
 
     def look_up(self, lookup: Lookup) -> None:
-        """Call one of the request's callbacks, at once if its topics have no peers.
+        """Call one of the request's callbacks, at once if that needs no peer and few reads.
 
         Requests for the same topics proceed in order, except those that wait for their original.
         """
         key = tuple(sorted({topic.topic_id for topic in lookup.topics}))
         if key in self._waiting:
             self._waiting[key].append(lookup)
-        elif self._peers.is_alone(lookup.topics):
-            self._decide(lookup, {})
-        else:
-            self._waiting[key] = [lookup]
-            self._context.tasks.spawn(self._query_peers(key), "dedup-peers")
+            return
+        if self._peers.is_alone(lookup.topics):
+            with suppress(PrefetchNeededError):
+                self._decide(lookup, {}, None)
+                return
+        self._waiting[key] = [lookup]
+        self._context.tasks.spawn(self._decide_waiting(key), "dedup-peers")
 
     def check_capacity(self, count: int) -> None:
         """Raise `FlowControlError` unless the table can take `count` more ids."""
@@ -142,12 +146,13 @@ class Admission:
             NotLeaderError, FlowControlError: This replica does not know all ids of its group.
         """
         raft = self._context.raft
+        prefetched = await self._table.prefetch(digests)
         await raft.read_barrier()
         raft.apply_deferred()
         if not raft.is_serving:
             raise NotLeaderError(raft.leader_id, raft.term)
         self._drop_resolved()
-        stored = self._table.find(digests)
+        stored = self._table.find(digests, prefetched)
         unknown = [digest for digest in digests if digest not in stored]
         claims = (self._appending.keys(), *self._claims.values())
         return FoundIds(stored, not all(claim.isdisjoint(unknown) for claim in claims))
@@ -167,7 +172,7 @@ class Admission:
 
     # --- internals --------------------------------------------------------------------------
 
-    def _decide(self, lookup: Lookup, elsewhere: Found) -> None:
+    def _decide(self, lookup: Lookup, elsewhere: Found, prefetched: Prefetched | None) -> None:
         try:
             raft = self._context.raft
             if not raft.is_serving:
@@ -177,7 +182,7 @@ class Admission:
                 raft.apply_deferred()
                 original = self._original(lookup.digests)
             if original is None:
-                found = self._table.find(lookup.digests)
+                found = self._table.find(lookup.digests, prefetched)
                 if elsewhere:
                     found |= {each: elsewhere[each] for each in elsewhere.keys() & lookup.digests}
                 lookup.proceed(found)
@@ -213,31 +218,44 @@ class Admission:
             if appending.get(digest) is append:
                 del appending[digest]
 
-    async def _query_peers(self, key: tuple[int, ...]) -> None:
+    async def _decide_waiting(self, key: tuple[int, ...]) -> None:
         """Decide the waiting requests in rounds, with one query per peer and round."""
         waiting = self._waiting[key]
         try:
             while waiting:
-                lookups = _take_round(waiting)
-                try:
-                    elsewhere = await self._claim(key, lookups)
-                except FATAL_ERRORS:
-                    raise
-                except DLedgerError as error:
-                    for lookup in lookups:
-                        lookup.fail(_without_effect(error))
-                else:
-                    for lookup in lookups:
-                        self._decide(lookup, elsewhere)
-                self._claims.pop(key, None)
+                lookups = _take_round(waiting, ROUND_IDS_MAX)
+                prefetched = await self._table.prefetch(_digests_of(lookups))
+                has_many = len(prefetched) > ROUND_DUPLICATES_MAX
+                while lookups:
+                    taken = _take_round(
+                        lookups, ROUND_DUPLICATES_MAX if has_many else ROUND_IDS_MAX
+                    )
+                    await self._decide_round(key, taken, prefetched)
+                    if has_many:
+                        await asyncio.sleep(0)
         finally:
             del self._waiting[key]
+
+    async def _decide_round(
+        self, key: tuple[int, ...], lookups: list[Lookup], prefetched: Prefetched
+    ) -> None:
+        try:
+            elsewhere = await self._claim(key, lookups)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            for lookup in lookups:
+                lookup.fail(_without_effect(error))
+        else:
+            for lookup in lookups:
+                self._decide(lookup, elsewhere, prefetched)
+        self._claims.pop(key, None)
 
     async def _claim(self, key: tuple[int, ...], lookups: list[Lookup]) -> Found:
         """Claim the ids of these requests, and return those that peers have stored."""
         raft, topics = self._context.raft, lookups[0].topics
         await self._peers.join_all(topics)
-        digests = [digest for lookup in lookups for digest in lookup.digests]
+        digests = _digests_of(lookups)
         for _ in range(CONTESTS_MAX):
             names, term = self._peers.names(topics), raft.term
             if names is None:
@@ -257,10 +275,14 @@ class Admission:
         raise FlowControlError("another broker group is storing the same ids; try again")
 
 
-def _take_round(waiting: list[Lookup]) -> list[Lookup]:
+def _digests_of(lookups: Iterable[Lookup]) -> list[bytes]:
+    return [digest for lookup in lookups for digest in lookup.digests]
+
+
+def _take_round(waiting: list[Lookup], ids_max: int) -> list[Lookup]:
     """Remove and return the requests for the next query, at least one."""
     count = total = 0
-    while count < len(waiting) and total < ROUND_IDS_MAX:
+    while count < len(waiting) and total < ids_max:
         total += len(waiting[count].digests)
         count += 1
     taken = waiting[:count]

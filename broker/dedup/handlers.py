@@ -155,7 +155,8 @@ class DedupProcessor:
             await self._peers.join(topic)
             for row in rows:
                 _check_row(row)
-            known = self._table.find([row.digests[:DIGEST_BYTES] for row in rows])
+            digests = [row.digests[:DIGEST_BYTES] for row in rows]
+            known = self._table.find(digests, await self._table.prefetch(digests))
             for row in rows:
                 if row.digests[:DIGEST_BYTES] not in known:
                     expires_ms = context.group_clock.now_ms() + row.expires_ms

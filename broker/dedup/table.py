@@ -3,26 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cache, lru_cache, partial
 from hashlib import blake2b
 from typing import Final
 
 from broker.context import BrokerContext
 from broker.dedup.index import StateRowIndex
-from broker.dedup.log_rows import is_live, rows_at
+from broker.dedup.log_rows import LoggedRow, is_live, rows_at
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, ExpireIds, IdRow
-from dledger.errors import FlowControlError
+from broker.task_health import FATAL_ERRORS
+from dledger.errors import DLedgerError, FlowControlError
 from dledger.message import RecallHandle, offset_message_id
 from dledger.remoting.bodies.dedup import StoredSend
 from store.state.id_file import DamagedIdFileError
 
 CHECK_S: Final = 1.0
 ENTRIES_CACHED: Final = 2
+ENTRIES_PER_ITERATION: Final = 8  # of the event loop; a duplicate costs the read of a whole entry
 _LOADING: Final = "the deduplication ids are still being loaded; try again"
+
+# What a log entry records about an id, by the entry's index and the id's digest.
+Prefetched = dict[tuple[int, bytes], LoggedRow | None]
+
+
+class PrefetchNeededError(Exception):
+    """A lookup needs more log entries than this iteration of the event loop may still read."""
 
 
 def digests_of(scope: str, ids: Iterable[bytes]) -> list[bytes]:
@@ -46,6 +57,7 @@ class IdTable:
         self._rows.on_replaced(self._index.reset)
         # A producer that repeats its messages one by one hits the same large entry each time.
         self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
+        self._read_count = 0  # of the entries that `find` has read in this iteration
         self.first_gap()  # before the next entry is applied
 
     @property
@@ -72,18 +84,43 @@ class IdTable:
             ids.confirm_complete()
         return gap
 
-    def find(self, digests: Sequence[bytes]) -> dict[bytes, StoredSend]:
+    async def prefetch(self, digests: Sequence[bytes]) -> Prefetched:
+        """Read the entries that `find` will need, a few per iteration. `find` reports any error."""
+        context, prefetched = self._context, Prefetched()
+        by_index: defaultdict[int, list[bytes]] = defaultdict(list)
+        with suppress(DamagedIdFileError):
+            for digest, indexes in context.store.ids.candidates(digests).items():
+                for index in indexes:
+                    by_index[index].append(digest)
+        for count, index in enumerate(sorted(by_index)):
+            if count and count % ENTRIES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+            first = id_ranges.first_index(self._rows)
+            if context.raft.is_serving and first is not None and index >= first:
+                try:
+                    rows = self._rows_at(index)
+                except FATAL_ERRORS:
+                    raise
+                except DLedgerError:
+                    continue  # only the requests that need this entry should fail
+                prefetched |= {(index, digest): rows.get(digest) for digest in by_index[index]}
+        return prefetched
+
+    def find(
+        self, digests: Sequence[bytes], prefetched: Prefetched | None
+    ) -> dict[bytes, StoredSend]:
         """Return the messages stored under these ids within their windows, by digest. Leader only.
 
         Raises:
             FlowControlError: An index is being rebuilt.
             RepairPendingError: The log is damaged.
+            PrefetchNeededError: Only if `prefetched` is None.
         """
         if not self._index.is_complete or self.first_gap() is not None:
             raise FlowControlError(_LOADING)
         rows = self._find_in_state(digests) if dedup_table.counts(self._rows)[1] else {}
         try:
-            rows |= self._find_in_log(digests)
+            rows |= self._find_in_log(digests, prefetched)
         except DamagedIdFileError as error:
             raise FlowControlError(_LOADING) from error
         found = {}
@@ -101,21 +138,39 @@ class IdTable:
             if (row := read(number)) and digest in row.digests and is_live(self._context, row)
         }
 
-    def _find_in_log(self, digests: Sequence[bytes]) -> dict[bytes, IdRow]:
+    def _find_in_log(
+        self, digests: Sequence[bytes], prefetched: Prefetched | None
+    ) -> dict[bytes, IdRow]:
         context, found = self._context, dict[bytes, IdRow]()
         candidates = context.store.ids.candidates(digests)
         if not candidates or (first := id_ranges.first_index(self._rows)) is None:
             return found
-        read = cache(self._rows_at)
+        if prefetched is None:
+            self._count_reads(len({index for indexes in candidates.values() for index in indexes}))
+        known, read = prefetched or {}, cache(self._rows_at)
         for digest, indexes in candidates.items():
-            entries = (read(index) for index in indexes if index >= first)
-            for row, is_copy in (each[digest] for each in entries if digest in each):
+            rows = (
+                known[index, digest] if (index, digest) in known else read(index).get(digest)
+                for index in indexes
+                if index >= first
+            )
+            for row, is_copy in filter(None, rows):
                 newest = found.get(digest)
                 if is_live(context, row) and (newest is None or newest.expires_ms < row.expires_ms):
                     found[digest] = row
                 if not is_copy:
                     break  # it supersedes all earlier rows
         return found
+
+    def _count_reads(self, count: int) -> None:
+        if self._read_count + count > ENTRIES_PER_ITERATION:
+            raise PrefetchNeededError
+        if not self._read_count:
+            asyncio.get_running_loop().call_soon(self._reset_read_count)
+        self._read_count += count
+
+    def _reset_read_count(self) -> None:
+        self._read_count = 0
 
     def stored_send(
         self, topic: str, row: IdRow, number: int, *, is_duplicate: bool = True

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.append.appender import Attached
 from broker.dedup import limit, log_rows
-from broker.dedup.table import digests_of
+from broker.dedup.table import ENTRIES_PER_ITERATION, digests_of
 from broker.disk import compaction, id_indexer, state_repair
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import (
@@ -19,6 +19,7 @@ from broker.replicated.commands import (
 )
 from broker.replicated.feature_levels import NEWEST
 from dledger.codes import DEDUP_ID_PROPERTY
+from dledger.message import encode_batch_element, encode_properties
 from dledger.remoting.headers import SendMessageHeaderV2
 from dledger.retention import DEDUP_WINDOW_MS
 from store.state import id_index
@@ -104,6 +105,33 @@ async def test_ids_outlive_their_segments_until_their_window_ends(tmp_path):
         left = group.leader.store.rows.scan("dedup_ids", b"")
         assert {key[:1] for key, _ in left} == {b"c", b"h", b"p"}
         assert await send(group.client, [7, 7]) == [200, 200]
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_scattered_duplicates_are_read_over_many_iterations(tmp_path, monkeypatch, is_batch):
+    async with running(tmp_path, count=1) as group:
+        first, reads = await send(group.client, range(100)), [0]
+        rows_of, loop = log_rows.rows_of, asyncio.get_running_loop()
+
+        def counted(*arguments):
+            if not reads[-1]:
+                loop.call_soon(reads.append, 0)
+            reads[-1] += 1
+            return rows_of(*arguments)
+
+        monkeypatch.setattr(log_rows, "rows_of", counted)
+        if is_batch:
+            body = b"".join(
+                encode_batch_element(b"again", encode_properties({DEDUP_ID_PROPERTY: str(name)}))
+                for name in range(100)
+            )
+            assert (await group.client.send("t", body, batch=True)).code == 0
+        else:
+            again = await asyncio.gather(*(send(group.client, [name]) for name in range(100)))
+            assert again == [[offset] for offset in first]
+        assert await send(group.client, ["new"]) == [100]
+        assert sum(reads) >= 98
+        assert max(reads) <= 2 * ENTRIES_PER_ITERATION
 
 
 async def test_buffers_are_written_and_their_files_merged(tmp_path):
