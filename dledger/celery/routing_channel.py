@@ -41,12 +41,18 @@ class RoutingChannel(virtual.Channel):
         return prepared
 
     def _configured_queues(self) -> Iterable[Queue]:
-        """Return the queues of the Celery application, if there is one."""
+        """Return the queues of this process's Celery applications, the current one's first.
+
+        A channel does not know its application, and each thread has its own current one.
+        """
         if "celery.app.amqp" not in sys.modules:  # kombu can be used without Celery
             return ()
-        from celery import current_app
+        from celery._state import _get_active_apps, get_current_app
 
-        return list(current_app.amqp.queues.values())
+        apps = (get_current_app(), *list(_get_active_apps()))
+        # Reading the attributes would freeze the queues of an application that is still set up.
+        routers = [vars(app)["amqp"] for app in apps if "amqp" in vars(app)]
+        return [queue for each in routers for queue in list(vars(each).get("queues", {}).values())]
 
     def _binding(self, queue: str, exchange: str | None, routing_key: str) -> Binding | None:
         exchange = exchange or "amq.direct"

@@ -418,14 +418,11 @@ def test_no_producer_of_the_pool_is_kept_while_a_row_is_inserted(make_shop, is_g
 
 @pytest.mark.parametrize("kind", ["topic", "fanout"])
 @pytest.mark.parametrize("in_transaction", [False, True])
-def test_an_undeclared_exchange_has_its_configured_type(
-    make_shop, monkeypatch, kind, in_transaction
-):
-    shop = make_shop(task_queues=[Queue("celery"), Queue("mail", Exchange("events", kind), "#")])
-    if not in_transaction:
-        monkeypatch.setattr("celery.current_app", shop.app)
+def test_an_undeclared_exchange_has_its_configured_type(make_shop, kind, in_transaction):
+    name = f"events-{kind}-{in_transaction}"  # unknown to the applications of other tests
+    shop = make_shop(task_queues=[Queue("celery"), Queue("mail", Exchange(name, kind), "#")])
     with shop.transaction() if in_transaction else contextlib.nullcontext():
-        shop.add.apply_async(exchange="events", routing_key="events")
+        shop.add.apply_async(exchange=name, routing_key=name)
     shop.relay()
     used = [topic for topic, (_, messages) in shop.stored().items() if messages]
-    assert used == ["events%exchange"]
+    assert used == [f"{name}%exchange"]
