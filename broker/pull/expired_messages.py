@@ -7,18 +7,19 @@ repeated, for example after a fail-over, stores them again.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from broker import system_topics
-from broker.append.kept_share import FAILED
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
 from broker.messages.expiry import DEAD_LETTER_BYTES_MAX, ExpiryFilter, is_checked
 from broker.messages.retention_policy import policy_of
 from broker.replicated.messages_command import EncodedMessage
+from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.consumption import admit_failed_copies
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, encode_properties, pack_host
 from dledger.model import GroupConfig, MessageModel, TopicConfig
@@ -77,17 +78,24 @@ class ExpiredMessages:
         copies = [self._copy(group, *place) for place in expired]
         health, instance = self._context.tasks.health, f"consumer group {group}"
         try:
-            await self._store(letters, copies)
+            await self._store(letters, copies, self._queues_of(group, expired))
         except DLedgerError as error:
             health.record_failure(TASK, error, instance)
             raise
         health.record_success(TASK, instance)
 
-    async def _store(self, letters: TopicConfig, copies: Sequence[EncodedMessage]) -> None:
+    def _queues_of(self, group: str, places: Iterable[tuple[int, int]]) -> Iterator[GroupQueue]:
+        """Yield the distinct queues of messages, which are read only on demand."""
+        stored = (decode_stored(self._context.log.read(*each), decompress=False) for each in places)
+        yield from dict.fromkeys(GroupQueue(group, each.topic, each.queue_id) for each in stored)
+
+    async def _store(
+        self, letters: TopicConfig, copies: Sequence[EncodedMessage], queues: Iterable[GroupQueue]
+    ) -> None:
         """Store all copies or none, as far as possible: the next scan would repeat those stored."""
         size_bytes = sum(len(copy.stored) for copy in copies)
         self._context.gate.check_later_copies(self._context.appender.pending_bytes + size_bytes)
-        self._context.gate.admit_copies(FAILED, size_bytes)
+        admit_failed_copies(self._context, size_bytes, oldest_of=queues)
         # Only a scan of very large messages needs more than one request.
         for part in [copies] if size_bytes <= REQUEST_BYTES else [[copy] for copy in copies]:
             if error := await self._append(letters, part):

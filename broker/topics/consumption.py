@@ -82,32 +82,43 @@ def check_room_for_copy(
     """Raise `DiskFullError` if a retry or a dead letter would take the room of a more urgent one.
 
     The last room is for the copy that lets a queue shrink: that of a consumer group's oldest
-    message, unless the topic also waits for a slower group. That copy may also exceed the kept
-    share if its original is kept, because it takes the original's place.
+    message, unless the topic also waits for a slower group.
     """
-    topic = context.store.topic(queue.topic)
-    kept = topic if topic is not None and policy_of(topic).keep_until_consumed else None
-
-    def frees_original() -> bool:
-        return is_oldest and (kept is None or not _waits_for_slower_group(context, kept, queue))
-
     try:
         context.gate.check_later_copies(context.appender.pending_bytes + size_bytes)
     except DiskFullError:
-        if not frees_original():
+        if not is_oldest or (_is_kept(context, queue) and not _is_slowest(context, queue)):
             raise
+    admit_failed_copies(context, size_bytes, oldest_of=[queue] if is_oldest else [])
+
+
+def admit_failed_copies(
+    context: BrokerContext, size_bytes: int, *, oldest_of: Iterable[GroupQueue]
+) -> None:
+    """Raise `DiskFullError` if retries or dead letters exceed their part of the kept share.
+
+    `oldest_of` has the queues whose oldest messages they copy. The copies of the slowest group in a
+    kept topic are always admitted, because they take the place of their originals.
+    """
     try:
         context.gate.admit_copies(FAILED, size_bytes)
     except DiskFullError:
-        if kept is None or not frees_original():
+        if not any(_is_kept(context, each) and _is_slowest(context, each) for each in oldest_of):
             raise
 
 
-def _waits_for_slower_group(context: BrokerContext, topic: TopicConfig, queue: GroupQueue) -> bool:
+def _is_kept(context: BrokerContext, queue: GroupQueue) -> bool:
+    topic = context.store.topic(queue.topic)
+    return topic is not None and policy_of(topic).keep_until_consumed
+
+
+def _is_slowest(context: BrokerContext, queue: GroupQueue) -> bool:
     group, name, queue_id = queue
+    if (topic := context.store.topic(name)) is None:
+        return True
     consumption = Consumption(context.store, {name: awaited_groups(context, name)})
     slowest = consumption.first_unconsumed(topic, queue_id).offset
-    return slowest < consumption.position(group, topic, queue_id)
+    return slowest >= consumption.position(group, topic, queue_id)
 
 
 def _of_users(groups: Iterable[str]) -> set[str]:

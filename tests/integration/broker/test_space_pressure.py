@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from broker.admin.peer_groups import PeerGroups
+from broker.append.kept_share import FAILED, KeptShare
 from broker.delays import upkeep
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
@@ -606,6 +607,22 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
         while offset < 90:
             offset = int((await group.client.pull("jobs", offset)).ext["nextBeginOffset"])
         assert group.bounds("%DLQ%g") == (0, 90)
+
+
+async def test_only_the_slowest_group_dead_letters_expired_messages_beyond_the_share(running):
+    async with running() as group:
+        attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
+        topic = TopicConfig(name="jobs", attributes=attributes)
+        await group.leader.raft.submit(encode_put_topic(topic))
+        await group.commit("jobs", 0)
+        await group.send("jobs", 3)
+        place = {"consumerGroup": "ahead", "topic": "jobs", "queueId": 0, "commitOffset": 1}
+        assert (await group.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
+        await group.skip(HOUR)
+        group.context.gate.kept = KeptShare(100 * MIB, 95 * MIB, {FAILED: 50 * MIB})
+        assert "delete dead letters" in (await group.client.pull("jobs", 1, group="ahead")).remark
+        await group.client.pull("jobs")
+        assert group.bounds("%DLQ%g") == (0, 3)
 
 
 async def test_expired_messages_pass_a_small_limit_on_pending_bytes(running):
