@@ -135,8 +135,8 @@ def _key(envelope: Envelope) -> str | None:
     """Return what a message must stay in order with, within its topic."""
     if lite_topic := envelope.properties.get(Property.LITE_TOPIC):
         return lite_topic
-    if isinstance(envelope.queue, MessageQueue):
-        return f"queue {envelope.queue.queue_id}"
+    if isinstance(queue := envelope.queue, MessageQueue):
+        return f"queue {queue.queue_id} of {queue.broker_name}"[:SHARD_KEY_LENGTH_MAX]
     return envelope.shard_key if envelope.queue is None else f"queue {envelope.queue}"
 
 

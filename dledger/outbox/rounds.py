@@ -151,13 +151,25 @@ class Rounds:
             extra = _accepted(self._store.finish, origins=sent.origins)
             if not extra:  # after an error, bare ids may name the rows of a restored database
                 self._unreported = Sent()
-            await _call(self._store.finish, sent.stored, failures, sent.skipped, **extra)
+            try:
+                await _call(self._store.finish, sent.stored, failures, sent.skipped, **extra)
+            except self._store.errors:
+                await self._measure()  # the table grows while this fails
+                raise
             self._unreported = Sent()
             self.metrics.sent += len(sent.stored)
+        await self._measure()
+        return is_busy
+
+    async def _measure(self) -> None:
+        """Measure the table if that is due. After a failure, its size is unknown."""
         if self._is_measured and time.monotonic() >= self._measure_at:
             self._measure_at = time.monotonic() + _MEASURE_EVERY_S
-            self.metrics.backlog = await _call(self._store.backlog)
-        return is_busy
+            try:
+                self.metrics.backlog = await _call(self._store.backlog)
+            except self._store.errors:
+                self.metrics.backlog = None
+                raise
 
     async def _report_all(self) -> None:
         while True:

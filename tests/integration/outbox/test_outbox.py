@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from dledger import Admin, Message, ProducerConfig
+from dledger import Admin, Message, MessageQueue, ProducerConfig
 from dledger.errors import ConfigError
 from dledger.outbox import AsyncRelay, Relay
 from dledger.outbox.rows import Row, new_dedup_id, new_row
@@ -197,6 +197,33 @@ def test_metrics_show_the_backlog_and_the_failures(shop, monkeypatch):
         with pytest.raises(ConfigError, match="its own registry"):
             shop.relay(registry=registry).start()
     assert value("sent_rows_total") is None
+
+
+@on_sqlite
+def test_the_table_is_measured_while_rows_cannot_be_deleted(shop, monkeypatch):
+    def refuse(*_arguments, **_named):
+        raise sa.exc.OperationalError("DELETE", {}, Exception("permission denied"))
+
+    registry = CollectorRegistry()
+    monkeypatch.setattr("dledger.outbox.rounds._MEASURE_EVERY_S", 0.0)
+    monkeypatch.setattr(shop.store, "finish", refuse)
+    shop.commit(shop.insert(b"first"))
+    with shop.relaying(registry=registry):
+        wait_until(lambda: registry.get_sample_value("dledger_outbox_database_errors_total"))
+        shop.commit(shop.insert(b"second"))
+        wait_until(lambda: registry.get_sample_value("dledger_outbox_waiting_rows") == 2)
+        monkeypatch.setattr(shop.store, "backlog", refuse)
+        wait_until(lambda: registry.get_sample_value("dledger_outbox_waiting_rows") is None)
+
+
+@on_sqlite
+def test_a_failing_row_does_not_hold_back_the_same_queue_of_another_broker_group(shop):
+    shop.commit(
+        shop.insert(b"waits", queue=MessageQueue(shop.topic, "broker-z", 0)),
+        shop.insert(b"sent", queue=MessageQueue(shop.topic, "broker-a", 0)),
+    )
+    with shop.relaying():
+        wait_until(lambda: shop.bodies() == [b"sent"])
 
 
 class ListStore:
