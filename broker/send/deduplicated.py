@@ -369,7 +369,7 @@ class DeduplicatedSends:
         backlogs, costs = [], []
         for parts in by_topic.values():
             topic = parts[0].send.topic
-            is_exempt = any(each.send.is_exempt or each.send.is_accepted for each in parts)
+            is_exempt = all(each.send.is_exempt or each.send.is_accepted for each in parts)
             stored = (message for each in parts for message in each.encoded.stored())
             backlog = self._backlogs.check(
                 topic, *_size(parts), stored=stored, is_output=is_output, is_exempt=is_exempt
