@@ -18,7 +18,7 @@ all retries and dead letters.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -33,6 +33,7 @@ COPY_SHARE: Final = OUTPUT_SHARE + ALLOWANCE_SHARE  # the most that accepted sen
 DELAYED: Final = "delayed messages"
 TRANSACTIONS: Final = "open transactions"
 FAILED: Final = "retries and dead letters"
+FAILURE_HOLDERS: Final = (FAILED, DELAYED)  # a retry is a delayed message until it is due
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,7 @@ class KeptShare:
 
         Producers then lose their allowances: a topic whose messages all fail stays small.
         """
-        return not self.accepts_copies(FAILED, 0)
+        return not self.accepts_copies(FAILURE_HOLDERS, 0)
 
     def accepts(self, holder: str, *, is_output: bool = False) -> bool:
         """Return whether a holder may grow."""
@@ -68,9 +69,9 @@ class KeptShare:
             return self._may_grow(holder, OUTPUT_SHARE)
         return self._may_grow(holder, SHARE) and not self.is_full_of_failures
 
-    def accepts_copies(self, holder: str, copied_bytes: int) -> bool:
-        """Return whether a holder may grow by copies, after `copied_bytes` of unmeasured ones."""
-        return self._may_grow(holder, COPY_SHARE, copied_bytes)
+    def accepts_copies(self, holders: Sequence[str], copied_bytes: int) -> bool:
+        """Return whether holders may grow by copies, after `copied_bytes` of unmeasured ones."""
+        return all(self._may_grow(holder, COPY_SHARE, copied_bytes) for holder in holders)
 
     def _may_grow(self, holder: str, share: float, added_bytes: int = 0) -> bool:
         if not self._exceeds(share, added_bytes):

@@ -17,7 +17,7 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, Limits
@@ -159,15 +159,15 @@ class WriteGate:
         sixteenths = 7 if is_forwarded else 6
         self.check_messages(size_bytes + self._disk_free_min_bytes * sixteenths // 16)
 
-    def admit_copies(self, holder: str, size_bytes: int) -> None:
+    def admit_copies(self, holders: Sequence[str], size_bytes: int) -> None:
         """Count copies toward the kept share, or raise `DiskFullError` if it has no room for them.
 
         Copies are made so fast that they could fill a small disk between two measurements.
         """
-        if not self.kept.accepts_copies(holder, self.copied_bytes):
+        if not self.kept.accepts_copies(holders, self.copied_bytes):
             raise DiskFullError(
-                f"copies for {holder} wait: the disk is nearly full of messages that must stay; "
-                "start the slowest consumer group, or delete dead letters"
+                f"copies for {holders[0]} wait: the disk is nearly full of messages that must "
+                "stay; start the slowest consumer group, or delete dead letters"
             )
         self.copied_bytes += size_bytes
 

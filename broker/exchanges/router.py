@@ -160,7 +160,7 @@ class ExchangeRouter:
         sizes = [message.size_bytes for choice in choices for message in choice.messages]
         if sizes:  # pops whose copies are refused would use up the room for acknowledgements
             context.check_room_for_outputs(sum(sizes))
-            context.gate.admit_copies(queue, sum(sizes))
+            context.gate.admit_copies([queue], sum(sizes))
         backlog.begin_send(len(sizes), sum(sizes))  # before any other send can take the room
         is_stored = None
         try:

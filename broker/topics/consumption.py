@@ -20,7 +20,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from broker import system_topics
-from broker.append.kept_share import FAILED
+from broker.append.kept_share import FAILURE_HOLDERS
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import topic_groups
@@ -101,7 +101,7 @@ def admit_failed_copies(
     kept topic are always admitted, because they take the place of their originals.
     """
     try:
-        context.gate.admit_copies(FAILED, size_bytes)
+        context.gate.admit_copies(FAILURE_HOLDERS, size_bytes)
     except DiskFullError:
         if not any(_is_kept(context, each) and _is_slowest(context, each) for each in oldest_of):
             raise

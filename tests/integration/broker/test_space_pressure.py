@@ -20,7 +20,13 @@ from dledger.errors import DiskFullError, StoreError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import Action, ForwardOutputs, ForwardResult, Output, OutputSet
 from dledger.remoting.bodies.migration import decode_body, encode_body
-from dledger.retention import DEAD_LETTER_EXPIRED, KEEP_UNTIL_CONSUMED, RETENTION_MS, TTL_MS
+from dledger.retention import (
+    BACKLOG_MESSAGES_MAX,
+    DEAD_LETTER_EXPIRED,
+    KEEP_UNTIL_CONSUMED,
+    RETENTION_MS,
+    TTL_MS,
+)
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
 from tests.integration.broker.test_delays import PARKING, send_back
@@ -454,6 +460,24 @@ async def test_outputs_are_accepted_for_longer_than_sends(running):
         await until(lambda: group.bounds("clicks") == (0, 1))
 
 
+async def test_an_exempt_set_does_not_exempt_the_others_of_its_check(running):
+    async def check(*input_topics):
+        sets = [
+            OutputSet("g", bytes(16), 0, [Output("urls", 0, topic, 0, 0, "", b"x")], topic)
+            for topic in input_topics
+        ]
+        fields, body = {"brokerName": "broker-a"}, encode_body(ForwardOutputs(Action.CHECK, sets))
+        answer = await group.client.call(RequestCode.FORWARD_OUTPUTS, fields, body=body)
+        return decode_body(answer.body, ForwardResult) if answer.code == 0 else answer.remark
+
+    async with running() as group:
+        topic = TopicConfig(name="urls", attributes={BACKLOG_MESSAGES_MAX: "1"})
+        await group.leader.raft.submit(encode_put_topic(topic))
+        await group.send("urls", 1)
+        assert (await check("urls")).code == 0
+        assert "BACKLOG" in str(await check("urls", "seeds"))
+
+
 async def test_forwarded_outputs_leave_room_for_local_ones_and_the_oldest_copy(running):
     async with running() as group:
         await group.run_retention(1)
@@ -529,8 +553,8 @@ async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(run
         assert group.lost("jobs", "%DLQ%g") == [0, 0]
 
 
-@pytest.mark.parametrize("topic", ["jobs", "clicks"])
-async def test_a_group_that_fails_every_message_does_not_fill_the_disk(running, topic):
+@pytest.mark.parametrize(("topic", "delay_level"), [("jobs", -1), ("clicks", -1), ("jobs", 18)])
+async def test_a_group_that_fails_every_message_does_not_fill_the_disk(running, topic, delay_level):
     store = {"disk_free_min_bytes": 128 * KIB, "retention_free_bytes": 512 * KIB}
     async with running(store=store) as group:
         group.leave_free(3 * MIB)
@@ -540,7 +564,8 @@ async def test_a_group_that_fails_every_message_does_not_fill_the_disk(running, 
             if (answer := await group.client.send(topic, os.urandom(BODY))).code:
                 break
             [message] = messages(await group.client.pull(topic, offset=offset))
-            if (answer := await send_back(group.client, "g", message, delay_level=-1)).code:
+            answer = await send_back(group.client, "g", message, delay_level=delay_level)
+            if answer.code:
                 break
         assert "dead letters" in answer.remark
         kept = group.context.gate.kept
