@@ -57,6 +57,7 @@ class IdTable:
         self._rows.on_replaced(self._index.reset)
         # A producer that repeats its messages one by one hits the same large entry each time.
         self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
+        self._turn = asyncio.Lock()  # lets one call of `prefetch` read in each iteration
         self._read_count = 0  # of the entries that `find` has read in this iteration
         self.first_gap()  # before the next entry is applied
 
@@ -86,25 +87,31 @@ class IdTable:
 
     async def prefetch(self, digests: Sequence[bytes]) -> Prefetched:
         """Read the entries that `find` will need, a few per iteration. `find` reports any error."""
-        context, prefetched = self._context, Prefetched()
+        prefetched = Prefetched()
         by_index: defaultdict[int, list[bytes]] = defaultdict(list)
         with suppress(DamagedIdFileError):
-            for digest, indexes in context.store.ids.candidates(digests).items():
+            for digest, indexes in self._context.store.ids.candidates(digests).items():
                 for index in indexes:
                     by_index[index].append(digest)
-        for count, index in enumerate(sorted(by_index)):
-            if count and count % ENTRIES_PER_ITERATION == 0:
+        indexes = sorted(by_index)
+        for start in range(0, len(indexes), ENTRIES_PER_ITERATION):
+            async with self._turn:
+                for index in indexes[start : start + ENTRIES_PER_ITERATION]:
+                    if (rows := self._readable_rows(index)) is not None:
+                        prefetched |= {(index, each): rows.get(each) for each in by_index[index]}
                 await asyncio.sleep(0)
-            first = id_ranges.first_index(self._rows)
-            if context.raft.is_serving and first is not None and index >= first:
-                try:
-                    rows = self._rows_at(index)
-                except FATAL_ERRORS:
-                    raise
-                except DLedgerError:
-                    continue  # only the requests that need this entry should fail
-                prefetched |= {(index, digest): rows.get(digest) for digest in by_index[index]}
         return prefetched
+
+    def _readable_rows(self, index: int) -> dict[bytes, LoggedRow] | None:
+        first = id_ranges.first_index(self._rows)
+        if not self._context.raft.is_serving or first is None or index < first:
+            return None
+        try:
+            return self._rows_at(index)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError:
+            return None  # only the requests that need this entry should fail
 
     def find(
         self, digests: Sequence[bytes], prefetched: Prefetched | None

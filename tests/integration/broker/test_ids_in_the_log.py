@@ -20,6 +20,7 @@ from broker.replicated.commands import (
 from broker.replicated.feature_levels import NEWEST
 from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.message import encode_batch_element, encode_properties
+from dledger.model import TopicConfig
 from dledger.remoting.headers import SendMessageHeaderV2
 from dledger.retention import DEDUP_WINDOW_MS
 from store.state import id_index
@@ -107,10 +108,15 @@ async def test_ids_outlive_their_segments_until_their_window_ends(tmp_path):
         assert await send(group.client, [7, 7]) == [200, 200]
 
 
-@pytest.mark.parametrize("is_batch", [False, True])
-async def test_scattered_duplicates_are_read_over_many_iterations(tmp_path, monkeypatch, is_batch):
+@pytest.mark.parametrize(("topic_count", "is_batch"), [(1, False), (1, True), (10, True)])
+async def test_scattered_duplicates_are_read_over_many_iterations(
+    tmp_path, monkeypatch, topic_count, is_batch
+):
     async with running(tmp_path, count=1) as group:
-        first, reads = await send(group.client, range(100)), [0]
+        topics, names, reads = [f"t{n}" for n in range(topic_count)], range(100 // topic_count), [0]
+        for topic in topics:
+            await group.leader.raft.submit(encode_put_topic(TopicConfig(name=topic)))
+            await send(group.client, names, topic)
         rows_of, loop = log_rows.rows_of, asyncio.get_running_loop()
 
         def counted(*arguments):
@@ -123,13 +129,14 @@ async def test_scattered_duplicates_are_read_over_many_iterations(tmp_path, monk
         if is_batch:
             body = b"".join(
                 encode_batch_element(b"again", encode_properties({DEDUP_ID_PROPERTY: str(name)}))
-                for name in range(100)
+                for name in names
             )
-            assert (await group.client.send("t", body, batch=True)).code == 0
+            sending = (group.client.send(topic, body, batch=True) for topic in topics)
+            assert not any(answer.code for answer in await asyncio.gather(*sending))
         else:
-            again = await asyncio.gather(*(send(group.client, [name]) for name in range(100)))
-            assert again == [[offset] for offset in first]
-        assert await send(group.client, ["new"]) == [100]
+            again = await asyncio.gather(*(send(group.client, [name], "t0") for name in names))
+            assert again == [[name] for name in names]
+        assert await send(group.client, ["new"], "t0") == [len(names)]
         assert sum(reads) >= 98
         assert max(reads) <= 2 * ENTRIES_PER_ITERATION
 
