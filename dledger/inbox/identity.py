@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import re
 from typing import Final
 
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
@@ -19,8 +20,13 @@ from dledger.errors import InvalidParameterError
 from dledger.message import Property, ReceivedMessage, inflate
 
 ID_LENGTH: Final = 32
-# Instrumentation rewrites these each time that it sees a message being sent.
-_TRACE_PROPERTIES: Final = frozenset({"traceparent", "tracestate", "baggage"})
+# Instrumentation rewrites these each time that it sees a message being sent. They are the fields of
+# the propagators for W3C, B3, Jaeger, OpenTracing, AWS X-Ray, Google Cloud, Datadog and Sentry.
+_TRACE_PROPERTY: Final = re.compile(
+    r"traceparent|tracestate|baggage|b3|x-b3-.+|uber-trace-id|uberctx-.+|ot-(tracer|baggage)-.+"
+    r"|x-amzn-trace-id|x-cloud-trace-context|x-datadog-.+|sentry-trace",
+    re.ASCII | re.IGNORECASE,
+)
 
 
 def row_id(message: ReceivedMessage, scope: str, key: str | None) -> str:
@@ -74,7 +80,7 @@ def _content(message: ReceivedMessage) -> list[str | bytes]:
         " ".join(message.keys),
         str(message.flag),
         message.body,
-        *(text for pair in own if pair[0] not in _TRACE_PROPERTIES for text in pair),
+        *(text for pair in own if not _TRACE_PROPERTY.fullmatch(pair[0]) for text in pair),
     ]
 
 

@@ -110,7 +110,8 @@ def test_a_repeated_unique_key_is_the_same_message_only_with_the_same_content(
     key = {"UNIQ_KEY": "A" * 32}
     message = Message(topic, b"1", properties=key)
     producer.send(message)
-    producer.send(Message(topic, b"1", properties={**key, "traceparent": "another span"}))
+    trace = dict.fromkeys(("traceparent", "b3", "X-B3-SpanId", "uber-trace-id"), "another span")
+    producer.send(Message(topic, b"1", properties={**key, **trace}))
     assert len(ids(messages_in(cluster, topic))) == 1
     cluster.create_topic(other := f"{topic}_forwarded")
     changes = [{"body": b"2"}, {"tags": "t"}, {"keys": ["t"]}, {"flag": 1}, {"topic": other}]
