@@ -50,9 +50,7 @@ class RoutingChannel(virtual.Channel):
         from celery._state import _get_active_apps, get_current_app
 
         apps = (get_current_app(), *list(_get_active_apps()))
-        # Reading the attributes would freeze the queues of an application that is still set up.
-        routers = [vars(app)["amqp"] for app in apps if "amqp" in vars(app)]
-        return [queue for each in routers for queue in list(vars(each).get("queues", {}).values())]
+        return [queue for app in apps if "amqp" in vars(app) for queue in _queues_of(app)]
 
     def _binding(self, queue: str, exchange: str | None, routing_key: str) -> Binding | None:
         exchange = exchange or "amq.direct"
@@ -61,6 +59,12 @@ class RoutingChannel(virtual.Channel):
     def _next_delivery_tag(self) -> str:
         """Return an empty tag: the receiving channel assigns its own."""
         return ""
+
+
+def _queues_of(app: Any) -> list[Queue]:
+    """Return an application's queues. Reading `amqp.queues` first would freeze them."""
+    queues = vars(app.amqp).get("queues") or app.amqp.Queues(app.conf.task_queues)
+    return list(queues.values())
 
 
 def _configured_type(queues: Iterable[Queue], exchange: str) -> str:

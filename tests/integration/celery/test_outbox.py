@@ -426,3 +426,10 @@ def test_an_undeclared_exchange_has_its_configured_type(make_shop, kind, in_tran
     shop.relay()
     used = [topic for topic, (_, messages) in shop.stored().items() if messages]
     assert used == [f"{name}%exchange"]
+
+
+def test_a_raw_publish_finds_the_configured_type_of_an_exchange(make_shop):
+    shop = make_shop(task_queues=[Queue("mail", Exchange("raw", "fanout"))])
+    with shop.app.producer_or_acquire() as producer:
+        producer.publish("event", exchange="raw", routing_key="raw")
+    assert [topic for topic, (_, messages) in shop.stored().items() if messages] == ["raw%exchange"]
