@@ -92,9 +92,9 @@ def atomic(
         using: The database that the handler changes.
 
     Raises:
-        InvalidParameterError: An argument is invalid, the database has no transactions, an
-            `ack_and_send` in the block has not succeeded, or a message of nested blocks was given
-            back.
+        InvalidParameterError: An argument is invalid, the database has no transactions, autocommit
+            is off, an `ack_and_send` in the block has not succeeded, or a message of nested blocks
+            was given back.
         django.db.Error: An error of the database, such as a deadlock. Let it fail the handler, so
             that the message is delivered again.
     """
@@ -103,6 +103,12 @@ def atomic(
     insert = _INSERT.format(table=TABLE_NAME, now=now_sql(connection.vendor), if_known=if_known)
     if not connection.features.supports_transactions:
         raise no_transaction_error("use the storage engine InnoDB")
+    is_nested = connection.in_atomic_block
+    if not (connection.commit_on_exit if is_nested else connection.get_autocommit()):
+        raise InvalidParameterError(
+            f"cannot record a message in database {using!r}, because no block commits while "
+            "autocommit is off: set AUTOCOMMIT to True for the consumer"
+        )
     with _block(connection, message) as block, transaction.atomic(using):
         with connection.cursor() as cursor:
             cursor.execute(insert, [identity])

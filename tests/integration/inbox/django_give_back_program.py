@@ -7,6 +7,7 @@ import django
 import pytest
 from django.conf import settings
 from django.core.management import call_command
+from django.db import transaction
 
 from dledger import LiteConsumer, Message, Producer
 from dledger.errors import DLedgerError, InvalidParameterError, ReceiptHandleError
@@ -95,3 +96,12 @@ with LiteConsumer("bank", "back_django", lite_topics="*", nameserver=sys.argv[1]
         with inbox.atomic(batch[1], scope="bank"):
             pass
 assert rows.count() == 2
+
+transaction.set_autocommit(False)
+for outer in (contextlib.nullcontext(), transaction.atomic()):
+    with (
+        pytest.raises(InvalidParameterError, match="autocommit is off"),
+        outer,
+        inbox.atomic(batch[2], scope="bank"),
+    ):
+        pass
