@@ -301,10 +301,13 @@ class DeduplicatedSends:
         send.topic = topic
         header, parking = send.header, None
         batch = body if header.batch else b""
-        admit_lite(self._context, topic, header.properties, batch, is_limited=not send.is_accepted)
+        is_limited = not send.is_accepted
+        admit_lite(self._context, topic, header.properties, batch, is_limited=is_limited)
         target, target_queue_id = topic, send.queue_id
         if not header.batch:
-            parking = self._delays.plan(header.properties, topic=topic.name, queue_id=send.queue_id)
+            parking = self._delays.plan(
+                header.properties, topic=topic.name, queue_id=send.queue_id, is_limited=is_limited
+            )
         if parking is not None:
             target, target_queue_id = self._delays.topic_of(parking), parking.queue_id
             header = replace(header, properties=parking.properties)
@@ -362,7 +365,7 @@ class DeduplicatedSends:
         """Check backlog limits and quotas. Return the count and size that each is to be charged."""
         by_topic: dict[int, list[_Prepared]] = defaultdict(list)
         for each in prepared:
-            if each.target is not each.send.topic:
+            if each.target is not each.send.topic and not each.send.is_accepted:
                 self._context.gate.check_kept_data(DELAYED, is_output=is_output)
             if each.send.topic.attributes:
                 by_topic[each.send.topic.topic_id].append(each)
