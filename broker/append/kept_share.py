@@ -55,19 +55,9 @@ class KeptShare:
         """Whether producers have used up their share."""
         return self._exceeds(SHARE)
 
-    @property
-    def is_full_of_failures(self) -> bool:
-        """Whether retries and dead letters have used up their share.
-
-        Producers then lose their allowances: a topic whose messages all fail stays small.
-        """
-        return not self.accepts_copies(FAILURE_HOLDERS, 0)
-
     def accepts(self, holder: str, *, is_output: bool = False) -> bool:
         """Return whether a holder may grow."""
-        if is_output:
-            return self._may_grow(holder, OUTPUT_SHARE)
-        return self._may_grow(holder, SHARE) and not self.is_full_of_failures
+        return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE)
 
     def accepts_copies(self, holders: Sequence[str], copied_bytes: int) -> bool:
         """Return whether holders may grow by copies, after `copied_bytes` of unmeasured ones."""

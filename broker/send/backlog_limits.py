@@ -197,8 +197,6 @@ class BacklogLimits:
         gate = self._context.gate
         if policy.keep_until_consumed and not gate.kept.accepts(topic.name, is_output=is_output):
             cause = _NO_ROOM
-            if gate.kept.is_full_of_failures:
-                cause += ", including many delayed messages, retries or dead letters"
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause))

@@ -87,7 +87,7 @@ def check_room_for_copy(
     try:
         context.gate.check_later_copies(context.appender.pending_bytes + size_bytes)
     except DiskFullError:
-        if not is_oldest or (_is_kept(context, queue) and not _is_slowest(context, queue)):
+        if not is_oldest or _waits_for_slower_group(context, queue):
             raise
     admit_failed_copies(context, size_bytes, oldest_of=[queue] if is_oldest else [])
 
@@ -97,28 +97,24 @@ def admit_failed_copies(
 ) -> None:
     """Raise `DiskFullError` if retries or dead letters exceed their part of the kept share.
 
-    `oldest_of` has the queues whose oldest messages they copy. The copies of the slowest group in a
-    kept topic are always admitted, because they take the place of their originals.
+    `oldest_of` has the queues whose oldest messages they copy. Such copies are admitted anyway,
+    unless the topic waits for a slower group: nothing else lets a consumer group continue.
     """
     try:
         context.gate.admit_copies(FAILURE_HOLDERS, size_bytes)
     except DiskFullError:
-        if not any(_is_kept(context, each) and _is_slowest(context, each) for each in oldest_of):
+        if all(_waits_for_slower_group(context, queue) for queue in oldest_of):
             raise
 
 
-def _is_kept(context: BrokerContext, queue: GroupQueue) -> bool:
-    topic = context.store.topic(queue.topic)
-    return topic is not None and policy_of(topic).keep_until_consumed
-
-
-def _is_slowest(context: BrokerContext, queue: GroupQueue) -> bool:
+def _waits_for_slower_group(context: BrokerContext, queue: GroupQueue) -> bool:
     group, name, queue_id = queue
-    if (topic := context.store.topic(name)) is None:
-        return True
+    topic = context.store.topic(name)
+    if topic is None or not policy_of(topic).keep_until_consumed:
+        return False
     consumption = Consumption(context.store, {name: awaited_groups(context, name)})
     slowest = consumption.first_unconsumed(topic, queue_id).offset
-    return slowest >= consumption.position(group, topic, queue_id)
+    return slowest < consumption.position(group, topic, queue_id)
 
 
 def _of_users(groups: Iterable[str]) -> set[str]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from broker.admin.peer_groups import PeerGroups
-from broker.append.kept_share import FAILED, KeptShare
+from broker.append.kept_share import DELAYED, FAILED, KeptShare
 from broker.delays import upkeep
 from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
@@ -478,6 +478,25 @@ async def test_an_exempt_set_does_not_exempt_the_others_of_its_check(running):
         assert "BACKLOG" in str(await check("urls", "seeds"))
 
 
+@pytest.mark.parametrize("limit", ["count", "share"])
+async def test_an_accepted_output_passes_the_limits_on_delayed_messages(running, limit):
+    async def is_taken(action):
+        output = Output("clicks", 0, "id", 0, 0, "DELAY\x0118\x02", b"x")
+        body = encode_body(ForwardOutputs(action, [OutputSet("g", bytes(16), 0, [output])]))
+        fields = {"brokerName": "broker-a"}
+        answer = await group.client.call(RequestCode.FORWARD_OUTPUTS, fields, body=body)
+        return answer.code == 0 and decode_body(answer.body, ForwardResult).code == 0
+
+    async with running() as group:
+        assert (await group.client.send("clicks", b"x", properties={"DELAY": "18"})).code == 0
+        if limit == "count":
+            object.__setattr__(group.context.config.timers, "pending_max", 1)
+        else:
+            group.context.gate.kept = KeptShare(100 * MIB, 90 * MIB, {DELAYED: 90 * MIB})
+        assert not await is_taken(Action.CHECK)
+        assert await is_taken(Action.STORE)
+
+
 async def test_forwarded_outputs_leave_room_for_local_ones_and_the_oldest_copy(running):
     async with running() as group:
         await group.run_retention(1)
@@ -553,24 +572,19 @@ async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(run
         assert group.lost("jobs", "%DLQ%g") == [0, 0]
 
 
-@pytest.mark.parametrize(("topic", "delay_level"), [("jobs", -1), ("clicks", -1), ("jobs", 18)])
-async def test_a_group_that_fails_every_message_does_not_fill_the_disk(running, topic, delay_level):
-    store = {"disk_free_min_bytes": 128 * KIB, "retention_free_bytes": 512 * KIB}
-    async with running(store=store) as group:
-        group.leave_free(3 * MIB)
-        for offset in range(1000):
-            await group.commit(topic, offset)
-            await group.run_retention(1)
-            if (answer := await group.client.send(topic, os.urandom(BODY))).code:
-                break
-            [message] = messages(await group.client.pull(topic, offset=offset))
-            answer = await send_back(group.client, "g", message, delay_level=delay_level)
-            if answer.code:
-                break
-        assert "dead letters" in answer.remark
-        kept = group.context.gate.kept
-        assert 0.9 < kept.total_bytes / kept.usable_bytes < 0.95
-        assert await is_stored(group, "ticks")
+@pytest.mark.parametrize("holder", [FAILED, DELAYED])
+@pytest.mark.parametrize("topic", ["jobs", "clicks"])
+async def test_failed_messages_that_have_filled_their_share_stop_no_progress(
+    running, topic, holder
+):
+    async with running() as group:
+        await group.commit(topic, 0)
+        await group.send(topic, 2)
+        oldest, later = messages(await group.client.pull(topic))
+        group.context.gate.kept = KeptShare(100 * MIB, 95 * MIB, {holder: 95 * MIB})
+        assert "delete dead letters" in (await send_back(group.client, "g", later)).remark
+        assert (await send_back(group.client, "g", oldest)).code == 0
+        assert await is_stored(group, "jobs")  # as a replay, or the send of a handler
 
 
 async def test_only_the_slowest_consumer_group_gets_the_last_room(running):
