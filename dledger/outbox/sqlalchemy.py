@@ -233,7 +233,12 @@ def _run(
         # Whatever the engine's level: see no uncommitted row and, if possible, lock no gap.
         level = "REPEATABLE READ" if _logs_statements(connection) else "READ COMMITTED"
         connection.execution_options(isolation_level=level)
-    return operation(_Connection(table, connection), *arguments)
+    try:
+        return operation(_Connection(table, connection), *arguments)
+    except sa.exc.DBAPIError:
+        if _vendor(connection) in (POSTGRESQL, MYSQL):
+            connection.invalidate()  # it may lead to a former primary, which is now read-only
+        raise
 
 
 def _logs_statements(connection: sa.Connection) -> bool:

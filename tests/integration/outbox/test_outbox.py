@@ -119,6 +119,18 @@ def test_a_relay_outlasts_a_restart_of_the_database(shop, database, server_of, c
     gc.collect()
 
 
+@on_servers
+def test_a_relay_leaves_a_connection_that_has_become_read_only(shop, database):
+    engine = sa.create_engine(shop.url, pool_size=1, max_overflow=0)
+    with engine.begin() as connection:
+        scope = "SESSION CHARACTERISTICS AS" if database == "postgresql" else "SESSION"
+        connection.exec_driver_sql(f"SET {scope} TRANSACTION READ ONLY")
+    shop.commit(shop.insert(b"x"))
+    with shop.relaying(store=shop.outbox.store(engine)):
+        wait_until(lambda: not shop.rows())
+    engine.dispose()
+
+
 @on_sqlite
 def test_a_relay_outlasts_a_pool_without_a_free_connection(shop, caplog):
     engine = sa.create_engine(shop.url, pool_size=1, max_overflow=0, pool_timeout=0.01)
