@@ -32,6 +32,7 @@ from broker.transactions.half_message_preservation import COPY_AMPLIFICATION
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
+    DiskFullError,
     DLedgerError,
     InvalidParameterError,
     LeadershipLostError,
@@ -131,6 +132,7 @@ class TransactionService:
         # Half offsets whose commit or rollback is in flight. Invariant: while an offset is
         # in this table, no second end is proposed for it.
         self._ending: dict[int, asyncio.Event] = {}
+        self._refused: set[int] = set()  # their commits found no room since their last check-back
 
     # --- opening ------------------------------------------------------------------------------
 
@@ -248,10 +250,15 @@ class TransactionService:
             )
         if not end.is_check_back:
             self._check_immunity(message)
-        if end.is_commit:
-            await self._commit(end.half_offset, message)
-        else:
+        self._refused.discard(end.half_offset)
+        if not end.is_commit:
             await self._end_without_message(end.half_offset, Outcome.ROLLED_BACK)
+            return
+        try:
+            await self._commit(end.half_offset, message)
+        except DiskFullError:
+            self._refused.add(end.half_offset)
+            raise
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
         """Return the half message of the open transaction at these offsets, or None."""
@@ -387,6 +394,10 @@ class TransactionService:
             age_ms = now_ms - half.stored_ms
             if half_offset in self._ending:
                 later.append((half_offset, False))
+            elif half_offset in self._refused:  # the producer has answered, so no limit applies
+                self._refused.remove(half_offset)
+                await self._check_back(half_offset, half)
+                later.append((half_offset, False))
             elif half.checks >= config.check_max or age_ms > config.age_max_s * 1000:
                 over.append(half_offset)
             else:
@@ -506,6 +517,7 @@ class TransactionService:
     def on_serving(self, term: int) -> None:
         """Clear the in-flight table: proposals of earlier terms are applied or discarded."""
         self._ending.clear()
+        self._refused.clear()
 
     def on_stopped_serving(self) -> None:
         """Do nothing. In-flight proposals complete through their own callbacks."""

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from broker.transactions.service import TransactionService
 from dledger import (
     AsyncTransactionProducer,
     Message,
@@ -14,7 +15,7 @@ from dledger import (
 )
 from dledger.client.config import ProducerConfig
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import MessageRejectedError, RepairPendingError
+from dledger.errors import DiskFullError, MessageRejectedError, RepairPendingError
 from dledger.message import decode_stored, iter_stored, parse_offset_message_id
 from tests.support.brokers import TestClient, single_broker
 from tests.support.cluster import QUICK, cluster
@@ -360,3 +361,26 @@ def test_the_blocking_producer_runs_the_checker_on_another_thread(tmp_path):
             await client.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("limit", [{"check_max": 2}, {"age_max_s": 1}])
+async def test_a_commit_that_a_full_disk_refuses_is_not_abandoned(tmp_path, monkeypatch, limit):
+    async with single_broker(tmp_path, transactions=EAGER | limit) as (broker, client):
+        await client.create_topic("t", queues=2)
+        appender, answers, ext = broker._services.context.appender, [], {}
+
+        def refuse(*_arguments):
+            raise DiskFullError("disk full")
+
+        async def answer_check(*_arguments):
+            answers.append(await end(client, ext, 8, fromTransactionCheck="true"))
+            return True
+
+        ext |= await half(client, b"paid")
+        monkeypatch.setattr(TransactionService, "_send_check_back", answer_check)
+        with monkeypatch.context() as full:
+            full.setattr(appender, "check_space", refuse)
+            assert (await end(client, ext, 8)).code
+            await until(lambda: len(answers) >= 8, "the broker keeps asking")
+        await until(lambda: answers[-1].code == 0, "the commit is stored")
+        assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"paid"]
