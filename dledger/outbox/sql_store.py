@@ -8,7 +8,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from dledger.errors import MessageRejectedError
 from dledger.outbox import envelope, send_marks
@@ -27,6 +27,24 @@ DROP_WAIT_S: Final = 30.0  # three attempts with the default timeout
 _DROP_POLL_S: Final = 0.1
 
 
+class _Outcomes(NamedTuple):
+    """The arguments of `Table.finish`."""
+
+    sent: Sequence[int]
+    failures: Sequence[Failure]
+    skipped: Sequence[int]
+    origins: Mapping[int, Origin] | None
+
+    def of(self, rows: Mapping[int, Origin]) -> _Outcomes:
+        """Return the outcomes of some rows."""
+        return _Outcomes(
+            [row_id for row_id in self.sent if row_id in rows],
+            [failure for failure in self.failures if failure.id in rows],
+            [row_id for row_id in self.skipped if row_id in rows],
+            rows,
+        )
+
+
 class Table:
     """What a process remembers about one outbox table. Each call gets a connection."""
 
@@ -36,10 +54,14 @@ class Table:
         self._layout: Layout | None = None
         self._inspect_at = 0.0
         self._has_warned = False
+        self._postponed: list[_Outcomes] = []
         self._oldest = (0, 0)  # an id and its insertion time
 
     def claim(self, connection: Connection, budget: Budget, now_ms: int, until_ms: int) -> Claim:
         """Hold and return the next rows."""
+        postponed, self._postponed = self._postponed, []
+        for outcomes in postponed:
+            self.finish(connection, *outcomes)
         with self._queries(connection) as queries:
             if self._layout and not self._layout.indexes and not self._has_warned:
                 self._has_warned = True
@@ -58,19 +80,24 @@ class Table:
         skipped: Sequence[int],
         origins: Mapping[int, Origin] | None,
     ) -> None:
-        """Delete the rows that were sent, hold those that failed, and release the skipped ones."""
+        """Delete the rows that were sent, hold those that failed, and release the skipped ones.
+
+        The outcomes of rows that another session has locked are postponed until the next claim.
+        """
+        outcomes = _Outcomes(sent, failures, skipped, origins)
         with self._queries(connection) as queries:
             with queries.reading():
                 left = sent if sent and queries.topics(BLOCKED, None, 1) else ()
                 keys = queries.keys_of([*left, *(failure.id for failure in failures)])
             with queries.writing():
-                if origins is not None:
-                    own = dict(queries.origins(origins).items() & origins.items())
-                    sent = [row_id for row_id in sent if row_id in own]
-                    failures = [failure for failure in failures if failure.id in own]
-                    skipped = [row_id for row_id in skipped if row_id in own]
-                queries.delete(sent)
-                self._release(queries, failures, skipped)
+                ids = [*sent, *skipped, *(failure.id for failure in failures)]
+                locked, found = queries.lock(ids), queries.origins(ids)
+                own = found if origins is None else dict(found.items() & origins.items())
+                now = outcomes.of({row_id: own[row_id] for row_id in own if row_id in locked})
+                queries.delete(now.sent)
+                self._release(queries, now.failures, now.skipped)
+            if busy := {row_id: own[row_id] for row_id in own if row_id not in locked}:
+                self._postponed.append(outcomes.of(busy))
             if keys:
                 settle(queries, keys)
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from dledger import Admin, Message, MessageQueue, ProducerConfig
 from dledger.errors import ConfigError
 from dledger.outbox import AsyncRelay, Relay
-from dledger.outbox.rows import Row, new_dedup_id, new_row
+from dledger.outbox.rows import Failure, Row, new_dedup_id, new_row
 from tests.support.outbox import in_ms
 from tests.support.stored import messages_in
 from tests.support.waiting import until, wait_until
@@ -117,6 +117,23 @@ def test_a_relay_outlasts_a_restart_of_the_database(shop, database, server_of, c
             connection.execute(shop.insert(b"x"))
         wait_until(shop.bodies)
     gc.collect()
+
+
+@on_servers
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_locked_row_in_flight_does_not_stop_the_relay(shop, is_sent):
+    shop.commit(shop.insert(b"locked", shard_key="k"), shop.insert(b"free", shard_key="l"))
+    locked, free = shop.store.claim(2, in_ms(0), in_ms(60))
+    failures = [] if is_sent else [Failure(locked.id, "refused", in_ms(60))]
+    with shop.engine.connect() as operator:
+        table = shop.outbox.table
+        operator.execute(table.delete().where(table.c.id == locked.id))
+        shop.store.finish([free.id, *([locked.id] if is_sent else [])], failures, [])
+        assert not shop.store.claim(2, in_ms(0), in_ms(60))
+        assert [(row.id, row.attempts) for row in shop.rows()] == [(locked.id, 0)]
+        operator.rollback()
+    assert not shop.store.claim(2, in_ms(0), in_ms(60))
+    assert [row.attempts for row in shop.rows()] == ([] if is_sent else [1])
 
 
 @on_servers
