@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 
@@ -43,7 +44,8 @@ from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
 
-CHECKS_PENDING_MAX = 256
+_CHECKS_WAITING_BYTES_MAX = 64 << 20
+_CHECK_OVERHEAD_BYTES = 1024
 _CHECKS_RUNNING_MAX = 16
 _CLOSE_CHECKS_S = 3.0
 
@@ -134,7 +136,8 @@ class AsyncTransactionProducer(AsyncLifetime):
         self._session = self._producer.session
         self._session.request_handlers[RequestCode.CHECK_TRANSACTION_STATE] = self._on_check_request
         self._checks: set[asyncio.Task[None]] = set()
-        self._check_slots = asyncio.Semaphore(_CHECKS_RUNNING_MAX)
+        self._waiting_checks = OrderedDict[tuple[str, str], tuple[ClientConnection, Command]]()
+        self._waiting_bytes = 0
 
     def __repr__(self) -> str:
         return f"<AsyncTransactionProducer {self._producer!r}>"
@@ -156,6 +159,7 @@ class AsyncTransactionProducer(AsyncLifetime):
     async def close(self) -> None:
         """Wait briefly for running checker calls, then for sends in flight, and disconnect."""
         self._session.request_handlers.pop(RequestCode.CHECK_TRANSACTION_STATE, None)
+        self._waiting_checks.clear()  # the broker will ask another producer
         if self._checks:
             await asyncio.wait(self._checks, timeout=_CLOSE_CHECKS_S)
         for task in self._checks:
@@ -259,69 +263,79 @@ class AsyncTransactionProducer(AsyncLifetime):
     # --- checks -------------------------------------------------------------------------------
 
     def _on_check_request(self, connection: ClientConnection, command: Command) -> None:
-        if len(self._checks) >= CHECKS_PENDING_MAX:
+        """Queue a check. The broker counts one that is dropped toward its limit of checks."""
+        key = connection.address, command.ext.get("tranStateTableOffset", "")
+        if key in self._waiting_checks:
+            return
+        if self._waiting_bytes >= _CHECKS_WAITING_BYTES_MAX:
             logger.warning(
-                (
-                    "ignoring a transaction check because too many are in flight; the "
-                    "broker will check again: in_flight=%d"
-                ),
-                len(self._checks),
+                "ignoring a transaction check because too many are waiting; the broker will check "
+                "again: waiting=%d",
+                len(self._waiting_checks),
             )
-            return  # the broker repeats the check
-        task = start_task(self._check(connection, command))
-        self._checks.add(task)
-        task.add_done_callback(self._checks.discard)
+            return
+        self._waiting_checks[key] = connection, command
+        self._waiting_bytes += len(command.body) + _CHECK_OVERHEAD_BYTES
+        self._start_check()
+
+    def _start_check(self) -> None:
+        if self._waiting_checks and len(self._checks) < _CHECKS_RUNNING_MAX:
+            _, (connection, command) = self._waiting_checks.popitem(last=False)
+            self._waiting_bytes -= len(command.body) + _CHECK_OVERHEAD_BYTES
+            task = start_task(self._check(connection, command))
+            self._checks.add(task)
+            task.add_done_callback(self._check_ended)
+
+    def _check_ended(self, task: asyncio.Task[None]) -> None:
+        self._checks.discard(task)
+        self._start_check()
 
     async def _check(self, connection: ClientConnection, command: Command) -> None:
-        async with self._check_slots:
-            ext = command.ext
-            try:
-                message = decode_stored(command.body, broker_name=ext.get("bname", ""))
-                half_offset = int(ext["tranStateTableOffset"])
-                physical_offset = int(ext["commitLogOffset"])
-            except (DLedgerError, KeyError, ValueError) as error:
-                logger.warning(
-                    "ignoring a malformed transaction check: address=%s error=%r",
-                    connection.address,
-                    error,
-                )
-                return
-            if message.properties.get(Property.PRODUCER_GROUP, self.group) != self.group:
-                return
-            try:
-                state = await _awaited(self._checker(message))
-            except Exception:
-                logger.exception(
-                    "transaction checker failed; the broker will check again: id=%s",
-                    message.unique_key,
-                )
-                return
-            if state is TransactionState.UNKNOWN:
-                return
-            header = EndTransactionHeader(
-                producer_group=self.group,
-                queue_offset=half_offset,
-                physical_offset=physical_offset,
-                commit_or_rollback=state.value,
-                message_id=ext.get("msgId", ""),
-                transaction_id=ext.get("transactionId", ""),
-                from_transaction_check=True,
-                topic=message.topic,
+        ext = command.ext
+        try:
+            message = decode_stored(command.body, broker_name=ext.get("bname", ""))
+            half_offset = int(ext["tranStateTableOffset"])
+            physical_offset = int(ext["commitLogOffset"])
+        except (DLedgerError, KeyError, ValueError) as error:
+            logger.warning(
+                "ignoring a malformed transaction check: address=%s error=%r",
+                connection.address,
+                error,
             )
-            try:
-                response = await self._session.remoting.request(
-                    connection.address, RequestCode.END_TRANSACTION, to_ext(header)
-                )
-                if response.code != ResponseCode.SUCCESS:
-                    raise response_error(response, connection.address)
-            except DLedgerError as error:
-                logger.info(
-                    (
-                        "transaction check result not accepted, the broker will check again: "
-                        "error=%s"
-                    ),
-                    error,
-                )
+            return
+        if message.properties.get(Property.PRODUCER_GROUP, self.group) != self.group:
+            return
+        try:
+            state = await _awaited(self._checker(message))
+        except Exception:
+            logger.exception(
+                "transaction checker failed; the broker will check again: id=%s",
+                message.unique_key,
+            )
+            return
+        if state is TransactionState.UNKNOWN:
+            return
+        header = EndTransactionHeader(
+            producer_group=self.group,
+            queue_offset=half_offset,
+            physical_offset=physical_offset,
+            commit_or_rollback=state.value,
+            message_id=ext.get("msgId", ""),
+            transaction_id=ext.get("transactionId", ""),
+            from_transaction_check=True,
+            topic=message.topic,
+        )
+        try:
+            response = await self._session.remoting.request(
+                connection.address, RequestCode.END_TRANSACTION, to_ext(header)
+            )
+            if response.code != ResponseCode.SUCCESS:
+                raise response_error(response, connection.address)
+        except DLedgerError as error:
+            logger.info(
+                ("transaction check result not accepted, the broker will check again: error=%s"),
+                error,
+            )
 
     async def queues(self, topic: str) -> list[MessageQueue]:
         """Return the topic's writable queues, sorted. See `AsyncProducer.queues`."""

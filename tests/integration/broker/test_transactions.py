@@ -17,6 +17,7 @@ from dledger.client.config import ProducerConfig
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DiskFullError, MessageRejectedError, RepairPendingError
 from dledger.message import decode_stored, iter_stored, parse_offset_message_id
+from dledger.testing import LocalCluster
 from tests.support.brokers import TestClient, single_broker
 from tests.support.cluster import QUICK, cluster
 from tests.support.waiting import until
@@ -384,3 +385,21 @@ async def test_a_commit_that_a_full_disk_refuses_is_not_abandoned(tmp_path, monk
             await until(lambda: len(answers) >= 8, "the broker keeps asking")
         await until(lambda: answers[-1].code == 0, "the commit is stored")
         assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"paid"]
+
+
+async def test_a_burst_of_checks_reaches_the_checker():
+    asked = set()
+
+    async def checker(message):
+        asked.add(message.body)
+        await asyncio.sleep(0.02)
+        return TransactionState.UNKNOWN
+
+    settings = {"transactions": {"immunity_s": 600, "check_interval_s": 3600}}
+    with LocalCluster(replicas=1, settings=settings) as local:
+        local.create_topic("t")
+        place = {"nameserver": local.nameserver}
+        async with AsyncTransactionProducer("p", checker=checker, **place) as producer:
+            await asyncio.gather(*(producer.prepare(Message("t", b"%d" % n)) for n in range(1000)))
+            await asyncio.to_thread(local.advance, seconds=601)
+            await until(lambda: len(asked) == 1000, "one round of checks covers all")
