@@ -4,7 +4,7 @@ Each destination has one request in flight, so its outputs keep their order, and
 not hold up the others. Outputs are deleted only after their broker group has confirmed them, or
 by an operator.
 
-A limit or a quota may refuse many outputs and still take few. After a failure a request therefore
+A quota may refuse many outputs and still take few. After a failure a request therefore
 has one output, and each success doubles that number. The ids make it safe to split a set.
 """
 
@@ -189,8 +189,8 @@ class OutputForwarder:
         A pending output is in the log, the state and any snapshot, and the state's file never
         shrinks. The limit therefore depends on the disk, and counts entries that are not applied.
 
-        An empty destination always takes one set. Otherwise the outputs that wait for a full topic
-        could block the consumers of that topic.
+        An empty destination always takes one set. Otherwise the outputs that one destination
+        refuses could block all others, including the consumers that would make room there.
         """
         context = self._context
         if not any(

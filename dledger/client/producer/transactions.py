@@ -333,7 +333,7 @@ class AsyncTransactionProducer(AsyncLifetime):
                 raise response_error(response, connection.address)
         except DLedgerError as error:
             logger.info(
-                ("transaction check result not accepted, the broker will check again: error=%s"),
+                "transaction check result not accepted, the broker will check again: error=%s",
                 error,
             )
 

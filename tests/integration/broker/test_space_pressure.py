@@ -626,11 +626,15 @@ async def test_the_oldest_popped_message_can_be_rejected_when_later_ones_have_fi
         assert (await reject(handles[0])).code == 0
 
 
+async def dead_letter_expired_jobs(group):
+    attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
+    topic = TopicConfig(name="jobs", attributes=attributes)
+    await group.leader.raft.submit(encode_put_topic(topic))
+
+
 async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(running):
     async with running() as group:
-        attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
-        topic = TopicConfig(name="jobs", attributes=attributes)
-        await group.leader.raft.submit(encode_put_topic(topic))
+        await dead_letter_expired_jobs(group)
         await group.commit("jobs", 0)
         await group.send("jobs", 90)
         await group.skip(HOUR)
@@ -650,9 +654,7 @@ async def test_expired_messages_are_not_dead_lettered_twice_on_a_full_disk(runni
 
 async def test_only_the_slowest_group_dead_letters_expired_messages_beyond_the_share(running):
     async with running() as group:
-        attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
-        topic = TopicConfig(name="jobs", attributes=attributes)
-        await group.leader.raft.submit(encode_put_topic(topic))
+        await dead_letter_expired_jobs(group)
         await group.commit("jobs", 0)
         await group.send("jobs", 3)
         place = {"consumerGroup": "ahead", "topic": "jobs", "queueId": 0, "commitOffset": 1}
@@ -666,9 +668,7 @@ async def test_only_the_slowest_group_dead_letters_expired_messages_beyond_the_s
 
 async def test_expired_messages_pass_a_small_limit_on_pending_bytes(running):
     async with running(limits={"pending_bytes_max": 2 * BODY}) as group:
-        attributes = {**TOPICS["jobs"], TTL_MS: "1000", DEAD_LETTER_EXPIRED: "true"}
-        topic = TopicConfig(name="jobs", attributes=attributes)
-        await group.leader.raft.submit(encode_put_topic(topic))
+        await dead_letter_expired_jobs(group)
         for _ in range(5):
             await group.send("jobs", 1)
             await group.leader.raft.apply_barrier()
