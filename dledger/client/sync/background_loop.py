@@ -25,6 +25,7 @@ from dledger.runtime.lifecycle import THREAD_STATE, Lifetime
 T = TypeVar("T")
 Start = Callable[[], asyncio.Future[T]]  # starts an operation on the loop
 _ENDING_S = 5.0
+_EXIT_JOIN_S = 2.0
 
 
 class _Call:
@@ -166,16 +167,23 @@ class BackgroundLoop:
             last = loop.create_task(work)
             last.add_done_callback(lambda _: loop.stop())
 
-    def abandon(self) -> None:
-        """Reject further work without joining the thread, which is gone or about to end."""
-        self._loop = None
+    def stop_at_exit(self) -> None:
+        """Stop the loop at interpreter exit, and join its thread with a timeout.
+
+        A loop that keeps running can crash the process: uvloop calls into Python for a timer or a
+        socket even after the interpreter has been finalized.
+        """
+        loop, self._loop = self._loop, None
+        if loop is not None and self._thread is not None:
+            loop.call_soon_threadsafe(loop.stop)
+            self._thread.join(_EXIT_JOIN_S)
 
     def forked(self) -> None:
         """Mark the loop as unusable in a forked child, which does not inherit the thread."""
         self._lock = threading.RLock()  # another thread may have held it
         if self._loop is not None:
             self._closed_reason = f"the client is not usable here: {forks.USED_AFTER_FORK}"
-            self.abandon()
+            self._loop = None
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result. Call from any other thread.
@@ -411,7 +419,7 @@ class BlockingClient(Lifetime, Generic[C]):
         if self._loop.is_running:
             with contextlib.suppress(ClientClosedError):
                 self._loop.run(close())
-        self._loop.abandon()
+        self._loop.stop_at_exit()
 
     def _wake(self) -> BackgroundLoop:
         with self._changing:

@@ -140,6 +140,28 @@ for _ in range(2000):
     assert stored(cluster, "unclosed") == 2000
 
 
+def test_no_event_loop_outlives_the_interpreter(cluster):
+    """A uvloop timer that fires after finalization is a segmentation fault."""
+    output = run_program(
+        cluster,
+        "finalized",
+        """
+clients = [
+    Producer("web", nameserver=nameserver),
+    PushConsumer("last-push", **everything),
+    SimpleConsumer("last-simple", **everything),
+]
+for client in clients:
+    client.start()
+clients[0].send(Message(topic, b"x"))
+threads = [client._loop._thread for client in clients]
+""",
+        # Registered before dledger's handlers, so it runs after them.
+        first="import atexit\natexit.register(lambda: tell(*[t.is_alive() for t in threads]))\n",
+    )
+    assert output == [[False, False, False]]
+
+
 def test_two_threads_and_a_signal_may_close_at_the_same_time(cluster):
     run_program(
         cluster,
