@@ -80,6 +80,11 @@ class WriteGate:
         return self.free_bytes >= 2 * self._disk_free_min_bytes and not self._raft.is_log_full
 
     @property
+    def is_in_maintenance_reserve(self) -> bool:
+        """Whether the log has grown into the space that is reserved for snapshots and moves."""
+        return self._log_end() > self.limits.owed_copies.offset
+
+    @property
     def room_bytes(self) -> int:
         """The size of the entries that a majority can still store, if no reserve is kept."""
         return max(0, self.limits.log.offset - self._log_end() - LAST_BYTES)

@@ -15,6 +15,7 @@ from broker.append.disk_space import UNLIMITED, DiskReport, GroupSpace, Reserves
 from broker.append.kept_share import DELAYED, TRANSACTIONS, KeptShare
 from broker.append.write_gate import LAST_BYTES
 from broker.context import BrokerContext
+from broker.disk.eviction import AMPLIFICATION_RESCUE
 from broker.disk.id_indexer import merge_bytes_max
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError
@@ -92,7 +93,8 @@ class DiskBudget:
         context = self._context
         deadline_s = context.clock.monotonic() + ROOM_TIMEOUT_S
         self.measure()
-        while size_bytes > context.gate.move_room_bytes:
+        # A follower calls its log full, which refuses all writes, a little before it is.
+        while size_bytes + 2 * context.gate.acknowledgement_bytes > context.gate.move_room_bytes:
             await self.poll_peers()
             space = self.measure()
             is_deleting = any(
@@ -256,6 +258,9 @@ class DiskBudget:
         move_bytes = min(self._movable_bytes, segment_count * max(sizes))
         if move_bytes:
             move_bytes += context.gate.acknowledgement_bytes + _UNUSABLE_BYTES
+            # Leases and the like are never refused. They use this margin until they are reclaimed.
+            move_bytes += 2 * context.gate.acknowledgement_bytes
+            move_bytes += 2 * self._stores.log.size_bytes // AMPLIFICATION_RESCUE
         # An inline timer owes nothing more: its delivery frees its share of the snapshot reserve.
         delayed_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
         delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()

@@ -14,10 +14,12 @@ from typing import Final, NamedTuple
 
 # Dead bytes are reclaimed instead of messages if that moves at most this much per byte freed.
 AMPLIFICATION: Final = 4
-# The same as a last resort. Kept data may take eleven twelfths of the log; see `kept_share`.
+# The same when sends are refused. Kept data may take eleven twelfths of the log; see `kept_share`.
 AMPLIFICATION_STUCK: Final = 16
-# No plan moves more than this per byte that it frees or that a later plan may delete, not even to
-# reach the oldest messages. Once moved, messages are no longer in the way of those later plans.
+# The same when entries without messages, such as leases, are using up the room for moves.
+AMPLIFICATION_RESCUE: Final = 1024
+# No other plan moves more than this per byte that it frees or that a later plan may delete, not
+# even to reach the oldest messages. Once moved, they are no longer in the way of those later plans.
 AMPLIFICATION_MAX: Final = 64
 NOTHING: Final = -1  # a cutoff below every age
 
@@ -52,7 +54,12 @@ class Plan(NamedTuple):
 
 
 def plan_eviction(
-    usage: Usage, needed_bytes: int, room_bytes: int, *, may_delete: bool, is_stuck: bool = False
+    usage: Usage,
+    needed_bytes: int,
+    room_bytes: int,
+    *,
+    may_delete: bool,
+    amplification: int = AMPLIFICATION,
 ) -> Plan:
     """Return the plan that frees `needed_bytes` with the fewest deletions, or else frees the most.
 
@@ -61,14 +68,14 @@ def plan_eviction(
         needed_bytes: The space to free.
         room_bytes: By how much the log can grow while messages are moved.
         may_delete: Whether messages may be deleted, or only dead bytes.
-        is_stuck: Whether sends are refused and no cheaper plan frees anything.
+        amplification: The most bytes to move for each dead byte that is reclaimed.
     """
     best_prefix = partial(
         _best_prefix,
         usage.sizes,
         needed_bytes=needed_bytes,
         room_bytes=room_bytes,
-        amplification=AMPLIFICATION_STUCK if is_stuck else AMPLIFICATION,
+        amplification=amplification,
     )
     live, reach = list(usage.live), 0
     later_bytes = sum(sum(each.values()) for each in usage.deletable.values())
@@ -115,11 +122,11 @@ def _best_prefix(
     """
     moved = list(accumulate(live, initial=0))
     freed = [total - each for total, each in zip(accumulate(sizes, initial=0), moved, strict=True)]
-    best = Plan()
+    best, amplification_max = Plan(), max(amplification, AMPLIFICATION_MAX)
     for count in range(reach, movable_count(sizes, live, room_bytes) + 1):
         if (
             freed[count] > best.freed_bytes
-            and moved[count] <= AMPLIFICATION_MAX * (freed[count] + later_bytes)
+            and moved[count] <= amplification_max * (freed[count] + later_bytes)
             and moved[count] - moved[reach] <= amplification * (freed[count] - freed[reach])
         ):
             best = Plan(NOTHING, count, moved[count], freed[count])

@@ -13,7 +13,14 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from broker.context import BrokerContext
-from broker.disk.eviction import AMPLIFICATION, Plan, movable_count, plan_eviction
+from broker.disk.eviction import (
+    AMPLIFICATION,
+    AMPLIFICATION_RESCUE,
+    AMPLIFICATION_STUCK,
+    Plan,
+    movable_count,
+    plan_eviction,
+)
 from broker.disk.log_survey import Survey, survey_log
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
@@ -71,10 +78,10 @@ class SpaceReclaimer:
         affordable = min(bisect_left(ends, start + credit_bytes), WINDOW_SEGMENTS_MAX)
         count = max(affordable, bisect_left(ends, start + needed_bytes)) + 1
 
-        async def plan_within(count: int, *, is_stuck: bool = False) -> tuple[Survey, Plan]:
-            skips_gaps = is_stuck and may_delete
+        async def plan_within(window: Sequence[int], amplification: int) -> tuple[Survey, Plan]:
+            skips_gaps = amplification > AMPLIFICATION and may_delete
             survey = await survey_log(
-                context, self._positions, ends[:count], deletable_before, skips_gaps=skips_gaps
+                context, self._positions, window, deletable_before, skips_gaps=skips_gaps
             )
             work = partial(
                 plan_eviction,
@@ -82,16 +89,22 @@ class SpaceReclaimer:
                 needed_bytes,
                 self._room_bytes(),
                 may_delete=may_delete,
-                is_stuck=is_stuck,
+                amplification=amplification,
             )
             return survey, await self._maintenance.run(work)
 
-        survey, plan = await plan_within(count)
+        survey, plan = await plan_within(ends[:count], AMPLIFICATION)
         while plan.freed_bytes < needed_bytes and count < len(ends):
             count *= 2
-            survey, plan = await plan_within(count)
+            survey, plan = await plan_within(ends[:count], AMPLIFICATION)
         if not plan.freed_bytes and is_stuck:
-            survey, plan = await plan_within(count, is_stuck=True)
+            survey, plan = await plan_within(ends, AMPLIFICATION_STUCK)
+        if not plan.freed_bytes and is_stuck and context.gate.is_in_maintenance_reserve:
+            # The dead bytes may be in the active segment. The moves seal it for the next pass.
+            with_active = sorted({*ends, context.log.offset_end})
+            rescue = await plan_within(with_active, AMPLIFICATION_RESCUE)
+            if rescue[1].freed_bytes >= context.gate.acknowledgement_bytes // 2:
+                survey, plan = rescue
         credit_bytes += AMPLIFICATION * plan.freed_bytes - plan.moved_bytes
         return Eviction(
             await survey.minimums(plan.cutoff), ends[: plan.segment_count], credit_bytes

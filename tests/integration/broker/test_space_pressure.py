@@ -572,6 +572,23 @@ async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(run
         assert group.lost("jobs", "%DLQ%g") == [0, 0]
 
 
+async def test_leases_do_not_use_up_the_room_for_moves_on_a_disk_full_of_kept_messages(running):
+    store = {"disk_free_min_bytes": 128 * KIB, "retention_free_bytes": 0}
+    async with running(store=store) as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 500)
+        await group.run_retention(1)
+        group.leave_free(group.reserves().for_copies)
+        await until(lambda: group.context.gate.is_disk_full, "sends are refused")
+        entry = encode_put_topic(TopicConfig(name="noise", attributes={"text": "x" * 10_000}))
+        for _ in range(30):  # stands for 300 KB of lease renewals
+            group.context.gate.check()
+            await group.leader.raft.submit(entry)
+            await group.run_retention(1)
+            assert group.context.gate.move_room_bytes >= SEGMENT
+        assert group.lost("jobs") == [0]
+
+
 @pytest.mark.parametrize("holder", [FAILED, DELAYED])
 @pytest.mark.parametrize("topic", ["jobs", "clicks"])
 async def test_failed_messages_that_have_filled_their_share_stop_no_progress(

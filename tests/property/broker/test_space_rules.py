@@ -7,6 +7,7 @@ from broker.append.disk_space import DiskReport, GroupSpace, Reserves
 from broker.disk.eviction import (
     AMPLIFICATION,
     AMPLIFICATION_MAX,
+    AMPLIFICATION_STUCK,
     NOTHING,
     Plan,
     Usage,
@@ -55,7 +56,8 @@ def test_a_plan_can_be_carried_out_and_deletes_nothing_in_vain(usage, needed, ro
 def test_dead_bytes_behind_the_largest_kept_share_are_reclaimed_as_a_last_resort():
     usage = Usage([SEGMENT] * 12, [SEGMENT] * 11 + [0], {})
     assert plan_eviction(usage, 1, SEGMENT, may_delete=True) == Plan()
-    assert plan_eviction(usage, 1, SEGMENT, may_delete=True, is_stuck=True).freed_bytes == SEGMENT
+    plan = plan_eviction(usage, 1, SEGMENT, may_delete=True, amplification=AMPLIFICATION_STUCK)
+    assert plan.freed_bytes == SEGMENT
 
 
 def test_a_long_kept_backlog_does_not_enlarge_a_deletion_behind_it():
