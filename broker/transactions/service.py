@@ -59,6 +59,7 @@ logger = logging.getLogger(__name__)
 _TASK = "transactions"
 _CHECKED_AT_ONCE = 200
 _POLL_MAX_S = 1.0
+_INTERVALS_BEFORE_AGE_LIMIT = 3  # a new leader does not know which commits were refused
 
 
 class TransactionStateError(RequestError):
@@ -132,7 +133,8 @@ class TransactionService:
         # Half offsets whose commit or rollback is in flight. Invariant: while an offset is
         # in this table, no second end is proposed for it.
         self._ending: dict[int, asyncio.Event] = {}
-        self._refused: set[int] = set()  # their commits found no room since their last check-back
+        self._refused: set[int] = set()  # those whose latest commit found no room
+        self._ages_count_from_s = 0.0
 
     # --- opening ------------------------------------------------------------------------------
 
@@ -386,23 +388,26 @@ class TransactionService:
         # A partitioned leader would check transactions that a newer leader has ended.
         await context.raft.read_barrier()
         later: list[tuple[int, bool]] = []
-        over: list[int] = []
+        over: list[tuple[int, HalfRow]] = []
+        do_ages_count = context.clock.monotonic() >= self._ages_count_from_s
         for half_offset, _ in due:
             half = transaction_table.open_half(context.store.rows, half_offset)
             if half is None:
                 continue  # it ended during an await
-            age_ms = now_ms - half.stored_ms
+            is_too_old = do_ages_count and now_ms - half.stored_ms > config.age_max_s * 1000
             if half_offset in self._ending:
                 later.append((half_offset, False))
             elif half_offset in self._refused:  # the producer has answered, so no limit applies
-                self._refused.remove(half_offset)
                 await self._check_back(half_offset, half)
                 later.append((half_offset, False))
-            elif half.checks >= config.check_max or age_ms > config.age_max_s * 1000:
-                over.append(half_offset)
+            elif half.checks >= config.check_max or is_too_old:
+                over.append((half_offset, half))
             else:
                 later.append((half_offset, await self._check_back(half_offset, half)))
-        later += [(offset, True) for offset in over if not await self._give_up(offset)]
+        for half_offset, half in over:
+            if not await self._give_up(half_offset):
+                await self._check_back(half_offset, half)  # its commit may lack room too
+                later.append((half_offset, True))
         if later:
             due_ms = now_ms + int(config.check_interval_s * 1000)
             await context.raft.submit(encode_entry(transaction_table.ChecksSent(due_ms, later)))
@@ -518,6 +523,8 @@ class TransactionService:
         """Clear the in-flight table: proposals of earlier terms are applied or discarded."""
         self._ending.clear()
         self._refused.clear()
+        grace_s = _INTERVALS_BEFORE_AGE_LIMIT * self._config.check_interval_s
+        self._ages_count_from_s = self._context.clock.monotonic() + grace_s
 
     def on_stopped_serving(self) -> None:
         """Do nothing. In-flight proposals complete through their own callbacks."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections import Counter
 
 import pytest
@@ -384,6 +385,36 @@ async def test_a_commit_that_a_full_disk_refuses_is_not_abandoned(tmp_path, monk
             assert (await end(client, ext, 8)).code
             await until(lambda: len(answers) >= 8, "the broker keeps asking")
         await until(lambda: answers[-1].code == 0, "the commit is stored")
+        assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"paid"]
+
+
+@pytest.mark.parametrize("forgets", [False, True])
+async def test_a_refused_commit_outlasts_its_producers_absence(tmp_path, monkeypatch, forgets):
+    async with single_broker(tmp_path, transactions=EAGER | {"age_max_s": 1}) as (broker, client):
+        await client.create_topic("t", queues=2)
+        appender, missed, answers = broker._services.context.appender, [], []
+
+        def refuse(*_arguments):
+            raise DiskFullError("disk full")
+
+        async def find_nobody(service, *_arguments):
+            missed.append(service)
+            return False
+
+        async def answer_check(*_arguments):
+            answers.append(await end(client, ext, 8, fromTransactionCheck="true"))
+            return True
+
+        ext, began_s = await half(client, b"paid"), time.monotonic()
+        monkeypatch.setattr(TransactionService, "_send_check_back", find_nobody)
+        with monkeypatch.context() as full:
+            full.setattr(appender, "check_space", refuse)
+            assert (await end(client, ext, 8)).code
+            await until(lambda: missed and time.monotonic() > began_s + 1.5, "it is too old")
+            if forgets:
+                missed[0].on_serving(broker.raft.term)
+        monkeypatch.setattr(TransactionService, "_send_check_back", answer_check)
+        await until(lambda: answers and answers[-1].code == 0, "the commit is stored")
         assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"paid"]
 
 
