@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from broker.context import BrokerContext
+from broker.messages.retention_policy import policy_of
 from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.bulk_changes import PartlyDoneError
@@ -209,18 +210,23 @@ class TopicChanges:
         if low == high:
             return False
         if self._consumed.get(queue) == high:
-            return self._has_returned_group(topic, queue_id, high)
+            return self._has_late_group(topic, queue_id, high)
         if not self._is_consumed(topic, queue_id, self._consumers(topic.name)):
             return True
         self._consumed[queue] = high
         return False
 
-    def _has_returned_group(self, topic: TopicConfig, queue_id: int, high: int) -> bool:
-        """Return whether a group that was released in the middle of a queue is awaited again."""
+    def _has_late_group(self, topic: TopicConfig, queue_id: int, high: int) -> bool:
+        """Return whether a consumed queue waits for a group again.
+
+        That is a group that was released in the middle of the queue and has returned, or, because
+        retention waits for it, a new group of a kept topic.
+        """
         store = self._context.store
         groups = self._consumers(topic.name) if has_group_table(store) else ()
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
-        return any(at is not None and at < high for at in positions)
+        is_kept = policy_of(topic).keep_until_consumed
+        return any(is_kept if at is None else at < high for at in positions)
 
     def _is_consumed(self, topic: TopicConfig, queue_id: int, groups: Collection[str]) -> bool:
         """Return whether a queue is empty or all of `groups` (at least one) have consumed it."""

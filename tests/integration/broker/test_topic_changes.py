@@ -17,6 +17,7 @@ from dledger.errors import NotLeaderError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies import decode_consume_stats, decode_topic_config
 from dledger.remoting.headers import CreateTopicHeader
+from dledger.retention import KEEP_UNTIL_CONSUMED
 from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import single_broker
 
@@ -249,6 +250,31 @@ def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, mo
                 assert await queue_counts(client) == (1, 1)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_new_group_can_read_the_removed_queues_that_wait_for_it(
+    tmp_path, monkeypatch, is_kept
+):
+    monkeypatch.setattr(queue_changes, "QUIET_S", 0)
+    async with single_broker(tmp_path) as (broker, client):
+        check_queues = broker._services.topics.check_queues
+        await client.create_topic("t", queues=2)
+        await client.send("t", b"x", queue_id=1)
+        await commit(client, "old", 1, queue_id=1)
+        kept = {KEEP_UNTIL_CONSUMED: str(is_kept).lower()}
+        smaller = TopicConfig(name="t", read_queue_count=1, write_queue_count=1, attributes=kept)
+        await broker.raft.submit(encode_put_topic(smaller))
+        await check_queues()
+        assert await queue_counts(client) == (1, 1)
+        await commit(client, "new", 0)
+        await check_queues()
+        assert await queue_counts(client) == (2 if is_kept else 1, 1)
+        if is_kept:
+            await commit(client, "new", 1, queue_id=1)
+        for _ in range(2):
+            await check_queues()
+            assert await queue_counts(client) == (1, 1)
 
 
 def list_of(kind, names):
