@@ -4,7 +4,7 @@ Retention decides from this broker group's state. Before its decision is replica
 gathers the facts that this state may lack, and lowers the new minimum offsets accordingly:
 
 * An unmarked topic may be a task queue (`task_queues`).
-* Another broker group may keep the topic, or know further consumer groups (`peer_groups`).
+* Another broker group may keep the topic longer, or know further consumer groups (`peer_groups`).
 * The offsets in a parent of lite topics may date from before it was kept (`lite.sweeper`).
 
 If a fact cannot be established, the topic concerned loses nothing in this pass.

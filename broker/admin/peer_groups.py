@@ -4,7 +4,8 @@ A consumer group may never have reached this broker group: the topic came here w
 offline, or the group started while this broker group was down. So the leader asks all others,
 periodically and before it deletes messages, and stores their answers in `topic_groups`.
 
-A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it.
+A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it,
+and one without a retention adopts that of another broker group if it is longer than the default.
 Tools and automatic creation bring a topic to a broker group without its attributes. So such a topic
 loses nothing while a broker group that has never responded may keep it. Followers ask too, without
 storing anything, so that a new leader knows the last answer of a broker group that is down.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 from broker.access.permissions import SERVERS
@@ -26,7 +27,7 @@ from broker.replicated import topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
-from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
+from broker.topics.automatic_attributes import adopt_retention, is_undecided, keep_until_consumed
 from broker.topics.consumption import Consumption, has_group_table
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
@@ -36,6 +37,7 @@ from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import TopicGroups
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
+from dledger.retention import HOUR_MS
 
 TASK: Final = "exchange-topic-groups"
 INTERVAL_S: Final = 10.0
@@ -53,7 +55,7 @@ class Heard(NamedTuple):
 
     Attributes:
         groups: The consumer groups that they wait for, by topic.
-        kept: The topics that one of them keeps until consumed.
+        kept: The topics that one of them keeps until consumed, or for a time yet to be adopted.
         unknown: The topics that a broker group which did not respond may have and keep.
     """
 
@@ -87,16 +89,17 @@ class PeerGroups:
 
     @handles(Code.EXCHANGE_TOPIC_GROUPS, at=HandledBy.LEADER, requires=[SERVERS])
     async def answer(self, connection: Connection, command: Command) -> None:
-        """Respond with the consumer groups of the requested topics and of all kept ones."""
+        """Respond with the consumer groups of the requested topics and of all kept ones.
+
+        Other topics that have their own retention are listed without their groups.
+        """
         self._others.check_target(command)
         wanted = set(decode_body(command.body, list[str]))
         await self._context.raft.read_barrier()
         consumption, answer = await Consumption.load(self._context), Answer()
         for number, topic in enumerate(self._context.store.topics.values(), 1):
-            is_kept = policy_of(topic).keep_until_consumed
-            if may_span(topic) and (is_kept or topic.name in wanted):
-                groups = sorted(consumption.own_groups_of(topic.name))
-                answer[topic.name] = TopicGroups(is_kept, groups)
+            if (found := _describe(topic, wanted, consumption.own_groups_of)) is not None:
+                answer[topic.name] = found
             if number % TOPICS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         connection.reply(command, body=encode_body(answer))
@@ -150,13 +153,17 @@ class PeerGroups:
                             health.record_failure(TASK, _stalled(name, answer))
                         continue
                     self._absent[name] = kept - answer.keys()
-                    known[name] = {topic for topic, found in answer.items() if found.is_kept}
+                    known[name] = outlasting = {
+                        topic
+                        for topic, found in answer.items()
+                        if found.is_kept or self._retention_to_adopt(topic, found)
+                    }
+                    heard.kept.update(outlasting)
                     for topic, found in answer.items():
                         heard.groups[topic].update(found.groups)
-                        heard.kept.update([topic] if found.is_kept else [])
                 for name, answer in answers.items():
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
-                        await self._store(name, answer)
+                        await self._store(name, answer, kept)
             self.unknown = heard.unknown
             return heard
 
@@ -165,6 +172,13 @@ class PeerGroups:
         if self._kept is None or None in self._kept.values():
             return unmarked
         return unmarked & set[str]().union(*filter(None, self._kept.values()))
+
+    def _retention_to_adopt(self, name: str, found: TopicGroups) -> int | None:
+        """Return a topic's retention elsewhere, if it is longer than the default that applies."""
+        topic = self._context.store.topic(name)
+        default_ms = self._context.config.store.retention_hours * HOUR_MS
+        has_own = topic is not None and policy_of(topic).retention_ms is not None
+        return None if has_own or (found.retention_ms or 0) <= default_ms else found.retention_ms
 
     async def _ask_all(self, topics: Collection[str]) -> dict[str, Answer | DLedgerError]:
         names = await self._others.names()
@@ -188,11 +202,13 @@ class PeerGroups:
         except DLedgerError as error:
             return error
 
-    async def _store(self, source: str, answer: Mapping[str, TopicGroups]) -> None:
+    async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:
         context, store = self._context, self._context.store
         for number, (name, found) in enumerate(answer.items(), 1):
-            topic = store.topic(name)
-            if topic is not None and has_group_table(store):
+            if (topic := store.topic(name)) and (own_ms := self._retention_to_adopt(name, found)):
+                await adopt_retention(context, topic, own_ms, source)
+                topic = store.topic(name)
+            if topic is not None and has_group_table(store) and (found.is_kept or name in wanted):
                 await self._store_groups(source, topic, set(found.groups))
             if topic is not None and found.is_kept and is_undecided(context, topic):
                 await keep_until_consumed(context, topic, f"broker group {source} keeps it")
@@ -217,11 +233,22 @@ class PeerGroups:
 def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
     """Return the answer of a broker group whose version has no table: the groups with offsets."""
     return {
-        name: TopicGroups(is_kept, metadata.consumers.get(name, []))
-        for name, topic in metadata.topics.items()
-        for is_kept in [policy_of(topic).keep_until_consumed]
-        if may_span(topic) and (is_kept or name in wanted)
+        topic.name: found
+        for topic in metadata.topics.values()
+        if (found := _describe(topic, wanted, lambda name: metadata.consumers.get(name, ())))
     }
+
+
+def _describe(
+    topic: TopicConfig, wanted: Collection[str], groups_of: Callable[[str], Iterable[str]]
+) -> TopicGroups | None:
+    """Return what another broker group needs to know about a topic, if anything."""
+    policy = policy_of(topic)
+    has_groups = policy.keep_until_consumed or topic.name in wanted
+    if not may_span(topic) or not (has_groups or policy.retention_ms):
+        return None
+    groups = sorted(groups_of(topic.name)) if has_groups else []
+    return TopicGroups(policy.keep_until_consumed, groups, policy.retention_ms)
 
 
 def _stalled(name: str, error: DLedgerError) -> str:

@@ -14,7 +14,7 @@ from broker.replicated.command_types import CommandType
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import FlowControlError
 from dledger.model import TopicConfig
-from dledger.retention import KEEP_UNTIL_CONSUMED
+from dledger.retention import FOREVER_MS, KEEP_UNTIL_CONSUMED, RETENTION_MS
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +60,22 @@ async def keep_until_consumed(context: BrokerContext, topic: TopicConfig, reason
     """
     await context.raft.submit(encode_with_attribute(context, topic, KEEP_UNTIL_CONSUMED, "true"))
     logger.info("topic is now kept until consumed: topic=%s reason=%s", topic.name, reason)
+
+
+async def adopt_retention(
+    context: BrokerContext, topic: TopicConfig, retention_ms: int, source: str
+) -> None:
+    """Give a topic the retention that it has in another broker group.
+
+    Raises:
+        DLedgerError: As for `encode_with_attribute` and `RaftNode.submit`.
+    """
+    value = "-1" if retention_ms >= FOREVER_MS else str(retention_ms)
+    await context.raft.submit(encode_with_attribute(context, topic, RETENTION_MS, value))
+    logger.info(
+        "topic has adopted the retention of another broker group: topic=%s retention_ms=%s from=%s",
+        *(topic.name, value, source),
+    )
 
 
 def _is_changing(context: BrokerContext, name: str) -> bool:

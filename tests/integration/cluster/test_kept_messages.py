@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import sys
 
 import pytest
@@ -117,6 +118,24 @@ def test_a_topic_is_kept_in_a_broker_group_that_it_reaches_later(scene, way):
     assert scene.admin.retention().release(topic, "billing")
     scene.cluster.advance(seconds=1)
     assert scene.left(topic) == [0, 0]
+
+
+@pytest.mark.parametrize("retention_s", [30 * 86_400, math.inf])
+def test_a_topic_has_its_long_retention_in_a_broker_group_that_it_reaches_later(scene, retention_s):
+    topic = f"long-{retention_s}"
+    scene.create(topic, retention_s=retention_s)
+
+    async def create(broker):
+        bare = TopicConfig(name=topic, read_queue_count=1, write_queue_count=1)
+        broker._services.catalog.ensure_topic_soon(bare)
+
+    scene.on_loop("broker-b", create)
+    wait_until(lambda: len(scene.admin.queues(topic)) == 2, "both broker groups have the topic")
+    scene.fill(topic)
+    scene.cluster.advance(days=4)
+    assert scene.left(topic) == [3, 3]
+    scene.cluster.advance(days=27)
+    assert scene.left(topic) == ([3, 3] if retention_s == math.inf else [0, 0])
 
 
 def test_a_group_that_began_while_a_broker_group_was_down_is_waited_for_there(scene):
