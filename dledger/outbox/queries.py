@@ -144,6 +144,12 @@ class Queries:
                     self._execute(f"SET LOCAL {setting} = {1000 * SILENCE_MAX_S:d}")
             yield
 
+    def check_writable(self) -> None:
+        """Raise the driver's error if the server is read-only. Call outside a block."""
+        if self._vendor in (POSTGRESQL, MYSQL):
+            with self._connection.transaction():
+                self._execute(f"UPDATE {self._table} SET attempts = 0 WHERE 1 = 0")
+
     @contextmanager
     def _mysql_session(self) -> Iterator[None]:
         """Set MySQL's session variables for the time of a block.

@@ -131,7 +131,9 @@ class Rounds:
             return Claim()
         claim = self._store.claim
         extra = _accepted(claim, budget=budget)
-        rows = await _call(claim, budget.total.row_count, now_ms, _in_ms(self._hold_s), **extra)
+        rows = await self._call(
+            claim, budget.total.row_count, now_ms, _in_ms(self._hold_s), **extra
+        )
         await self._on_loop(self._dispatcher.send(rows, budget))
         return rows if isinstance(rows, Claim) else Claim(rows)
 
@@ -152,7 +154,7 @@ class Rounds:
             if not extra:  # after an error, bare ids may name the rows of a restored database
                 self._unreported = Sent()
             try:
-                await _call(self._store.finish, sent.stored, failures, sent.skipped, **extra)
+                await self._call(self._store.finish, sent.stored, failures, sent.skipped, **extra)
             except self._store.errors:
                 await self._measure()  # the table grows while this fails
                 raise
@@ -166,10 +168,19 @@ class Rounds:
         if self._is_measured and time.monotonic() >= self._measure_at:
             self._measure_at = time.monotonic() + _MEASURE_EVERY_S
             try:
-                self.metrics.backlog = await _call(self._store.backlog)
+                self.metrics.backlog = await self._call(self._store.backlog)
             except self._store.errors:
                 self.metrics.backlog = None
                 raise
+
+    async def _call(self, method: Callable[..., Any], *arguments: object, **named: object) -> Any:
+        """Call a method of a blocking or an asyncio store."""
+        self.metrics.waiting_since = time.monotonic()
+        try:
+            result = method(*arguments, **named)
+            return await result if inspect.isawaitable(result) else result
+        finally:
+            self.metrics.waiting_since = None
 
     async def _report_all(self) -> None:
         while True:
@@ -203,12 +214,6 @@ def _accepted(method: Callable[..., Any], **optional: object) -> dict[str, objec
     """Return those of the optional arguments that a store's method names."""
     names = inspect.signature(method).parameters
     return {name: value for name, value in optional.items() if name in names}
-
-
-async def _call(method: Callable[..., Any], *arguments: object, **named: object) -> Any:
-    """Call a method of a blocking or an asyncio store."""
-    result = method(*arguments, **named)
-    return await result if inspect.isawaitable(result) else result
 
 
 def _hidden_interrupt(

@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 COUNTED_ROWS_MAX: Final = 100_000
 _INSPECT_AGAIN_S: Final = 10.0
+_CHECK_WRITABLE_S: Final = 5.0
 DROP_WAIT_S: Final = 30.0  # three attempts with the default timeout
 _DROP_POLL_S: Final = 0.1
 
@@ -52,7 +53,7 @@ class Table:
         self._mark = send_marks.new_mark()
         self._claimer = Claimer(self._mark)
         self._layout: Layout | None = None
-        self._inspect_at = 0.0
+        self._inspect_at = self._check_writable_at = 0.0
         self._has_warned = False
         self._postponed: list[_Outcomes] = []
         self._oldest = (0, 0)  # an id and its insertion time
@@ -70,6 +71,10 @@ class Table:
                     "Outbox.migrate or run manage.py migrate: table=%s",
                     connection.table,
                 )
+            # A former primary may get no new rows, so that only this write finds it read-only.
+            if time.monotonic() >= self._check_writable_at:
+                queries.check_writable()
+                self._check_writable_at = time.monotonic() + _CHECK_WRITABLE_S
             return self._claimer.claim(queries, budget, now_ms, until_ms)
 
     def finish(

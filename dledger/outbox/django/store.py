@@ -39,7 +39,11 @@ class DjangoStore(SqlStore):
         try:
             return operation(_Connection(database), *arguments)
         except Error:
-            database.close()  # Django drops a broken connection only between HTTP requests
+            # It may lead to a former primary. Django drops a connection only between HTTP requests.
+            is_pooled = database.settings_dict["OPTIONS"].get("pool")
+            if is_pooled and database.connection is not None:
+                database.connection.close()  # or the pool would hand it out again
+            database.close()
             raise
 
 

@@ -2,7 +2,11 @@
 
 import asyncio
 import gc
+import json
+import subprocess
+import sys
 import threading
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -14,6 +18,7 @@ from dledger import Admin, Message, MessageQueue, ProducerConfig
 from dledger.errors import ConfigError
 from dledger.outbox import AsyncRelay, Relay
 from dledger.outbox.rows import Failure, Row, new_dedup_id, new_row
+from tests.support.databases import database_server
 from tests.support.outbox import in_ms
 from tests.support.stored import messages_in
 from tests.support.waiting import until, wait_until
@@ -137,15 +142,27 @@ def test_a_locked_row_in_flight_does_not_stop_the_relay(shop, is_sent):
 
 
 @on_servers
-def test_a_relay_leaves_a_connection_that_has_become_read_only(shop, database):
+@pytest.mark.parametrize("has_rows", [True, False])
+def test_a_relay_leaves_a_connection_that_has_become_read_only(shop, database, has_rows):
     engine = sa.create_engine(shop.url, pool_size=1, max_overflow=0)
     with engine.begin() as connection:
         scope = "SESSION CHARACTERISTICS AS" if database == "postgresql" else "SESSION"
         connection.exec_driver_sql(f"SET {scope} TRANSACTION READ ONLY")
-    shop.commit(shop.insert(b"x"))
+    reconnected = threading.Event()
+    sa.event.listen(engine, "connect", lambda *_: reconnected.set())
+    if has_rows:
+        shop.commit(shop.insert(b"x"))
     with shop.relaying(store=shop.outbox.store(engine)):
-        wait_until(lambda: not shop.rows())
+        wait_until(lambda: reconnected.is_set() and not shop.rows())
     engine.dispose()
+
+
+def test_django_leaves_a_pooled_connection_that_has_become_read_only():
+    program = Path(__file__).with_name("django_pool_program.py")
+    with database_server("postgresql") as server:
+        command = [sys.executable, program, json.dumps(server.django_settings)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
 
 
 @on_sqlite
@@ -243,6 +260,26 @@ def test_the_table_is_measured_while_rows_cannot_be_deleted(shop, monkeypatch):
         wait_until(lambda: registry.get_sample_value("dledger_outbox_waiting_rows") == 2)
         monkeypatch.setattr(shop.store, "backlog", refuse)
         wait_until(lambda: registry.get_sample_value("dledger_outbox_waiting_rows") is None)
+
+
+@on_sqlite
+def test_the_gauges_are_absent_while_the_database_does_not_respond(shop, monkeypatch):
+    registry, responds, claim = CollectorRegistry(), threading.Event(), shop.store.claim
+
+    def hang(*arguments, **named):
+        responds.wait(60)
+        return claim(*arguments, **named)
+
+    def waiting_rows():
+        return registry.get_sample_value("dledger_outbox_waiting_rows")
+
+    monkeypatch.setattr("dledger.outbox.metrics.UNRESPONSIVE_S", 0.2)
+    with shop.relaying(registry=registry):
+        wait_until(lambda: waiting_rows() == 0)
+        monkeypatch.setattr(shop.store, "claim", hang)
+        wait_until(lambda: waiting_rows() is None)
+        responds.set()
+        wait_until(lambda: waiting_rows() == 0)
 
 
 @on_sqlite
