@@ -4,8 +4,8 @@ A consumer group may never have reached this broker group: the topic came here w
 offline, or the group started while this broker group was down. So the leader asks all others,
 periodically and before it deletes messages, and stores their answers in `topic_groups`.
 
-A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it,
-and one without a retention adopts that of another broker group if it is longer than the default.
+A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it.
+Likewise, it adopts a retention or a dead-letter limit that is above the default.
 Tools and automatic creation bring a topic to a broker group without its attributes. So such a topic
 loses nothing while a broker group that has never responded may keep it. Followers ask too, without
 storing anything, so that a new leader knows the last answer of a broker group that is down.
@@ -21,13 +21,13 @@ from typing import Final, NamedTuple
 from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.messages.retention_policy import policy_of
+from broker.messages.retention_policy import deletion_limits, limits_to_adopt, policy_of
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
-from broker.topics.automatic_attributes import adopt_retention, is_undecided, keep_until_consumed
+from broker.topics.automatic_attributes import adopt_attributes, is_undecided, keep_until_consumed
 from broker.topics.consumption import Consumption, has_group_table
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
@@ -55,7 +55,7 @@ class Heard(NamedTuple):
 
     Attributes:
         groups: The consumer groups that they wait for, by topic.
-        kept: The topics that one of them keeps until consumed, or for a time yet to be adopted.
+        kept: The topics that one of them keeps until consumed, or up to a limit yet to be adopted.
         unknown: The topics that a broker group which did not respond may have and keep.
     """
 
@@ -91,7 +91,7 @@ class PeerGroups:
     async def answer(self, connection: Connection, command: Command) -> None:
         """Respond with the consumer groups of the requested topics and of all kept ones.
 
-        Other topics that have their own retention are listed without their groups.
+        Other topics that have their own deletion limits are listed without their groups.
         """
         self._others.check_target(command)
         wanted = set(decode_body(command.body, list[str]))
@@ -156,7 +156,7 @@ class PeerGroups:
                     known[name] = outlasting = {
                         topic
                         for topic, found in answer.items()
-                        if found.is_kept or self._retention_to_adopt(topic, found)
+                        if found.is_kept or self._to_adopt(topic, found)
                     }
                     heard.kept.update(outlasting)
                     for topic, found in answer.items():
@@ -173,12 +173,9 @@ class PeerGroups:
             return unmarked
         return unmarked & set[str]().union(*filter(None, self._kept.values()))
 
-    def _retention_to_adopt(self, name: str, found: TopicGroups) -> int | None:
-        """Return a topic's retention elsewhere, if it is longer than the default that applies."""
-        topic = self._context.store.topic(name)
+    def _to_adopt(self, name: str, found: TopicGroups) -> dict[str, str]:
         default_ms = self._context.config.store.retention_hours * HOUR_MS
-        has_own = topic is not None and policy_of(topic).retention_ms is not None
-        return None if has_own or (found.retention_ms or 0) <= default_ms else found.retention_ms
+        return limits_to_adopt(self._context.store.topic(name), found.limits, default_ms)
 
     async def _ask_all(self, topics: Collection[str]) -> dict[str, Answer | DLedgerError]:
         names = await self._others.names()
@@ -205,9 +202,8 @@ class PeerGroups:
     async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:
         context, store = self._context, self._context.store
         for number, (name, found) in enumerate(answer.items(), 1):
-            if (topic := store.topic(name)) and (own_ms := self._retention_to_adopt(name, found)):
-                await adopt_retention(context, topic, own_ms, source)
-                topic = store.topic(name)
+            await adopt_attributes(context, name, self._to_adopt(name, found), source)
+            topic = store.topic(name)
             if topic is not None and has_group_table(store) and (found.is_kept or name in wanted):
                 await self._store_groups(source, topic, set(found.groups))
             if topic is not None and found.is_kept and is_undecided(context, topic):
@@ -243,12 +239,10 @@ def _describe(
     topic: TopicConfig, wanted: Collection[str], groups_of: Callable[[str], Iterable[str]]
 ) -> TopicGroups | None:
     """Return what another broker group needs to know about a topic, if anything."""
-    policy = policy_of(topic)
-    has_groups = policy.keep_until_consumed or topic.name in wanted
-    if not may_span(topic) or not (has_groups or policy.retention_ms):
-        return None
-    groups = sorted(groups_of(topic.name)) if has_groups else []
-    return TopicGroups(policy.keep_until_consumed, groups, policy.retention_ms)
+    is_kept, limits = policy_of(topic).keep_until_consumed, deletion_limits(topic)
+    if may_span(topic) and (is_kept or topic.name in wanted):
+        return TopicGroups(is_kept, sorted(groups_of(topic.name)), limits)
+    return TopicGroups(False, [], limits) if limits and not topic.is_lite else None
 
 
 def _stalled(name: str, error: DLedgerError) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -14,7 +15,7 @@ from broker.replicated.command_types import CommandType
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import FlowControlError
 from dledger.model import TopicConfig
-from dledger.retention import FOREVER_MS, KEEP_UNTIL_CONSUMED, RETENTION_MS
+from dledger.retention import KEEP_UNTIL_CONSUMED
 
 logger = logging.getLogger(__name__)
 
@@ -62,20 +63,22 @@ async def keep_until_consumed(context: BrokerContext, topic: TopicConfig, reason
     logger.info("topic is now kept until consumed: topic=%s reason=%s", topic.name, reason)
 
 
-async def adopt_retention(
-    context: BrokerContext, topic: TopicConfig, retention_ms: int, source: str
+async def adopt_attributes(
+    context: BrokerContext, name: str, attributes: Mapping[str, str], source: str
 ) -> None:
-    """Give a topic the retention that it has in another broker group.
+    """Give a topic, if it exists, attributes that it has in the broker group `source`.
 
     Raises:
         DLedgerError: As for `encode_with_attribute` and `RaftNode.submit`.
     """
-    value = "-1" if retention_ms >= FOREVER_MS else str(retention_ms)
-    await context.raft.submit(encode_with_attribute(context, topic, RETENTION_MS, value))
-    logger.info(
-        "topic has adopted the retention of another broker group: topic=%s retention_ms=%s from=%s",
-        *(topic.name, value, source),
-    )
+    for attribute, value in attributes.items():
+        if (topic := context.store.topic(name)) is None:
+            return
+        await context.raft.submit(encode_with_attribute(context, topic, attribute, value))
+        logger.info(
+            "topic has adopted an attribute of another broker group: topic=%s %s=%s source=%s",
+            *(name, attribute, value, source),
+        )
 
 
 def _is_changing(context: BrokerContext, name: str) -> bool:

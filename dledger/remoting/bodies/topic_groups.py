@@ -22,9 +22,9 @@ class TopicGroups(Struct, frozen=True):
     Attributes:
         is_kept: Whether the responding broker group keeps the topic until it is consumed.
         groups: The consumer groups that have used the topic there.
-        retention_ms: The topic's own retention there, if it has one.
+        limits: The topic's own deletion limits there, by attribute.
     """
 
     is_kept: bool
     groups: list[str]
-    retention_ms: int | None = None
+    limits: dict[str, int] = {}

@@ -138,6 +138,25 @@ def test_a_topic_has_its_long_retention_in_a_broker_group_that_it_reaches_later(
     assert scene.left(topic) == ([3, 3] if retention_s == math.inf else [0, 0])
 
 
+def test_a_raised_dead_letter_limit_reaches_a_broker_group_with_its_first_dead_letter(scene):
+    bare = TopicConfig(name="%DLQ%late", read_queue_count=1, write_queue_count=1)
+
+    async def create(broker):
+        broker._services.catalog.ensure_topic_soon(bare)
+
+    scene.on_loop("broker-a", create)
+    wait_until(lambda: scene.broker().store.topic(bare.name), "broker-a has the topic")
+    wait_until(lambda: scene.admin.topic(bare.name), "the nameserver has the topic")
+    scene.admin.retention().set(bare.name, backlog_messages_max=1_000_000, backlog_bytes_max=1000)
+    scene.on_loop("broker-b", create)
+    wait_until(
+        lambda: (topic := scene.broker("broker-b").store.topic(bare.name)) and topic.attributes
+    )
+    assert scene.broker("broker-b").store.topic(bare.name).attributes == {
+        "backlog.messages.max": "1000000"
+    }
+
+
 def test_a_group_that_began_while_a_broker_group_was_down_is_waited_for_there(scene):
     cluster, both = scene.cluster, ("broker-a", "broker-b")
     scene.create("missed", both, keep_until_consumed=True)
