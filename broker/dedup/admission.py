@@ -21,7 +21,7 @@ from typing import Final
 from broker.append.deduplication import RECHECK_S, still_in_flight_error
 from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
-from broker.dedup.peers import TopicPeers
+from broker.dedup.peers import TIMEOUT_S, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
@@ -146,7 +146,11 @@ class Admission:
             NotLeaderError, FlowControlError: This replica does not know all ids of its group.
         """
         raft = self._context.raft
-        prefetched = await self._table.prefetch(digests)
+        try:
+            async with asyncio.timeout(TIMEOUT_S):  # after it, the peer no longer waits
+                prefetched = await self._table.prefetch(digests)
+        except TimeoutError:
+            raise FlowControlError("too many duplicates are being looked up; try again") from None
         await raft.read_barrier()
         raft.apply_deferred()
         if not raft.is_serving:

@@ -42,6 +42,7 @@ TIMEOUT_S: Final = 2.0
 REJOIN_TIMEOUT_S: Final = 0.5  # sends may wait for it
 REJOIN_AGAIN_S: Final = 1.0
 TOPICS_PER_ITERATION: Final = 100
+IDS_PER_QUERY: Final = 1024  # a peer can read this many scattered duplicates within `TIMEOUT_S`
 
 _ALONE: Final = Peers((), is_complete=True)
 
@@ -130,8 +131,13 @@ class TopicPeers:
         Raises:
             PeerUnavailableError: One of them did not respond.
         """
-        calls = [self._call(name, Code.FIND_DEDUP_IDS, digests, FoundIds) for name in sorted(names)]
-        return await _all(calls)
+        names, responses = sorted(names), list[FoundIds]()
+        for start in range(0, len(digests), IDS_PER_QUERY):
+            part = digests[start : start + IDS_PER_QUERY]
+            responses += await _all(
+                [self._call(name, Code.FIND_DEDUP_IDS, part, FoundIds) for name in names]
+            )
+        return responses
 
     def on_serving(self, term: int) -> None:
         """Announce this broker group again."""

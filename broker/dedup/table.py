@@ -26,6 +26,8 @@ from store.state.id_file import DamagedIdFileError
 CHECK_S: Final = 1.0
 ENTRIES_CACHED: Final = 2
 ENTRIES_PER_ITERATION: Final = 8  # of the event loop; a duplicate costs the read of a whole entry
+# Lookups that shared the time evenly would all miss their deadlines under overload.
+ENTRIES_PER_TURN: Final = 1024
 _LOADING: Final = "the deduplication ids are still being loaded; try again"
 
 # What a log entry records about an id, by the entry's index and the id's digest.
@@ -94,12 +96,14 @@ class IdTable:
                 for index in indexes:
                     by_index[index].append(digest)
         indexes = sorted(by_index)
-        for start in range(0, len(indexes), ENTRIES_PER_ITERATION):
+        for start in range(0, len(indexes), ENTRIES_PER_TURN):
             async with self._turn:
-                for index in indexes[start : start + ENTRIES_PER_ITERATION]:
+                turn = indexes[start : start + ENTRIES_PER_TURN]
+                for count, index in enumerate(turn, 1):
                     if (rows := self._readable_rows(index)) is not None:
                         prefetched |= {(index, each): rows.get(each) for each in by_index[index]}
-                await asyncio.sleep(0)
+                    if count % ENTRIES_PER_ITERATION == 0 or count == len(turn):
+                        await asyncio.sleep(0)
         return prefetched
 
     def _readable_rows(self, index: int) -> dict[bytes, LoggedRow] | None:

@@ -19,6 +19,7 @@ from broker.replicated.commands import (
 )
 from broker.replicated.feature_levels import NEWEST
 from dledger.codes import DEDUP_ID_PROPERTY
+from dledger.errors import FlowControlError
 from dledger.message import encode_batch_element, encode_properties
 from dledger.model import TopicConfig
 from dledger.remoting.headers import SendMessageHeaderV2
@@ -139,6 +140,30 @@ async def test_scattered_duplicates_are_read_over_many_iterations(
         assert await send(group.client, ["new"], "t0") == [len(names)]
         assert sum(reads) >= 98
         assert max(reads) <= 2 * ENTRIES_PER_ITERATION
+
+
+async def test_lookups_of_duplicates_are_served_in_order_and_dropped_at_their_deadline(
+    tmp_path, monkeypatch
+):
+    async with running(tmp_path, count=1) as group:
+        await send(group.client, range(100))
+        admission = group.leader._services.sends.deduplicated._admission
+        reads, rows_of = [], log_rows.rows_of
+        digests = digests_of("t", [b"%d" % name for name in range(100)])
+
+        def recorded(entry, state):
+            reads.append(entry.index)
+            return rows_of(entry, state)
+
+        monkeypatch.setattr(log_rows, "rows_of", recorded)
+        reports = await asyncio.gather(*map(admission.report, (digests[:50], digests[50:])))
+        assert [len(each.stored) for each in reports] == [50, 50]
+        assert reads == sorted(reads)
+        reads.clear()
+        monkeypatch.setattr("broker.dedup.admission.TIMEOUT_S", 0)
+        with pytest.raises(FlowControlError, match="too many duplicates"):
+            await admission.report(digests)
+        assert len(reads) <= 2 * ENTRIES_PER_ITERATION
 
 
 async def test_buffers_are_written_and_their_files_merged(tmp_path):
