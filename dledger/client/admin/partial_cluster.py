@@ -73,6 +73,10 @@ class PartialSession(ClientSession):
         """Return the broker groups besides `present`, including the unavailable ones."""
         return {**await super().missing_groups(present), **self.missing}
 
+    async def skipped_groups(self) -> dict[str, str]:
+        """Return none: the caller reports `missing` itself."""
+        return {}
+
     async def route(
         self, topic: str, *, guess_queues: int = 0, refresh: bool = False
     ) -> TopicRoute:

@@ -71,6 +71,7 @@ class TopicRetention:
         Raises:
             InvalidParameterError: A value is invalid, or a broker would ignore it. Nothing took
                 effect.
+            PartlyDoneError: A broker group is down, and may have the topic.
 
         Durability:
             On return, a majority of each broker group has committed the change.
@@ -87,6 +88,7 @@ class TopicRetention:
         changes = [_change(name, value) for name, value in values.items() if value is not None]
         if retention_s == 0:
             changes.append(f"-{retention.RESERVE_HOURS}")
+        skipped = await self._session.skipped_groups() if broker_names is None else None
         configs = await self._admin.topic(topic)
         names = list(configs if broker_names is None else broker_names)
         if missing := [name for name in names if name not in configs]:
@@ -100,7 +102,7 @@ class TopicRetention:
             header = topic_header(configs[name], ",".join(changes))
             await self._session.call_leader(name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
-        await fan_out(names, change)
+        await fan_out(names, change, skipped=skipped)
 
     async def waiting_for(self, topic: str) -> dict[str, list[str]]:
         """Return the sorted names of the consumer groups that a topic waits for, by broker group.

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
-from dledger.errors import DLedgerError, PartlyDoneError
+from dledger.errors import ConnectFailedError, DLedgerError, PartlyDoneError
 
 T = TypeVar("T")
 
 
-async def fan_out(targets: Iterable[str], change: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def fan_out(
+    targets: Iterable[str],
+    change: Callable[[str], Awaitable[T]],
+    *,
+    skipped: Mapping[str, str] | None = None,
+) -> dict[str, T]:
     """Apply a change to every target concurrently. A failure does not cancel the other calls.
 
     Args:
         targets: Broker group names or addresses.
         change: Applies the change to one target.
+        skipped: Further targets that count as failed, each with the reason.
 
     Returns:
         The result for each target.
@@ -37,6 +43,7 @@ async def fan_out(targets: Iterable[str], change: Callable[[str], Awaitable[T]])
             raise result
         else:
             done[name] = result
+    failures |= {name: ConnectFailedError(reason) for name, reason in (skipped or {}).items()}
     if failures and done:
         raise PartlyDoneError(list(done), failures)
     if failures:

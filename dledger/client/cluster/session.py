@@ -277,6 +277,10 @@ class ClientSession:
             return {}
         return dict.fromkeys(sorted(names - {*present}), "none of its replicas is registered")
 
+    async def skipped_groups(self) -> dict[str, str]:
+        """Return the `missing_groups` that a change of all broker groups must report as failed."""
+        return await self.missing_groups(await self.broker_names())
+
     async def cluster_info(self) -> ClusterInfo:
         """Return all broker groups known to a nameserver, after resolving their host names.
 

@@ -13,7 +13,7 @@ from cli.main import run
 from dledger import Admin, ConsumeFrom, LiteConsumer, Message, Producer, SimpleConsumer
 from dledger.codes import TASK_PROPERTY
 from dledger.codes import RequestCode as Code
-from dledger.errors import StoreError
+from dledger.errors import PartlyDoneError, StoreError
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.testing import LocalCluster, server_loader
@@ -335,6 +335,24 @@ def test_an_unmarked_copy_stays_while_the_broker_group_that_keeps_it_has_never_r
         assert scene.on_loop("broker-b", allowed) == []
     finally:
         cluster.restart("broker-a-0")
+        cluster.wait_until_serving()
+
+
+def test_a_change_of_attributes_reports_a_broker_group_that_is_down(scene):
+    cluster, admin = scene.cluster, scene.admin
+    scene.create("halved", ("broker-a", "broker-b"))
+    cluster.stop("broker-b-0")
+    try:
+        wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
+        for change in (
+            lambda: admin.retention().set("halved", retention_s=3600),
+            lambda: admin._loop.run(admin._inner.inspector().change_topic("halved", {"a": None})),
+        ):
+            with pytest.raises(PartlyDoneError, match="done in broker-a, but not in broker-b"):
+                change()
+        admin.retention().set("halved", retention_s=3600, broker_names=["broker-a"])
+    finally:
+        cluster.restart("broker-b-0")
         cluster.wait_until_serving()
 
 
