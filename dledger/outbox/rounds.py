@@ -67,7 +67,7 @@ class Rounds:
         self._hold_s = hold_s
         self._is_measured = is_measured and hasattr(store, "backlog")
         self._measure_at = self._log_at = 0.0
-        self._unreported = Sent()  # survives an error of the database
+        self._unreported = Sent()  # survives an error of the database, or another session's lock
 
     async def run(self) -> None:
         """Send rows until `is_stopping`, then report those in flight."""
@@ -108,6 +108,7 @@ class Rounds:
     async def drain(self) -> int:
         """Give each row that can be sent one attempt, and return how many were sent and deleted."""
         before, began_ms, sweeps = self.metrics.sent, _in_ms(0), 0
+        locked: set[int] = set()
         await self._on_loop(self._dispatcher.give_up_after_timeouts(True))
         try:
             while not self.is_stopping:
@@ -117,6 +118,8 @@ class Rounds:
                 sweeps += claim.has_swept
                 if claim or is_busy:
                     await self._on_loop(self._dispatcher.pause(self._poll_s, until_idle=True))
+                elif not locked.issuperset(claim.locked):
+                    locked.update(claim.locked)  # the next claim looks past them
                 elif not claim.is_partial and sweeps > 1:  # the first may have begun earlier
                     break
             await self._report_all()
@@ -154,12 +157,14 @@ class Rounds:
             if not extra:  # after an error, bare ids may name the rows of a restored database
                 self._unreported = Sent()
             try:
-                await self._call(self._store.finish, sent.stored, failures, sent.skipped, **extra)
+                locked = await self._call(
+                    self._store.finish, sent.stored, failures, sent.skipped, **extra
+                )
             except self._store.errors:
                 await self._measure()  # the table grows while this fails
                 raise
-            self._unreported = Sent()
-            self.metrics.sent += len(sent.stored)
+            self._unreported = sent.of(locked if extra and isinstance(locked, set) else ())
+            self.metrics.sent += len(sent.stored) - len(self._unreported.stored)
         await self._measure()
         return is_busy
 
@@ -186,7 +191,13 @@ class Rounds:
         while True:
             await self._on_loop(self._dispatcher.pause(self._poll_s, until_idle=True))
             if not await self._report():
-                return
+                break
+        if self._unreported.stored:
+            logger.warning(
+                "rows were sent, but another session has locked them; if this relay ends before "
+                "it can delete them, they are sent again: rows=%d",
+                len(self._unreported.stored),
+            )
 
     async def _pause(self, seconds: float, *, is_backoff: bool) -> None:
         """Pause. Stored rows end the pause early, unless it follows an error of the database."""

@@ -13,7 +13,7 @@ Blocked is only a hint, which keeps the row out of the way of polls. A store may
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from dledger.message import Message
@@ -76,10 +76,12 @@ class Claim(list[Row]):
     Attributes:
         is_partial: The poll spent its effort on other rows, so the next one may find more.
         has_swept: The poll ended a pass over the blocked rows.
+        locked: The ids of the rows that it chose, but that another session had locked or taken.
     """
 
     is_partial: bool = False
     has_swept: bool = True
+    locked: Collection[int] = ()
 
 
 class Backlog(NamedTuple):
@@ -123,7 +125,7 @@ class OutboxStore(Protocol):
 
     def finish(
         self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
-    ) -> None:
+    ) -> object:
         """Delete the rows that were sent, hold those that failed, and release the skipped ones."""
         ...
 
@@ -139,7 +141,7 @@ class AsyncOutboxStore(Protocol):
 
     async def finish(
         self, sent: Sequence[int], failures: Sequence[Failure], skipped: Sequence[int]
-    ) -> None:
+    ) -> object:
         """See `OutboxStore.finish`."""
         ...
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
@@ -68,6 +68,15 @@ class Sent:
     failed: list[tuple[Row, Exception]] = field(default_factory=list)
     skipped: list[int] = field(default_factory=list)
     origins: dict[int, Origin] = field(default_factory=dict, compare=False)
+
+    def of(self, ids: Collection[int]) -> Sent:
+        """Return the outcomes of some of the rows."""
+        return Sent(
+            [row_id for row_id in self.stored if row_id in ids],
+            [(row, error) for row, error in self.failed if row.id in ids],
+            [row_id for row_id in self.skipped if row_id in ids],
+            {row_id: self.origins[row_id] for row_id in ids},
+        )
 
     def add(
         self,

@@ -8,7 +8,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from dledger.errors import MessageRejectedError
 from dledger.outbox import envelope, send_marks
@@ -28,24 +28,6 @@ DROP_WAIT_S: Final = 30.0  # three attempts with the default timeout
 _DROP_POLL_S: Final = 0.1
 
 
-class _Outcomes(NamedTuple):
-    """The arguments of `Table.finish`."""
-
-    sent: Sequence[int]
-    failures: Sequence[Failure]
-    skipped: Sequence[int]
-    origins: Mapping[int, Origin] | None
-
-    def of(self, rows: Mapping[int, Origin]) -> _Outcomes:
-        """Return the outcomes of some rows."""
-        return _Outcomes(
-            [row_id for row_id in self.sent if row_id in rows],
-            [failure for failure in self.failures if failure.id in rows],
-            [row_id for row_id in self.skipped if row_id in rows],
-            rows,
-        )
-
-
 class Table:
     """What a process remembers about one outbox table. Each call gets a connection."""
 
@@ -55,14 +37,10 @@ class Table:
         self._layout: Layout | None = None
         self._inspect_at = self._check_writable_at = 0.0
         self._has_warned = False
-        self._postponed: list[_Outcomes] = []
         self._oldest = (0, 0)  # an id and its insertion time
 
     def claim(self, connection: Connection, budget: Budget, now_ms: int, until_ms: int) -> Claim:
         """Hold and return the next rows."""
-        postponed, self._postponed = self._postponed, []
-        for outcomes in postponed:
-            self.finish(connection, *outcomes)
         with self._queries(connection) as queries:
             if self._layout and not self._layout.indexes and not self._has_warned:
                 self._has_warned = True
@@ -84,12 +62,8 @@ class Table:
         failures: Sequence[Failure],
         skipped: Sequence[int],
         origins: Mapping[int, Origin] | None,
-    ) -> None:
-        """Delete the rows that were sent, hold those that failed, and release the skipped ones.
-
-        The outcomes of rows that another session has locked are postponed until the next claim.
-        """
-        outcomes = _Outcomes(sent, failures, skipped, origins)
+    ) -> set[int]:
+        """See `SqlStore.finish`."""
         with self._queries(connection) as queries:
             with queries.reading():
                 left = sent if sent and queries.topics(BLOCKED, None, 1) else ()
@@ -98,13 +72,16 @@ class Table:
                 ids = [*sent, *skipped, *(failure.id for failure in failures)]
                 locked, found = queries.lock(ids), queries.origins(ids)
                 own = found if origins is None else dict(found.items() & origins.items())
-                now = outcomes.of({row_id: own[row_id] for row_id in own if row_id in locked})
-                queries.delete(now.sent)
-                self._release(queries, now.failures, now.skipped)
-            if busy := {row_id: own[row_id] for row_id in own if row_id not in locked}:
-                self._postponed.append(outcomes.of(busy))
+                ready = own.keys() & locked
+                queries.delete([row_id for row_id in sent if row_id in ready])
+                self._release(
+                    queries,
+                    [failure for failure in failures if failure.id in ready],
+                    [row_id for row_id in skipped if row_id in ready],
+                )
             if keys:
                 settle(queries, keys)
+        return own.keys() - ready
 
     def backlog(self, connection: Connection) -> Backlog:
         """Measure the waiting rows. A row that has no insertion time gets that of this call."""
@@ -207,12 +184,15 @@ class SqlStore(ABC):
         skipped: Sequence[int],
         *,
         origins: Mapping[int, Origin] | None = None,
-    ) -> None:
+    ) -> set[int]:
         """Delete the rows that were sent, hold those that failed, and release the skipped ones.
 
         With `origins`, a row that has only the id in common with the claimed one is left alone.
+
+        Returns:
+            The rows that another session has locked. Report their outcomes again later.
         """
-        self._run(self._state.finish, sent, failures, skipped, origins)
+        return self._run(self._state.finish, sent, failures, skipped, origins)
 
     def backlog(self) -> Backlog:
         """Return the number of rows, up to 100,000, and the insertion time of the oldest."""

@@ -179,9 +179,9 @@ class AsyncEngineStore:
         skipped: Sequence[int],
         *,
         origins: Mapping[int, Origin] | None = None,
-    ) -> None:
+    ) -> set[int]:
         """See `SqlStore.finish`."""
-        await self._run(self._state.finish, sent, failures, skipped, origins)
+        return await self._run(self._state.finish, sent, failures, skipped, origins)
 
     async def backlog(self) -> Backlog:
         """See `SqlStore.backlog`."""

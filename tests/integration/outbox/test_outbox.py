@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from dledger import Admin, Message, MessageQueue, ProducerConfig
 from dledger.errors import ConfigError
 from dledger.outbox import AsyncRelay, Relay
-from dledger.outbox.rows import Failure, Row, new_dedup_id, new_row
+from dledger.outbox.rows import Row, new_dedup_id, new_row
 from tests.support.databases import database_server
 from tests.support.outbox import in_ms
 from tests.support.stored import messages_in
@@ -126,19 +126,33 @@ def test_a_relay_outlasts_a_restart_of_the_database(shop, database, server_of, c
 
 @on_servers
 @pytest.mark.parametrize("is_sent", [False, True])
-def test_a_locked_row_in_flight_does_not_stop_the_relay(shop, is_sent):
-    shop.commit(shop.insert(b"locked", shard_key="k"), shop.insert(b"free", shard_key="l"))
-    locked, free = shop.store.claim(2, in_ms(0), in_ms(60))
-    failures = [] if is_sent else [Failure(locked.id, "refused", in_ms(60))]
+def test_a_locked_row_in_flight_does_not_stop_the_relay(shop, is_sent, caplog):
+    options = {} if is_sent else {"delay": 10**9}
+    shop.commit(shop.insert(b"locked", shard_key="k", **options), shop.insert(b"free"))
+    locked_id = shop.rows()[0].id
     with shop.engine.connect() as operator:
-        table = shop.outbox.table
-        operator.execute(table.delete().where(table.c.id == locked.id))
-        shop.store.finish([free.id, *([locked.id] if is_sent else [])], failures, [])
-        assert not shop.store.claim(2, in_ms(0), in_ms(60))
-        assert [(row.id, row.attempts) for row in shop.rows()] == [(locked.id, 0)]
-        operator.rollback()
-    assert not shop.store.claim(2, in_ms(0), in_ms(60))
+
+        def lock(_work):  # while the row is in flight
+            operator.execute(shop.table.delete().where(shop.table.c.id == locked_id))
+
+        with shop.relay(hooks=[lock]) as relay:
+            assert relay.run_once() == 1
+            assert [(row.id, row.attempts) for row in shop.rows()] == [(locked_id, 0)]
+            assert ("another session has locked them" in caplog.text) == is_sent
+            operator.rollback()
+            assert relay.run_once() == is_sent
     assert [row.attempts for row in shop.rows()] == ([] if is_sent else [1])
+
+
+@on_servers
+def test_a_drain_gets_past_many_locked_rows(shop):
+    shop.commit(*(shop.insert(b"%d" % n) for n in range(42)))
+    last_id = shop.rows()[39].id
+    with shop.engine.connect() as operator, shop.relay(count_max=4) as relay:
+        for row in shop.rows()[:40]:
+            operator.execute(shop.table.delete().where(shop.table.c.id == row.id))
+        assert relay.drain() == 2
+    assert shop.rows()[-1].id == last_id
 
 
 @on_servers
