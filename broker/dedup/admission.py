@@ -21,7 +21,7 @@ from typing import Final
 from broker.append.deduplication import RECHECK_S, still_in_flight_error
 from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
-from broker.dedup.peers import TIMEOUT_S, TopicPeers
+from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
@@ -37,7 +37,7 @@ from dledger.remoting.bodies.dedup import FoundIds, StoredSend
 
 CONTEST_PAUSE_S: Final = 0.005
 CONTESTS_MAX: Final = 8
-ROUND_IDS_MAX: Final = 16_384
+ROUND_IDS_MAX: Final = IDS_PER_QUERY  # the requests of a round wait for each other
 ROUND_DUPLICATES_MAX: Final = 512  # a round is decided in one iteration of the event loop
 
 Found = dict[bytes, StoredSend]
