@@ -361,7 +361,7 @@ def make_services(
         lite_subscriptions,
         lite,
         LiteTools(context, reader, lite_subscriptions, lite),
-        BindingProcessor(context, exchanges),
+        BindingProcessor(context, exchanges, peer_groups.silent_groups_with),
         DedupProcessor(context, ids, peers, admission, other_groups),
         AckAndSendProcessor(
             context,

@@ -57,11 +57,13 @@ class Heard(NamedTuple):
         groups: The consumer groups that they wait for, by topic.
         kept: The topics that one of them keeps until consumed, or up to a limit yet to be adopted.
         unknown: The topics that a broker group which did not respond may have and keep.
+        silent: The broker groups that did not respond.
     """
 
     groups: defaultdict[str, set[str]]
     kept: set[str]
     unknown: set[str]
+    silent: set[str]
 
 
 def may_span(topic: TopicConfig) -> bool:
@@ -136,7 +138,7 @@ class PeerGroups:
                 for topic in context.store.topics.values()
                 if may_span(topic) and is_undecided(context, topic)
             }
-            heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked))
+            heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked), set())
             with health.attempt(TASK):
                 answers = await self._ask_all(kept)
                 heard.unknown.clear()
@@ -145,6 +147,8 @@ class PeerGroups:
                     if isinstance(answer, DLedgerError):
                         if isinstance(answer, OlderVersionError):
                             known[name] = set()  # its version cannot keep a topic
+                        else:
+                            heard.silent.add(name)
                         last = known[name]
                         doubtful = kept - self._absent.get(name, set())
                         doubtful |= unmarked if last is None else unmarked & last
@@ -166,6 +170,11 @@ class PeerGroups:
                         await self._store(name, answer, kept)
             self.unknown = heard.unknown
             return heard
+
+    async def silent_groups_with(self, topic: str) -> list[str]:
+        """Return the other broker groups that do not respond, and that may have a topic."""
+        silent = (await self.ask()).silent
+        return sorted(name for name in silent if topic not in self._absent.get(name, ()))
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -36,7 +37,14 @@ _POLL_S: Final = 0.005
 class BindingProcessor:
     """Handler that reads and changes the bindings of a task queue to an exchange."""
 
-    def __init__(self, context: BrokerContext, router: ExchangeRouter) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        router: ExchangeRouter,
+        silent_groups_with: Callable[[str], Awaitable[list[str]]],
+    ) -> None:
+        """`silent_groups_with` returns the unreachable broker groups that may have a topic."""
+        self._silent_groups_with = silent_groups_with
         self._context = context
         self._router = router
 
@@ -77,6 +85,23 @@ class BindingProcessor:
         state = BindingState(rules=bindings.rules_of(context.store.rows, source.topic_id, queue))
         connection.reply(command, body=msgspec.json.encode(state))
 
+    async def _check_other_groups(
+        self, source: TopicConfig, queue: str, change: BindingChange
+    ) -> None:
+        """Refuse a change that another broker group would miss, and therefore skip tasks."""
+        store = self._context.store
+        known = bindings.rules_of(store.rows, source.topic_id, queue) or []
+        is_new = bindings.changed(known, change.add, change.remove) != known
+        is_copy = change.from_start  # of the rules that other broker groups have
+        if not is_new or is_copy:
+            return
+        if silent := await self._silent_groups_with(source.name):
+            raise FlowControlError(
+                f"the bindings of {queue} cannot change while broker group {silent[0]} does not "
+                f"respond, because it may have {source.name} too; if it is gone for good, run "
+                "`dledger broker-group forget`"
+            )
+
     def _may_start(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange
     ) -> bool:
@@ -94,6 +119,7 @@ class BindingProcessor:
     async def _apply(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange
     ) -> None:
+        await self._check_other_groups(source, queue, change)
         context, store = self._context, self._context.store
         known = bindings.rules_of(store.rows, source.topic_id, queue)
         rules = bindings.changed(known or (), change.add, change.remove)

@@ -224,14 +224,13 @@ class Inspector:
                     "a value must not contain ','"
                 )
             parts.append(f"-{key}" if value is None else f"+{key}={value}")
-        skipped = await self._session.skipped_groups()
         configs = await self._admin.topic(name)
 
         async def change(group: str) -> None:
             header = topic_header(configs[group], ",".join(parts))
             await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
-        await fan_out(configs, change, skipped=skipped)
+        await fan_out(configs, change)
 
     async def change_group(self, name: str, changes: Mapping[str, str | None]) -> None:
         """Set a consumer group's attributes in every broker group that has the consumer group.
@@ -253,8 +252,7 @@ class Inspector:
             await self._session.call_leader(broker_name, code, None, body)
             return True
 
-        skipped = await self._session.skipped_groups()
-        found = await fan_out(await self._session.broker_names(), change, skipped=skipped)
+        found = await fan_out(await self._session.broker_names(), change)
         if not any(found.values()):
             raise GroupNotFoundError(f"no broker has consumer group {name}")
 

@@ -2,10 +2,13 @@
 
 import pytest
 from celery import Celery
+from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
+from dledger import Admin
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
+from tests.support.waiting import wait_until
 
 
 def test_revoking_reports_the_tasks_that_it_may_have_missed():
@@ -24,3 +27,29 @@ def test_revoking_reports_the_tasks_that_it_may_have_missed():
         assert 0 < len(waiting(app)) < len(task_ids)
         app.control.revoke(task_ids)
         assert waiting(app) == []
+
+
+@pytest.mark.parametrize("has_exchange", [False, True])
+def test_a_binding_is_refused_if_the_broker_group_that_is_down_would_miss_it(has_exchange):
+    exchange = Exchange("events", type="topic")
+
+    def bind(key):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", exchange, key)(connection.default_channel).declare()
+
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("events%exchange", groups=["broker-a", "broker-b"][: 1 + has_exchange])
+        admin.retention().set("events%exchange", keep_until_consumed=True)
+        bind("user.*")
+        cluster.stop("broker-b-0")
+        wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
+        bind("user.*")
+        if has_exchange:
+            with pytest.raises(Exception, match="cannot change while broker group broker-b"):
+                bind("order.*")
+            cluster.restart()
+            cluster.wait_until_serving()
+        bind("order.*")

@@ -338,18 +338,14 @@ def test_an_unmarked_copy_stays_while_the_broker_group_that_keeps_it_has_never_r
         cluster.wait_until_serving()
 
 
-def test_a_change_of_attributes_reports_a_broker_group_that_is_down(scene):
+def test_a_change_of_retention_reports_a_broker_group_that_is_down(scene):
     cluster, admin = scene.cluster, scene.admin
     scene.create("halved", ("broker-a", "broker-b"))
     cluster.stop("broker-b-0")
     try:
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
-        for change in (
-            lambda: admin.retention().set("halved", retention_s=3600),
-            lambda: admin._loop.run(admin._inner.inspector().change_topic("halved", {"a": None})),
-        ):
-            with pytest.raises(PartlyDoneError, match="done in broker-a, but not in broker-b"):
-                change()
+        with pytest.raises(PartlyDoneError, match="done in broker-a, but not in broker-b"):
+            admin.retention().set("halved", retention_s=3600)
         admin.retention().set("halved", retention_s=3600, broker_names=["broker-a"])
     finally:
         cluster.restart("broker-b-0")
