@@ -115,7 +115,8 @@ class Claimer:
         claim = _hold(queries, chosen, now_ms, until_ms, self._mark)
         claim.is_partial = marked > 0 or woken >= count_max
         claim.has_swept = has_swept
-        claim.locked = {each.id for each in chosen} - {row.id for row in claim}
+        untaken = {each.id for each in chosen} - {row.id for row in claim}
+        claim.locked = untaken.union(expired if is_clogged else ())
         return claim
 
     def _sweep(self, queries: Queries) -> tuple[list[int], bool]:

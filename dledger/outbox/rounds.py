@@ -142,8 +142,12 @@ class Rounds:
 
     async def _report(self) -> bool:
         """Write the outcomes of the sends that have ended. Return whether others are in flight."""
-        sent = self._unreported
         ended, is_busy = await self._on_loop(self._dispatcher.take_ended())
+        # After a failover, a claim may have found another row under an unreported id.
+        earlier = self._unreported.origins.items()
+        sent = self._unreported = self._unreported.of(
+            {row_id for row_id, origin in earlier if ended.origins.get(row_id, origin) == origin}
+        )
         sent.stored += ended.stored
         sent.failed += ended.failed
         sent.skipped += ended.skipped

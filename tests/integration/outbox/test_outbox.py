@@ -145,8 +145,11 @@ def test_a_locked_row_in_flight_does_not_stop_the_relay(shop, is_sent, caplog):
 
 
 @on_servers
-def test_a_drain_gets_past_many_locked_rows(shop):
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_drain_gets_past_many_locked_rows(shop, has_failed):
     shop.commit(*(shop.insert(b"%d" % n) for n in range(42)))
+    if has_failed:
+        shop.commit(shop.table.update().values(held_until_ms=in_ms(-60) + shop.table.c.id))
     last_id = shop.rows()[39].id
     with shop.engine.connect() as operator, shop.relay(count_max=4) as relay:
         for row in shop.rows()[:40]:
@@ -345,6 +348,24 @@ def test_an_outcome_spares_the_row_that_a_restored_database_has_under_its_id(sho
     with shop.relay(hooks=[restore]) as relay:
         relay.run_once()
     assert [(row.attempts, row.held_until_ms) for row in shop.rows()] == [(0, 0)]
+
+
+@on_sqlite
+def test_the_outcome_of_a_locked_row_spares_a_new_row_with_its_id(shop, monkeypatch):
+    shop.commit(shop.insert(b"old"))
+    with shop.relay() as relay, monkeypatch.context() as locked:
+        locked.setattr(shop.store, "finish", lambda *_, origins: {1})
+        assert relay.run_once() == 0
+        shop.commit(shop.table.delete(), shop.insert(b"new", delay=10**9).values(id=1))
+        claim = shop.store.claim
+
+        def claim_unlocked(*arguments, budget):
+            locked.undo()
+            return claim(*arguments, budget=budget)
+
+        locked.setattr(shop.store, "claim", claim_unlocked)
+        assert relay.run_once() == 0
+    assert [(row.id, row.attempts) for row in shop.rows()] == [(1, 1)]
 
 
 @on_sqlite
