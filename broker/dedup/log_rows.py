@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from broker.context import BrokerContext
@@ -12,7 +14,7 @@ from broker.replicated import id_ranges
 from broker.replicated.attached_commands import decode_attached
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
-from broker.replicated.dedup_table import ATTACHED_IDS, IdRow, attached_row, split_digests
+from broker.replicated.dedup_table import ATTACHED_IDS, DIGEST_BYTES, IdRow, attached_row
 from broker.replicated.state_machine import Entry
 from store.state.feature_tables import RowReader
 
@@ -46,12 +48,30 @@ def rows_of(entry: Entry, state: RowReader) -> Iterator[LoggedRow]:
             yield LoggedRow(row, is_copy=True)
 
 
-def rows_at(context: BrokerContext, index: int) -> dict[bytes, LoggedRow]:
-    """Return the rows of an applied entry by digest. Of two, the one that expires later counts."""
+class EntryRows:
+    """The rows of one entry. A search of their digests is cheaper than a table of them."""
+
+    def __init__(self, rows: Sequence[LoggedRow]) -> None:
+        self._rows = rows
+        digests = [each.row.digests for each in rows]
+        self._digests = b"".join(digests)
+        self._ends = list(accumulate(map(len, digests)))
+
+    def get(self, digest: bytes) -> LoggedRow | None:
+        """Return the row with a digest. Of two, the one that expires later counts."""
+        found, at = None, -1
+        while (at := self._digests.find(digest, at + 1)) >= 0:
+            each = self._rows[bisect_right(self._ends, at)]
+            is_later = found is None or each.row.expires_ms >= found.row.expires_ms
+            if at % DIGEST_BYTES == 0 and is_later:
+                found = each
+        return found
+
+
+def rows_at(context: BrokerContext, index: int) -> EntryRows:
+    """Return the rows of an applied entry."""
     entries = context.log.read_entries(index, 1, 1)
-    rows = [each for entry in entries for each in rows_of(entry, context.store.rows)]
-    rows.sort(key=lambda each: each.row.expires_ms)
-    return {digest: each for each in rows for digest in split_digests(each.row.digests)}
+    return EntryRows([each for entry in entries for each in rows_of(entry, context.store.rows)])
 
 
 def is_live(context: BrokerContext, row: IdRow) -> bool:

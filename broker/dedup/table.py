@@ -12,7 +12,7 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.dedup.index import StateRowIndex
-from broker.dedup.log_rows import LoggedRow, is_live, rows_at
+from broker.dedup.log_rows import EntryRows, LoggedRow, is_live, rows_at
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
@@ -106,7 +106,7 @@ class IdTable:
                         await asyncio.sleep(0)
         return prefetched
 
-    def _readable_rows(self, index: int) -> dict[bytes, LoggedRow] | None:
+    def _readable_rows(self, index: int) -> EntryRows | None:
         first = id_ranges.first_index(self._rows)
         if not self._context.raft.is_serving or first is None or index < first:
             return None
