@@ -115,6 +115,9 @@ class TopicChanges:
                 await asyncio.sleep(0)
         for name, count in strayed.items():
             await self._reporting(self._restore_queues(name, count))
+        for queue, high in list(self._consumed.items()):
+            await self._reporting(self._skip_for_late_groups(queue, high))
+            await asyncio.sleep(0)
 
     async def _reporting(self, change: Awaitable[None]) -> None:
         """Await the change of one topic, whose failure must not hold up the others."""
@@ -210,23 +213,35 @@ class TopicChanges:
         if low == high:
             return False
         if self._consumed.get(queue) == high:
-            return self._has_late_group(topic, queue_id, high)
+            return self._has_returned_group(topic, queue_id, high)
         if not self._is_consumed(topic, queue_id, self._consumers(topic.name)):
             return True
         self._consumed[queue] = high
         return False
 
-    def _has_late_group(self, topic: TopicConfig, queue_id: int, high: int) -> bool:
-        """Return whether a consumed queue waits for a group again.
-
-        That is a group that was released in the middle of the queue and has returned, or, because
-        retention waits for it, a new group of a kept topic.
-        """
+    def _has_returned_group(self, topic: TopicConfig, queue_id: int, high: int) -> bool:
+        """Return whether a group that was released in the middle of a queue is awaited again."""
         store = self._context.store
         groups = self._consumers(topic.name) if has_group_table(store) else ()
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
-        is_kept = policy_of(topic).keep_until_consumed
-        return any(is_kept if at is None else at < high for at in positions)
+        return any(at is not None and at < high for at in positions)
+
+    async def _skip_for_late_groups(self, queue: tuple[int, int], high: int) -> None:
+        """Commit the end of a removed and consumed queue for the groups that have joined since.
+
+        They cannot read it, but a kept topic waits for a group in each queue without its offset.
+        """
+        store, (topic_id, queue_id) = self._context.store, queue
+        topic = store.topic_by_id(topic_id)
+        if (
+            topic is not None
+            and policy_of(topic).keep_until_consumed
+            and queue_id >= topic.read_queue_count
+            and store.queue_bounds(*queue)[0] < high
+        ):
+            groups = self._consumers(topic.name)
+            for command in encode_initial_offsets(store, topic.name, {queue_id: high}, groups):
+                await self._context.raft.submit(command)
 
     def _is_consumed(self, topic: TopicConfig, queue_id: int, groups: Collection[str]) -> bool:
         """Return whether a queue is empty or all of `groups` (at least one) have consumed it."""

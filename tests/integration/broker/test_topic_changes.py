@@ -11,6 +11,7 @@ from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.topic_groups import ReleaseTopic
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.topics import queue_changes
+from broker.topics.consumption import Consumption
 from dledger import AsyncAdmin, MessageQueue
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import NotLeaderError
@@ -252,29 +253,22 @@ def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, mo
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-async def test_a_new_group_can_read_the_removed_queues_that_wait_for_it(
-    tmp_path, monkeypatch, is_kept
-):
+async def test_a_removed_queue_does_not_wait_for_a_later_group(tmp_path, monkeypatch):
     monkeypatch.setattr(queue_changes, "QUIET_S", 0)
     async with single_broker(tmp_path) as (broker, client):
         check_queues = broker._services.topics.check_queues
         await client.create_topic("t", queues=2)
         await client.send("t", b"x", queue_id=1)
         await commit(client, "old", 1, queue_id=1)
-        kept = {KEEP_UNTIL_CONSUMED: str(is_kept).lower()}
+        kept = {KEEP_UNTIL_CONSUMED: "true"}
         smaller = TopicConfig(name="t", read_queue_count=1, write_queue_count=1, attributes=kept)
         await broker.raft.submit(encode_put_topic(smaller))
         await check_queues()
-        assert await queue_counts(client) == (1, 1)
         await commit(client, "new", 0)
         await check_queues()
-        assert await queue_counts(client) == (2 if is_kept else 1, 1)
-        if is_kept:
-            await commit(client, "new", 1, queue_id=1)
-        for _ in range(2):
-            await check_queues()
-            assert await queue_counts(client) == (1, 1)
+        assert await queue_counts(client) == (1, 1)
+        consumption = await Consumption.load(broker._services.context)
+        assert consumption.first_unconsumed(broker.store.topic("t"), 1).offset == 1
 
 
 def list_of(kind, names):
