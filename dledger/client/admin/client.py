@@ -448,8 +448,9 @@ class AsyncAdmin(AsyncLifetime):
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""
         header = DeleteGroupHeader(group=name, clean_offset=clean_offsets)
+        code, skipped = RequestCode.DELETE_SUBSCRIPTION_GROUP, await self._session.skipped_groups()
         await self._change_on_leaders(
-            await self._broker_groups(None), RequestCode.DELETE_SUBSCRIPTION_GROUP, header
+            await self._broker_groups(None), code, header, skipped=skipped
         )
 
     async def groups(self) -> list[GroupConfig]:
@@ -776,6 +777,8 @@ class AsyncAdmin(AsyncLifetime):
         code: RequestCode,
         header: msgspec.Struct | None,
         body: bytes = b"",
+        *,
+        skipped: Mapping[str, str] | None = None,
     ) -> None:
         """Send a request that changes state to the leader of each broker group.
 
@@ -784,7 +787,9 @@ class AsyncAdmin(AsyncLifetime):
         """
         call, on_unknown = self._session.call_leader, self._record_unknown_outcome
         await fan_out(
-            groups, lambda name: call(name, code, header, body, on_unknown_outcome=on_unknown)
+            groups,
+            lambda name: call(name, code, header, body, on_unknown_outcome=on_unknown),
+            skipped=skipped,
         )
 
     def _record_unknown_outcome(self) -> None:

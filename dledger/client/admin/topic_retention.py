@@ -144,7 +144,8 @@ class TopicRetention:
             response = await self._session.call_leader(name, RequestCode.RELEASE_TOPIC, header)
             released.append(response.ext.get(EXT_RELEASED) == "1")
 
-        await fan_out(sorted((await self._admin.cluster()).brokers), release)
+        skipped = await self._session.skipped_groups()
+        await fan_out(sorted((await self._admin.cluster()).brokers), release, skipped=skipped)
         return any(released)
 
     async def _check_support(self, broker_name: str) -> None:

@@ -15,6 +15,9 @@ class Session:
     async def broker_names(self):
         return ["a-new", "b-old"]
 
+    async def skipped_groups(self):
+        return {}
+
     async def call_leader(self, group, _code, _fields, body):
         [acl] = decode_acls(b"[" + body + b"]")
         [entry] = acl.policies[0].entries
