@@ -298,7 +298,7 @@ def make_services(
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
-    peer_groups = PeerGroups(context, other_groups)
+    peer_groups = PeerGroups(context, catalog, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(
@@ -361,7 +361,7 @@ def make_services(
         lite_subscriptions,
         lite,
         LiteTools(context, reader, lite_subscriptions, lite),
-        BindingProcessor(context, exchanges, peer_groups.silent_groups_with),
+        BindingProcessor(context, exchanges, peer_groups.unreachable_bindings),
         DedupProcessor(context, ids, peers, admission, other_groups),
         AckAndSendProcessor(
             context,

@@ -5,7 +5,7 @@ offline, or the group started while this broker group was down. So the leader as
 periodically and before it deletes messages, and stores their answers in `topic_groups`.
 
 A topic that has no `keep.until.consumed` attribute here is kept if another broker group keeps it.
-Likewise, it adopts a retention or a dead-letter limit that is above the default.
+Likewise, it adopts the attributes that keep more than their defaults, such as a long retention.
 Tools and automatic creation bring a topic to a broker group without its attributes. So such a topic
 loses nothing while a broker group that has never responded may keep it. Followers ask too, without
 storing anything, so that a new leader knows the last answer of a broker group that is down.
@@ -18,26 +18,31 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.messages.retention_policy import deletion_limits, limits_to_adopt, policy_of
+from broker.messages.retention_policy import attributes_to_adopt, policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
-from broker.replicated import topic_groups
+from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import adopt_attributes, is_undecided, keep_until_consumed
+from broker.topics.catalog import Catalog
 from broker.topics.consumption import Consumption, has_group_table
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
+from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import TopicGroups
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.retention import HOUR_MS
+from dledger.retention import HOUR_MS, RETENTION_MS
 
 TASK: Final = "exchange-topic-groups"
 INTERVAL_S: Final = 10.0
@@ -55,7 +60,7 @@ class Heard(NamedTuple):
 
     Attributes:
         groups: The consumer groups that they wait for, by topic.
-        kept: The topics that one of them keeps until consumed, or up to a limit yet to be adopted.
+        kept: The topics that one of them keeps until consumed, or longer than here.
         unknown: The topics that a broker group which did not respond may have and keep.
         silent: The broker groups that did not respond.
     """
@@ -78,10 +83,12 @@ class PeerGroups:
         unknown: `Heard.unknown` of the latest exchange. These topics lose no messages.
     """
 
-    def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
+    def __init__(self, context: BrokerContext, catalog: Catalog, others: OtherGroups) -> None:
         self.unknown: Collection[str] = ()
         self._context = context
+        self._catalog = catalog
         self._others = others
+        self._answers: dict[str, Answer] = {}  # the last one of each other broker group
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
         # By other broker group: the kept topics that it did not have when it last responded.
         self._absent: dict[str, set[str]] = {}
@@ -93,14 +100,19 @@ class PeerGroups:
     async def answer(self, connection: Connection, command: Command) -> None:
         """Respond with the consumer groups of the requested topics and of all kept ones.
 
-        Other topics that have their own deletion limits are listed without their groups.
+        Other topics that have protections or bindings are listed without their groups.
         """
         self._others.check_target(command)
         wanted = set(decode_body(command.body, list[str]))
         await self._context.raft.read_barrier()
         consumption, answer = await Consumption.load(self._context), Answer()
+        rows = self._context.store.rows
         for number, topic in enumerate(self._context.store.topics.values(), 1):
-            if (found := _describe(topic, wanted, consumption.own_groups_of)) is not None:
+            routed = {
+                queue: bindings.rules_of(rows, topic.topic_id, queue) or []
+                for queue in bindings.queues_of(rows, topic.topic_id)
+            }
+            if (found := _describe(topic, wanted, consumption.own_groups_of, routed)) is not None:
                 answer[topic.name] = found
             if number % TOPICS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
@@ -156,11 +168,11 @@ class PeerGroups:
                             heard.unknown.update(doubtful)
                             health.record_failure(TASK, _stalled(name, answer))
                         continue
-                    self._absent[name] = kept - answer.keys()
+                    self._absent[name], self._answers[name] = kept - answer.keys(), answer
                     known[name] = outlasting = {
                         topic
                         for topic, found in answer.items()
-                        if found.is_kept or self._to_adopt(topic, found)
+                        if found.is_kept or RETENTION_MS in self._to_adopt(topic, found)
                     }
                     heard.kept.update(outlasting)
                     for topic, found in answer.items():
@@ -171,10 +183,13 @@ class PeerGroups:
             self.unknown = heard.unknown
             return heard
 
-    async def silent_groups_with(self, topic: str) -> list[str]:
-        """Return the other broker groups that do not respond, and that may have a topic."""
-        silent = (await self.ask()).silent
-        return sorted(name for name in silent if topic not in self._absent.get(name, ()))
+    async def unreachable_bindings(self, topic: str, queue: str) -> dict[str, list[BindingRule]]:
+        """Return the last known rules of a task queue in each broker group that is silent."""
+        return {
+            name: found.bindings[queue]
+            for name in sorted((await self.ask()).silent)
+            if (found := self._answers.get(name, {}).get(topic)) and queue in found.bindings
+        }
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
@@ -184,11 +199,12 @@ class PeerGroups:
 
     def _to_adopt(self, name: str, found: TopicGroups) -> dict[str, str]:
         default_ms = self._context.config.store.retention_hours * HOUR_MS
-        return limits_to_adopt(self._context.store.topic(name), found.limits, default_ms)
+        return attributes_to_adopt(self._context.store.topic(name), found.protections, default_ms)
 
     async def _ask_all(self, topics: Collection[str]) -> dict[str, Answer | DLedgerError]:
         names = await self._others.names()
         self._absent = {name: self._absent[name] for name in names if name in self._absent}
+        self._answers = {name: self._answers[name] for name in names if name in self._answers}
         answers = await asyncio.gather(*(self._ask_one(name, topics) for name in names))
         return dict(zip(names, answers, strict=True))
 
@@ -211,7 +227,12 @@ class PeerGroups:
     async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:
         context, store = self._context, self._context.store
         for number, (name, found) in enumerate(answer.items(), 1):
-            await adopt_attributes(context, name, self._to_adopt(name, found), source)
+            attributes = self._to_adopt(name, found)
+            if attributes and name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
+                # Its first dead letter here may come when the other broker group is gone.
+                config = dead_letter_topic_config(name.removeprefix(DEAD_LETTER_PREFIX))
+                self._catalog.ensure_topic_soon(replace(config, attributes=attributes))
+            await adopt_attributes(context, name, attributes, source)
             topic = store.topic(name)
             if topic is not None and has_group_table(store) and (found.is_kept or name in wanted):
                 await self._store_groups(source, topic, set(found.groups))
@@ -240,18 +261,21 @@ def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
     return {
         topic.name: found
         for topic in metadata.topics.values()
-        if (found := _describe(topic, wanted, lambda name: metadata.consumers.get(name, ())))
+        if (found := _describe(topic, wanted, lambda name: metadata.consumers.get(name, ()), {}))
     }
 
 
 def _describe(
-    topic: TopicConfig, wanted: Collection[str], groups_of: Callable[[str], Iterable[str]]
+    topic: TopicConfig,
+    wanted: Collection[str],
+    groups_of: Callable[[str], Iterable[str]],
+    routed: dict[str, list[BindingRule]],
 ) -> TopicGroups | None:
     """Return what another broker group needs to know about a topic, if anything."""
-    is_kept, limits = policy_of(topic).keep_until_consumed, deletion_limits(topic)
+    is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)
     if may_span(topic) and (is_kept or topic.name in wanted):
-        return TopicGroups(is_kept, sorted(groups_of(topic.name)), limits)
-    return TopicGroups(False, [], limits) if limits and not topic.is_lite else None
+        return TopicGroups(is_kept, sorted(groups_of(topic.name)), own, routed)
+    return TopicGroups(False, [], own, routed) if (own or routed) and not topic.is_lite else None
 
 
 def _stalled(name: str, error: DLedgerError) -> str:

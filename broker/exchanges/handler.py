@@ -19,6 +19,7 @@ from broker.replicated.feature_levels import Level
 from dledger.codes import RequestCode as Code
 from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.message import validate_group, validate_topic
+from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.bindings import (
     BINDINGS_MAX,
@@ -41,10 +42,10 @@ class BindingProcessor:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        silent_groups_with: Callable[[str], Awaitable[list[str]]],
+        unreachable_bindings: Callable[[str, str], Awaitable[dict[str, list[BindingRule]]]],
     ) -> None:
-        """`silent_groups_with` returns the unreachable broker groups that may have a topic."""
-        self._silent_groups_with = silent_groups_with
+        """For the last argument, see `broker.admin.peer_groups.PeerGroups`."""
+        self._unreachable_bindings = unreachable_bindings
         self._context = context
         self._router = router
 
@@ -95,12 +96,13 @@ class BindingProcessor:
         is_copy = change.from_start  # of the rules that other broker groups have
         if not is_new or is_copy:
             return
-        if silent := await self._silent_groups_with(source.name):
-            raise FlowControlError(
-                f"the bindings of {queue} cannot change while broker group {silent[0]} does not "
-                f"respond, because it may have {source.name} too; if it is gone for good, run "
-                "`dledger broker-group forget`"
-            )
+        for name, rules in (await self._unreachable_bindings(source.name, queue)).items():
+            if bindings.changed(rules, change.add, change.remove) != rules:
+                raise FlowControlError(
+                    f"the bindings of {queue} to {source.name} cannot change while broker group "
+                    f"{name}, which routes by them, does not respond; if it is gone for good, run "
+                    "`dledger broker-group forget`"
+                )
 
     def _may_start(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
+from typing import Final
 
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.model import TopicConfig
@@ -11,7 +12,10 @@ from dledger.retention import (
     BACKLOG_BYTES_MAX,
     BACKLOG_MESSAGES_MAX,
     DEAD_LETTER_BYTES_MAX,
+    DEAD_LETTER_EXPIRED,
     DEAD_LETTERS_MAX,
+    DEDUP_WINDOW_MS,
+    DEFAULT_DEDUP_WINDOW_MS,
     FOREVER_MS,
     RETENTION_MS,
     RetentionPolicy,
@@ -19,7 +23,15 @@ from dledger.retention import (
     parse_policy,
 )
 
-__all__ = ["RetentionPolicy", "deletion_limits", "limits_to_adopt", "policy_of"]
+__all__ = ["RetentionPolicy", "attributes_to_adopt", "policy_of", "protections"]
+
+_DEFAULTS: Final = {
+    BACKLOG_MESSAGES_MAX: DEAD_LETTERS_MAX,
+    BACKLOG_BYTES_MAX: DEAD_LETTER_BYTES_MAX,
+    DEAD_LETTER_EXPIRED: 0,
+    DEDUP_WINDOW_MS: DEFAULT_DEDUP_WINDOW_MS,
+}
+_SPELLINGS: Final = {(RETENTION_MS, FOREVER_MS): "-1", (DEAD_LETTER_EXPIRED, 1): "true"}
 
 
 def policy_of(topic: TopicConfig) -> RetentionPolicy:
@@ -31,32 +43,28 @@ def policy_of(topic: TopicConfig) -> RetentionPolicy:
     return _parse(tuple(topic.attributes.items()), default) if topic.attributes else default
 
 
-def deletion_limits(topic: TopicConfig) -> dict[str, int]:
-    """Return a topic's own attributes for the age or amount at which messages are deleted."""
-    policy, limits = policy_of(topic), {}
-    if policy.retention_ms:
-        limits[RETENTION_MS] = policy.retention_ms
+def protections(topic: TopicConfig) -> dict[str, int]:
+    """Return a topic's own attributes with which a higher value keeps more messages or ids."""
+    policy = policy_of(topic)
+    values = {
+        DEAD_LETTER_EXPIRED: int(policy.dead_letter_expired),
+        DEDUP_WINDOW_MS: policy.dedup_window_ms,
+    }
     if topic.name.startswith(DEAD_LETTER_PREFIX):
-        if BACKLOG_MESSAGES_MAX in topic.attributes and policy.backlog_messages_max:
-            limits[BACKLOG_MESSAGES_MAX] = policy.backlog_messages_max
-        if BACKLOG_BYTES_MAX in topic.attributes and policy.backlog_bytes_max:
-            limits[BACKLOG_BYTES_MAX] = policy.backlog_bytes_max
-    return limits
+        values[BACKLOG_MESSAGES_MAX] = policy.backlog_messages_max or 0
+        values[BACKLOG_BYTES_MAX] = policy.backlog_bytes_max or 0
+    own = {name: value for name, value in values.items() if name in topic.attributes}
+    return own | {RETENTION_MS: policy.retention_ms} if policy.retention_ms else own
 
 
-def limits_to_adopt(
+def attributes_to_adopt(
     topic: TopicConfig | None, theirs: Mapping[str, int], default_retention_ms: float
 ) -> dict[str, str]:
-    """Return another broker group's `deletion_limits` that exceed a default which applies here."""
-    own = {} if topic is None else deletion_limits(topic)
-    defaults = {
-        RETENTION_MS: default_retention_ms,
-        BACKLOG_MESSAGES_MAX: DEAD_LETTERS_MAX,
-        BACKLOG_BYTES_MAX: DEAD_LETTER_BYTES_MAX,
-    }
+    """Return another broker group's `protections` that exceed a default which applies here."""
+    own = {} if topic is None else protections(topic)
     return {
-        name: "-1" if (name, theirs[name]) == (RETENTION_MS, FOREVER_MS) else str(theirs[name])
-        for name, default in defaults.items()
+        name: _SPELLINGS.get((name, theirs[name]), str(theirs[name]))
+        for name, default in {**_DEFAULTS, RETENTION_MS: default_retention_ms}.items()
         if name not in own and theirs.get(name, 0) > default
     }
 

@@ -46,7 +46,7 @@ class ExchangeBindings:
         return None not in [await self._request(name, BindingChange()) for name in names]
 
     async def repair(self, rules: Sequence[BindingRule]) -> None:
-        """Bind the queue in broker groups that the topic has reached since `add`."""
+        """Bind the queue in broker groups that the topic has reached, or that were down."""
         await self._spread(await self._broker_names(), rules)
 
     async def _change(self, change: BindingChange) -> bool:
@@ -66,15 +66,24 @@ class ExchangeBindings:
         return None not in results.values()
 
     async def _spread(self, names: Sequence[str], default: Sequence[BindingRule]) -> None:
-        """Give the broker groups that do not route the rules of the others, or else `default`."""
+        """Give the broker groups that do not route the rules of the others, or else `default`.
+
+        The others get those rules of `default` that they lack, although another one has them.
+        """
         found = {name: await self._request(name, BindingChange()) for name in names}
         known = [rules for rules in found.values() if rules is not None]
         wanted = [rule for rules in known or [list(default)] for rule in rules]
         for name, rules in found.items():
             if rules is None and wanted:
+                if default:
+                    await self._client.extend_topic(self._queue, name)
                 # A new broker group has offsets for the queue, although no worker reads there.
                 change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))
                 await self._request(name, change)
+            elif missed := [
+                rule for rule in default if rule in wanted and rule not in (rules or ())
+            ]:
+                await self._request(name, BindingChange(add=missed))
 
     async def _broker_names(self, *, refresh: bool = False) -> list[str]:
         route = await self._client.session.route(self._topic, refresh=refresh)

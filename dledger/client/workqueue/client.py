@@ -97,6 +97,11 @@ class WorkQueueClient:
                 logger.info("topic created: topic=%s", topic)
             self._topics.add(topic)
 
+    async def extend_topic(self, topic: str, broker_name: str) -> None:
+        """Create a topic in a broker group that was down when it was declared, if it lacks it."""
+        if broker_name not in (await self.session.route(topic, refresh=True)).groups:
+            await self.admin.create_topic(topic, broker_names=[broker_name])
+
     def has_priorities(self, queue: str) -> bool:
         """Return whether `prioritize` was called for a queue. Thread-safe."""
         return queue in self._priorities

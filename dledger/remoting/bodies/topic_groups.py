@@ -6,6 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from dledger.message.binding_rules import BindingRule
+
 EXT_RELEASED: Final = "released"  # in the response of RELEASE_TOPIC: "1" if the topic was waiting
 
 
@@ -22,9 +24,11 @@ class TopicGroups(Struct, frozen=True):
     Attributes:
         is_kept: Whether the responding broker group keeps the topic until it is consumed.
         groups: The consumer groups that have used the topic there.
-        limits: The topic's own deletion limits there, by attribute.
+        protections: The topic's own attributes there with which a higher value keeps more.
+        bindings: For an exchange, the rules by which it routes there, by task queue.
     """
 
     is_kept: bool
     groups: list[str]
-    limits: dict[str, int] = {}
+    protections: dict[str, int] = {}
+    bindings: dict[str, list[BindingRule]] = {}

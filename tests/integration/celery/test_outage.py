@@ -29,25 +29,27 @@ def test_revoking_reports_the_tasks_that_it_may_have_missed():
         assert waiting(app) == []
 
 
-@pytest.mark.parametrize("has_exchange", [False, True])
-def test_a_binding_is_refused_if_the_broker_group_that_is_down_would_miss_it(has_exchange):
+@pytest.mark.parametrize("holders", [["broker-a"], ["broker-b"], ["broker-a", "broker-b"]])
+def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_down(holders):
     exchange = Exchange("events", type="topic")
 
-    def bind(key):
+    def bind(*keys):
         with Connection(f"dledger://{cluster.nameserver}") as connection:
-            Queue("mail", exchange, key)(connection.default_channel).declare()
+            for key in keys:
+                Queue("mail", exchange, key)(connection.default_channel).declare()
 
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
     ):
-        cluster.create_topic("events%exchange", groups=["broker-a", "broker-b"][: 1 + has_exchange])
-        admin.retention().set("events%exchange", keep_until_consumed=True)
-        bind("user.*")
+        cluster.create_topic("events%exchange", groups=holders)
+        bind("user.*", "team.*")
+        host = cluster._hosts["broker-a-0"]
+        host._loop.run(host._broker._services.peer_groups.ask())
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
-        bind("user.*")
-        if has_exchange:
+        bind("user.*", "team.*")
+        if "broker-b" in holders:
             with pytest.raises(Exception, match="cannot change while broker group broker-b"):
                 bind("order.*")
             cluster.restart()

@@ -123,7 +123,7 @@ def test_a_topic_is_kept_in_a_broker_group_that_it_reaches_later(scene, way):
 @pytest.mark.parametrize("retention_s", [30 * 86_400, math.inf])
 def test_a_topic_has_its_long_retention_in_a_broker_group_that_it_reaches_later(scene, retention_s):
     topic = f"long-{retention_s}"
-    scene.create(topic, retention_s=retention_s)
+    scene.create(topic, retention_s=retention_s, dead_letter_expired=True, dedup_window_s=10**6)
 
     async def create(broker):
         bare = TopicConfig(name=topic, read_queue_count=1, write_queue_count=1)
@@ -134,11 +134,13 @@ def test_a_topic_has_its_long_retention_in_a_broker_group_that_it_reaches_later(
     scene.fill(topic)
     scene.cluster.advance(days=4)
     assert scene.left(topic) == [3, 3]
+    here, there = scene.admin.topic(topic).values()
+    assert here.attributes == there.attributes
     scene.cluster.advance(days=27)
     assert scene.left(topic) == ([3, 3] if retention_s == math.inf else [0, 0])
 
 
-def test_a_raised_dead_letter_limit_reaches_a_broker_group_with_its_first_dead_letter(scene):
+def test_a_raised_dead_letter_limit_reaches_a_broker_group_without_dead_letters(scene):
     bare = TopicConfig(name="%DLQ%late", read_queue_count=1, write_queue_count=1)
 
     async def create(broker):
@@ -148,7 +150,7 @@ def test_a_raised_dead_letter_limit_reaches_a_broker_group_with_its_first_dead_l
     wait_until(lambda: scene.broker().store.topic(bare.name), "broker-a has the topic")
     wait_until(lambda: scene.admin.topic(bare.name), "the nameserver has the topic")
     scene.admin.retention().set(bare.name, backlog_messages_max=1_000_000, backlog_bytes_max=1000)
-    scene.on_loop("broker-b", create)
+    scene.on_loop("broker-b", lambda broker: broker._services.peer_groups.ask())
     wait_until(
         lambda: (topic := scene.broker("broker-b").store.topic(bare.name)) and topic.attributes
     )
@@ -344,8 +346,13 @@ def test_a_change_of_retention_reports_a_broker_group_that_is_down(scene):
     cluster.stop("broker-b-0")
     try:
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
-        with pytest.raises(PartlyDoneError, match="done in broker-a, but not in broker-b"):
-            admin.retention().set("halved", retention_s=3600)
+        for change in (
+            lambda: admin.retention().set("halved", retention_s=3600),
+            lambda: admin.retention().release("halved", "gone"),
+            lambda: admin.delete_group("gone"),
+        ):
+            with pytest.raises(PartlyDoneError, match="done in broker-a, but not in broker-b"):
+                change()
         admin.retention().set("halved", retention_s=3600, broker_names=["broker-a"])
     finally:
         cluster.restart("broker-b-0")
