@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Awaitable, Collection, Iterable
 from typing import Final, TypeVar
 
@@ -44,9 +43,6 @@ REJOIN_TIMEOUT_S: Final = 0.5  # sends may wait for it
 REJOIN_AGAIN_S: Final = 1.0
 TOPICS_PER_ITERATION: Final = 100
 IDS_PER_QUERY: Final = 1024
-# For a while after a failed query, which may have had too many duplicates to read in time.
-IDS_PER_SMALL_QUERY: Final = 64
-SMALL_QUERIES_S: Final = 60.0
 
 _ALONE: Final = Peers((), is_complete=True)
 
@@ -70,7 +66,6 @@ class TopicPeers:
         self._context = context
         self._others = others
         self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest `join`
-        self._small_queries_until_s = -math.inf
         context.raft.add_listener(self)
 
     def is_alone(self, topics: Iterable[TopicConfig]) -> bool:
@@ -137,18 +132,11 @@ class TopicPeers:
             PeerUnavailableError: One of them did not respond.
         """
         names, responses = sorted(names), list[FoundIds]()
-        clock = self._context.clock
-        is_small = clock.monotonic() < self._small_queries_until_s
-        step = IDS_PER_SMALL_QUERY if is_small else IDS_PER_QUERY
-        try:
-            for start in range(0, len(digests), step):
-                part = digests[start : start + step]
-                responses += await _all(
-                    [self._call(name, Code.FIND_DEDUP_IDS, part, FoundIds) for name in names]
-                )
-        except PeerUnavailableError:
-            self._small_queries_until_s = clock.monotonic() + SMALL_QUERIES_S
-            raise
+        for start in range(0, len(digests), IDS_PER_QUERY):
+            part = digests[start : start + IDS_PER_QUERY]
+            responses += await _all(
+                [self._call(name, Code.FIND_DEDUP_IDS, part, FoundIds) for name in names]
+            )
         return responses
 
     def on_serving(self, term: int) -> None:

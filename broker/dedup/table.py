@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cache, lru_cache, partial
@@ -27,7 +27,9 @@ CHECK_S: Final = 1.0
 ENTRIES_CACHED: Final = 2
 ENTRIES_PER_ITERATION: Final = 8  # of the event loop; a duplicate costs the read of a whole entry
 # Lookups that shared the time evenly would all miss their deadlines under overload.
-ENTRIES_PER_TURN: Final = 1024
+ENTRIES_PER_TURN: Final = 256
+RECENT_IDS_MAX: Final = 32_768  # about 600 bytes each
+_SCATTERED_IDS_MAX: Final = 16  # in one entry
 _LOADING: Final = "the deduplication ids are still being loaded; try again"
 
 # What a log entry records about an id, by the entry's index and the id's digest.
@@ -59,6 +61,8 @@ class IdTable:
         self._rows.on_replaced(self._index.reset)
         # A producer that repeats its messages one by one hits the same large entry each time.
         self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
+        # The attempt that follows a timeout continues where the earlier one stopped.
+        self._recent: OrderedDict[tuple[int, bytes], LoggedRow | None] = OrderedDict()
         self._turn = asyncio.Lock()  # lets one call of `prefetch` read in each iteration
         self._read_count = 0  # of the entries that `find` has read in this iteration
         self.first_gap()  # before the next entry is applied
@@ -89,22 +93,37 @@ class IdTable:
 
     async def prefetch(self, digests: Sequence[bytes]) -> Prefetched:
         """Read the entries that `find` will need, a few per iteration. `find` reports any error."""
-        prefetched = Prefetched()
+        prefetched, recent = Prefetched(), self._recent
         by_index: defaultdict[int, list[bytes]] = defaultdict(list)
         with suppress(DamagedIdFileError):
             for digest, indexes in self._context.store.ids.candidates(digests).items():
                 for index in indexes:
                     by_index[index].append(digest)
-        indexes = sorted(by_index)
-        for start in range(0, len(indexes), ENTRIES_PER_TURN):
+        unread = []
+        for index, own in sorted(by_index.items()):
+            if all((index, digest) in recent for digest in own):
+                prefetched |= {(index, digest): recent[index, digest] for digest in own}
+            else:
+                unread.append(index)
+        for start in range(0, len(unread), ENTRIES_PER_TURN):
             async with self._turn:
-                turn = indexes[start : start + ENTRIES_PER_TURN]
+                turn = unread[start : start + ENTRIES_PER_TURN]
                 for count, index in enumerate(turn, 1):
-                    if (rows := self._readable_rows(index)) is not None:
-                        prefetched |= {(index, each): rows.get(each) for each in by_index[index]}
+                    prefetched |= self._read(index, by_index[index])
                     if count % ENTRIES_PER_ITERATION == 0 or count == len(turn):
                         await asyncio.sleep(0)
         return prefetched
+
+    def _read(self, index: int, digests: Sequence[bytes]) -> Prefetched:
+        """Return what an entry records about ids. Remember it if it was read for just a few."""
+        rows = self._readable_rows(index)
+        found = {} if rows is None else {(index, digest): rows.get(digest) for digest in digests}
+        if len(found) <= _SCATTERED_IDS_MAX:
+            for key, each in found.items():
+                found[key] = self._recent[key] = each and each._replace(row=each.row.only(key[1]))
+            while len(self._recent) > RECENT_IDS_MAX:
+                self._recent.popitem(last=False)
+        return found
 
     def _readable_rows(self, index: int) -> EntryRows | None:
         first = id_ranges.first_index(self._rows)

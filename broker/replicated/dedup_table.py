@@ -84,6 +84,18 @@ class IdRow(msgspec.Struct, frozen=True, array_like=True):
         """The encoded size."""
         return len(_encode(self))
 
+    def only(self, digest: bytes) -> IdRow:
+        """Return the row of just one of the ids."""
+        number = self.digests.index(digest) // DIGEST_BYTES
+        return msgspec.structs.replace(
+            self,
+            digests=digest,
+            queue_offset=self.queue_offset + number,
+            physical_offset=self.physical_offset + sum(self.sizes[:number]),
+            sizes=self.sizes[number : number + 1],
+            unique_keys=self.unique_keys.split(b"\x02", number + 1)[number],
+        )
+
 
 class Peers(msgspec.Struct, frozen=True, array_like=True):
     """The other broker groups that store ids of a topic. See `broker.dedup.peers`.

@@ -142,7 +142,7 @@ async def test_scattered_duplicates_are_read_over_many_iterations(
         assert max(reads) <= 2 * ENTRIES_PER_ITERATION
 
 
-async def test_lookups_of_duplicates_are_served_in_order_and_dropped_at_their_deadline(
+async def test_lookups_of_duplicates_are_served_in_order_and_continue_after_a_timeout(
     tmp_path, monkeypatch
 ):
     async with running(tmp_path, count=1) as group:
@@ -156,14 +156,33 @@ async def test_lookups_of_duplicates_are_served_in_order_and_dropped_at_their_de
             return rows_of(entry, state)
 
         monkeypatch.setattr(log_rows, "rows_of", recorded)
+        with monkeypatch.context() as overloaded:
+            overloaded.setattr("broker.dedup.admission.TIMEOUT_S", 0)
+            with pytest.raises(FlowControlError, match="too many duplicates"):
+                await admission.report(digests)
+        assert 0 < len(reads) <= 2 * ENTRIES_PER_ITERATION
         reports = await asyncio.gather(*map(admission.report, (digests[:50], digests[50:])))
         assert [len(each.stored) for each in reports] == [50, 50]
-        assert reads == sorted(reads)
-        reads.clear()
-        monkeypatch.setattr("broker.dedup.admission.TIMEOUT_S", 0)
-        with pytest.raises(FlowControlError, match="too many duplicates"):
-            await admission.report(digests)
-        assert len(reads) <= 2 * ENTRIES_PER_ITERATION
+        assert reads == sorted(set(reads))
+
+
+async def test_scattered_duplicates_get_their_own_results_from_within_batches(tmp_path):
+    async with running(tmp_path, count=1) as group:
+        for batch in range(20):
+            body = b"".join(
+                encode_batch_element(
+                    bytes(n), encode_properties({DEDUP_ID_PROPERTY: f"{batch}-{n}"})
+                )
+                for n in range(1, 6)
+            )
+            assert not (await group.client.send("t", body, batch=True)).code
+        await group.leader.raft.apply_barrier()
+        table = group.leader._services.sends.deduplicated._admission._table
+        digests = digests_of("t", [b"%d-%d" % (batch, 1 + batch % 5) for batch in range(20)])
+        direct = table.find(digests, {})
+        assert [direct[each].queue_offset for each in digests] == [5 * n + n % 5 for n in range(20)]
+        for _ in range(2):
+            assert table.find(digests, await table.prefetch(digests)) == direct
 
 
 async def test_buffers_are_written_and_their_files_merged(tmp_path):
