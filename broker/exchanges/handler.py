@@ -86,23 +86,28 @@ class BindingProcessor:
         state = BindingState(rules=bindings.rules_of(context.store.rows, source.topic_id, queue))
         connection.reply(command, body=msgspec.json.encode(state))
 
-    async def _check_other_groups(
+    async def _reconciled(
         self, source: TopicConfig, queue: str, change: BindingChange
-    ) -> None:
-        """Refuse a change that another broker group would miss, and therefore skip tasks."""
-        store = self._context.store
-        known = bindings.rules_of(store.rows, source.topic_id, queue) or []
-        is_new = bindings.changed(known, change.add, change.remove) != known
-        is_copy = change.from_start  # of the rules that other broker groups have
-        if not is_new or is_copy:
-            return
+    ) -> BindingChange:
+        """Return a change that keeps the rules equal to those of the broker groups that are down.
+
+        Raises:
+            FlowControlError: One of them would miss the change, and therefore skip tasks.
+        """
+        known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
+        if bindings.changed(known or (), change.add, change.remove) == known:
+            return change
         for name, rules in (await self._unreachable_bindings(source.name, queue)).items():
-            if bindings.changed(rules, change.add, change.remove) != rules:
+            is_copy = change.from_start  # of rules that were bound earlier
+            if not is_copy and bindings.changed(rules, change.add, change.remove) != rules:
                 raise FlowControlError(
                     f"the bindings of {queue} to {source.name} cannot change while broker group "
                     f"{name}, which routes by them, does not respond; if it is gone for good, run "
                     "`dledger broker-group forget`"
                 )
+            if known is None:
+                change = msgspec.structs.replace(change, add=[*rules, *change.add])
+        return change
 
     def _may_start(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange
@@ -121,7 +126,7 @@ class BindingProcessor:
     async def _apply(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange
     ) -> None:
-        await self._check_other_groups(source, queue, change)
+        change = await self._reconciled(source, queue, change)
         context, store = self._context, self._context.store
         known = bindings.rules_of(store.rows, source.topic_id, queue)
         rules = bindings.changed(known or (), change.add, change.remove)

@@ -68,7 +68,7 @@ class ExchangeBindings:
     async def _spread(self, names: Sequence[str], default: Sequence[BindingRule]) -> None:
         """Give the broker groups that do not route the rules of the others, or else `default`.
 
-        The others get those rules of `default` that they lack, although another one has them.
+        With a `default`, the others also get the rules that they have missed.
         """
         found = {name: await self._request(name, BindingChange()) for name in names}
         known = [rules for rules in found.values() if rules is not None]
@@ -80,9 +80,7 @@ class ExchangeBindings:
                 # A new broker group has offsets for the queue, although no worker reads there.
                 change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))
                 await self._request(name, change)
-            elif missed := [
-                rule for rule in default if rule in wanted and rule not in (rules or ())
-            ]:
+            elif default and (missed := [rule for rule in wanted if rule not in (rules or ())]):
                 await self._request(name, BindingChange(add=missed))
 
     async def _broker_names(self, *, refresh: bool = False) -> list[str]:

@@ -5,6 +5,7 @@ from celery import Celery
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
+from broker.replicated import bindings
 from dledger import Admin
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
@@ -48,7 +49,11 @@ def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_do
         host._loop.run(host._broker._services.peer_groups.ask())
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
-        bind("user.*", "team.*")
+        bind("user.*")
+        store = host._broker.store
+        rules = bindings.rules_of(store.rows, store.topic("events%exchange").topic_id, "mail")
+        assert [rule.routing_key for rule in rules] == ["user.*", "team.*"]
+        bind("team.*")
         if "broker-b" in holders:
             with pytest.raises(Exception, match="cannot change while broker group broker-b"):
                 bind("order.*")
