@@ -59,7 +59,7 @@ logger = logging.getLogger(__name__)
 _TASK = "transactions"
 _CHECKED_AT_ONCE = 200
 _POLL_MAX_S = 1.0
-_INTERVALS_BEFORE_AGE_LIMIT = 3  # a new leader does not know which commits were refused
+_INTERVALS_BEFORE_AGE_LIMIT = 3
 
 
 class TransactionStateError(RequestError):
@@ -384,7 +384,11 @@ class TransactionService:
         due = transaction_table.due_transactions(context.store.rows, now_ms, _CHECKED_AT_ONCE)
         if not due:
             return 0
-        context.gate.check()
+        try:
+            context.gate.check()
+        except DiskFullError:
+            self._suspend_age_limit()  # commits are refused too, and leave no trace
+            raise
         # A partitioned leader would check transactions that a newer leader has ended.
         await context.raft.read_barrier()
         later: list[tuple[int, bool]] = []
@@ -412,6 +416,11 @@ class TransactionService:
             due_ms = now_ms + int(config.check_interval_s * 1000)
             await context.raft.submit(encode_entry(transaction_table.ChecksSent(due_ms, later)))
         return len(due)
+
+    def _suspend_age_limit(self) -> None:
+        """Check old transactions again before giving up, since a commit may have been refused."""
+        grace_s = _INTERVALS_BEFORE_AGE_LIMIT * self._config.check_interval_s
+        self._ages_count_from_s = self._context.clock.monotonic() + grace_s
 
     async def _check_back(self, half_offset: int, half: HalfRow) -> bool:
         """Ask a producer for a transaction's outcome. Return whether this counts to `check_max`."""
@@ -523,8 +532,7 @@ class TransactionService:
         """Clear the in-flight table: proposals of earlier terms are applied or discarded."""
         self._ending.clear()
         self._refused.clear()
-        grace_s = _INTERVALS_BEFORE_AGE_LIMIT * self._config.check_interval_s
-        self._ages_count_from_s = self._context.clock.monotonic() + grace_s
+        self._suspend_age_limit()
 
     def on_stopped_serving(self) -> None:
         """Do nothing. In-flight proposals complete through their own callbacks."""

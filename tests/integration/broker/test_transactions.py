@@ -418,6 +418,27 @@ async def test_a_refused_commit_outlasts_its_producers_absence(tmp_path, monkeyp
         assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"paid"]
 
 
+async def test_a_transaction_that_aged_behind_a_full_log_is_checked_again(tmp_path, monkeypatch):
+    async with single_broker(tmp_path, transactions=EAGER | {"age_max_s": 1}) as (broker, client):
+        await client.create_topic("t", queues=2)
+        answers = []
+
+        def refuse():
+            raise DiskFullError("disk full")
+
+        async def answer_check(*_arguments):
+            answers.append(await end(client, ext, 8, fromTransactionCheck="true"))
+            return True
+
+        ext, began_s = await half(client, b"paid"), time.monotonic()
+        with monkeypatch.context() as full:
+            full.setattr(broker._services.context.gate, "check", refuse)
+            monkeypatch.setattr(TransactionService, "_send_check_back", answer_check)
+            assert (await end(client, ext, 8)).code
+            await until(lambda: time.monotonic() > began_s + 1.5, "it is too old")
+        await until(lambda: answers and answers[-1].code == 0, "the commit is stored")
+
+
 async def test_a_burst_of_checks_reaches_the_checker():
     asked = set()
 
