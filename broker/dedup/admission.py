@@ -21,7 +21,7 @@ from typing import Final
 from broker.append.deduplication import RECHECK_S, still_in_flight_error
 from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
-from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, TopicPeers
+from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, PeerUnavailableError, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
@@ -248,6 +248,10 @@ class Admission:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
+            if isinstance(error, PeerUnavailableError):
+                # Each further round would wait for the peer too, while more requests pile up.
+                lookups = lookups + self._waiting[key]
+                self._waiting[key].clear()
             for lookup in lookups:
                 lookup.fail(_without_effect(error))
         else:

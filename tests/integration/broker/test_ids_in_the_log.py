@@ -8,6 +8,8 @@ from msgspec.structs import replace
 
 from broker.append.appender import Attached
 from broker.dedup import limit, log_rows
+from broker.dedup.admission import Lookup
+from broker.dedup.peers import PeerUnavailableError
 from broker.dedup.table import ENTRIES_PER_ITERATION, digests_of
 from broker.disk import compaction, id_indexer, state_repair
 from broker.replicated import dedup_table, id_ranges
@@ -183,6 +185,19 @@ async def test_scattered_duplicates_get_their_own_results_from_within_batches(tm
         assert [direct[each].queue_offset for each in digests] == [5 * n + n % 5 for n in range(20)]
         for _ in range(2):
             assert table.find(digests, await table.prefetch(digests)) == direct
+
+
+async def test_a_silent_peer_fails_all_waiting_lookups_at_once(tmp_path, monkeypatch):
+    async with running(tmp_path, count=1) as group:
+        admission = group.leader._services.sends.deduplicated._admission
+        claim = mock.AsyncMock(side_effect=PeerUnavailableError(FlowControlError("silent")))
+        monkeypatch.setattr(admission, "_claim", claim)
+        topics, errors = [group.leader.store.topic("t")], []
+        for request in range(10):
+            digests = digests_of("t", [b"%d-%d" % (request, n) for n in range(1024)])
+            admission.look_up(Lookup(topics, digests, pytest.fail, errors.append))
+        await until(lambda: len(errors) == 10, "all have failed")
+        assert claim.await_count == 1
 
 
 async def test_buffers_are_written_and_their_files_merged(tmp_path):
