@@ -298,7 +298,7 @@ def make_services(
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
-    peer_groups = PeerGroups(context, catalog, other_groups)
+    peer_groups = PeerGroups(context, catalog, topics, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(

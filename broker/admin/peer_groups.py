@@ -33,6 +33,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import adopt_attributes, is_undecided, keep_until_consumed
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import Consumption, has_group_table
+from broker.topics.queue_changes import TopicChanges
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
@@ -83,10 +84,13 @@ class PeerGroups:
         unknown: `Heard.unknown` of the latest exchange. These topics lose no messages.
     """
 
-    def __init__(self, context: BrokerContext, catalog: Catalog, others: OtherGroups) -> None:
+    def __init__(
+        self, context: BrokerContext, catalog: Catalog, topics: TopicChanges, others: OtherGroups
+    ) -> None:
         self.unknown: Collection[str] = ()
         self._context = context
         self._catalog = catalog
+        self._topics = topics
         self._others = others
         self._answers: dict[str, Answer] = {}  # the last one of each other broker group
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
@@ -227,7 +231,7 @@ class PeerGroups:
     async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:
         context, store = self._context, self._context.store
         for number, (name, found) in enumerate(answer.items(), 1):
-            attributes = self._to_adopt(name, found)
+            attributes = {} if self._topics.is_being_reset(name) else self._to_adopt(name, found)
             if attributes and name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
                 # Its first dead letter here may come when the other broker group is gone.
                 config = dead_letter_topic_config(name.removeprefix(DEAD_LETTER_PREFIX))

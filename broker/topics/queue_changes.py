@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Collection
 from typing import Final
 
@@ -38,6 +39,7 @@ CHECK_S: Final = 10.0
 # A producer may use a stale route for 30 s and then still have a send in flight.
 QUIET_S: Final = 60.0
 QUEUES_PER_ITERATION: Final = 10_000
+SPREAD_S: Final = 30.0  # an administrator's change reaches all broker groups within this time
 
 
 class TopicChanges:
@@ -50,6 +52,7 @@ class TopicChanges:
         self._quiet: dict[int, tuple[int, float]] = {}
         # The end offsets of the removed queues that were found consumed, by (topic ID, queue ID).
         self._consumed: dict[tuple[int, int], int] = {}
+        self._reset_s: dict[str, float] = {}  # when a topic recently lost an attribute
 
     async def put(self, config: TopicConfig) -> None:
         """Create or update a topic. Surplus queues are removed once they are consumed.
@@ -62,6 +65,8 @@ class TopicChanges:
         existing = self._context.store.topic(config.name)
         if existing is not None:
             config = _with_goal(config, existing)
+            if existing.attributes.keys() - config.attributes.keys():
+                self._reset_s[config.name] = self._context.clock.monotonic()
         elif config.is_lite:
             await self._check_alone(config.name)
         await self._submit(config)
@@ -77,6 +82,10 @@ class TopicChanges:
                 config.name,
                 error,
             )
+
+    def is_being_reset(self, name: str) -> bool:
+        """Return whether a topic has just lost an attribute, which other broker groups may have."""
+        return self._context.clock.monotonic() < self._reset_s.get(name, -math.inf) + SPREAD_S
 
     async def _check_alone(self, name: str) -> None:
         """Refuse a second broker group for a parent topic: clients would send to both."""
@@ -102,6 +111,7 @@ class TopicChanges:
         store = self._context.store
         self._quiet = {of: at for of, at in self._quiet.items() if store.topic_by_id(of)}
         self._consumed = {q: at for q, at in self._consumed.items() if store.topic_by_id(q[0])}
+        self._reset_s = {of: at for of, at in self._reset_s.items() if self.is_being_reset(of)}
         for config in list(store.topics.values()):
             if config.read_queue_goal:
                 await self._reporting(self._finish(config.name))

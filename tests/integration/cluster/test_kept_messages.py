@@ -140,6 +140,14 @@ def test_a_topic_has_its_long_retention_in_a_broker_group_that_it_reaches_later(
     assert scene.left(topic) == ([3, 3] if retention_s == math.inf else [0, 0])
 
 
+def test_a_retention_is_not_adopted_again_while_it_is_being_removed(scene):
+    scene.create("reset", ("broker-a", "broker-b"), retention_s=30 * 86_400)
+    for name in ("broker-a", "broker-b"):
+        scene.admin.retention().set("reset", retention_s=0, broker_names=[name])
+        scene.on_loop(name, lambda broker: broker._services.peer_groups.ask())
+    assert [each.attributes for each in scene.admin.topic("reset").values()] == [{}, {}]
+
+
 def test_a_raised_dead_letter_limit_reaches_a_broker_group_without_dead_letters(scene):
     bare = TopicConfig(name="%DLQ%late", read_queue_count=1, write_queue_count=1)
 
