@@ -8,13 +8,15 @@ import os
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from broker.monitoring import runtime_info
 from broker.replicated.commands import encode_trim_log
 from broker.replicated.feature_levels import Level
 from dledger import Admin, LiteConsumer, Message, Producer, PullConsumer, SimpleConsumer
-from dledger.errors import CorruptRecordError, DLedgerError
+from dledger.errors import Corruption, CorruptRecordError, DLedgerError
 from dledger.testing import LocalCluster, server_loader
 from store.log.commit_log import CommitLog
 from store.log.group_commit import ManualSyncWorker
@@ -271,6 +273,12 @@ def test_the_status_is_served_while_the_oldest_record_awaits_repair(group: Group
     leader = group.cluster.leader()
     group.flip(leader, 0)
     assert group.info(leader, "logDamagedRecords") == 1
+
+
+def test_the_status_of_a_replica_without_peers_survives_a_damaged_oldest_record() -> None:
+    damage = CorruptRecordError("log", 0, next(iter(Corruption)))
+    context = Mock(**{"log.read_entries.side_effect": damage})
+    assert runtime_info._earliest_ms(context) == -1
 
 
 def release_without_deleting(group: Group, victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
