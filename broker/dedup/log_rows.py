@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -14,13 +15,20 @@ from broker.replicated import id_ranges
 from broker.replicated.attached_commands import decode_attached
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
-from broker.replicated.dedup_table import ATTACHED_IDS, DIGEST_BYTES, IdRow, attached_row
+from broker.replicated.dedup_table import (
+    ATTACHED_IDS,
+    DIGEST_BYTES,
+    IdRow,
+    attached_row,
+    split_digests,
+)
 from broker.replicated.state_machine import Entry
 from store.state.feature_tables import RowReader
 
 ENTRIES_PER_READ: Final = 256
 BYTES_PER_READ: Final = 512 * 1024
 READS_PER_CALL: Final = 256
+SEARCHES_MAX: Final = 16
 
 
 class LoggedRow(NamedTuple):
@@ -49,16 +57,25 @@ def rows_of(entry: Entry, state: RowReader) -> Iterator[LoggedRow]:
 
 
 class EntryRows:
-    """The rows of one entry. A search of their digests is cheaper than a table of them."""
+    """The rows of one entry. For a few lookups, searching is cheaper than building a table."""
 
     def __init__(self, rows: Sequence[LoggedRow]) -> None:
         self._rows = rows
+        self._lookup_count = 0
         digests = [each.row.digests for each in rows]
         self._digests = b"".join(digests)
         self._ends = list(accumulate(map(len, digests)))
 
+    @cached_property
+    def _by_digest(self) -> dict[bytes, LoggedRow]:
+        rows = sorted(self._rows, key=lambda each: each.row.expires_ms)
+        return {digest: each for each in rows for digest in split_digests(each.row.digests)}
+
     def get(self, digest: bytes) -> LoggedRow | None:
         """Return the row with a digest. Of two, the one that expires later counts."""
+        self._lookup_count += 1
+        if self._lookup_count > SEARCHES_MAX:
+            return self._by_digest.get(digest)
         found, at = None, -1
         while (at := self._digests.find(digest, at + 1)) >= 0:
             each = self._rows[bisect_right(self._ends, at)]

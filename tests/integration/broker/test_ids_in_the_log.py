@@ -187,6 +187,18 @@ async def test_scattered_duplicates_get_their_own_results_from_within_batches(tm
             assert table.find(digests, await table.prefetch(digests)) == direct
 
 
+def test_many_lookups_in_one_entry_use_a_table_with_the_same_results():
+    a, b, c = digests_of("t", [b"a", b"b", b"c"])
+    early, late = (
+        log_rows.LoggedRow(dedup_table.IdRow(1, 0, expires_ms, digests), is_copy=True)
+        for expires_ms, digests in ((1, a + b), (2, b))
+    )
+    rows = log_rows.EntryRows([late, early])
+    for _ in range(log_rows.SEARCHES_MAX):
+        assert [rows.get(each) for each in (a, b, c, a[8:] + b[:8])] == [early, late, None, None]
+    assert "_by_digest" in vars(rows)
+
+
 async def test_a_silent_peer_fails_all_waiting_lookups_at_once(tmp_path, monkeypatch):
     async with running(tmp_path, count=1) as group:
         admission = group.leader._services.sends.deduplicated._admission
