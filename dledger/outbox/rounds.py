@@ -116,6 +116,8 @@ class Rounds:
                 # With the clock stopped, the retries of the rows that fail now do not come due.
                 claim = await self._claim(max(began_ms, _in_ms(0) - HOLD_MAX_MS // 2))
                 sweeps += claim.has_swept
+                if claim:
+                    locked.clear()  # later claims may have to get past them again
                 if claim or is_busy:
                     await self._on_loop(self._dispatcher.pause(self._poll_s, until_idle=True))
                 elif not locked.issuperset(claim.locked):

@@ -147,14 +147,14 @@ def test_a_locked_row_in_flight_does_not_stop_the_relay(shop, is_sent, caplog):
 @on_servers
 @pytest.mark.parametrize("has_failed", [False, True])
 def test_a_drain_gets_past_many_locked_rows(shop, has_failed):
-    shop.commit(*(shop.insert(b"%d" % n) for n in range(42)))
+    shop.commit(*(shop.insert(b"%d" % n) for n in range(60)))
     if has_failed:
         shop.commit(shop.table.update().values(held_until_ms=in_ms(-60) + shop.table.c.id))
     last_id = shop.rows()[39].id
     with shop.engine.connect() as operator, shop.relay(count_max=4) as relay:
         for row in shop.rows()[:40]:
             operator.execute(shop.table.delete().where(shop.table.c.id == row.id))
-        assert relay.drain() == 2
+        assert relay.drain() == 20
     assert shop.rows()[-1].id == last_id
 
 
