@@ -31,7 +31,7 @@ from dledger.access.credentials import read_credentials
 from dledger.client.admin.client import AsyncAdmin
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.config import build_config
-from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError
+from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError, PartlyDoneError
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import Lifetime
 from dledger.testing.partitions import Links
@@ -417,9 +417,10 @@ class LocalCluster(Lifetime):
         )
 
     def delete_topic(self, name: str) -> None:
-        """Delete a topic and its messages."""
+        """Delete a topic and its messages from the broker groups that run."""
         nameserver, admin = self._running()
-        nameserver.run(admin.delete_topic(name))
+        with contextlib.suppress(PartlyDoneError):
+            nameserver.run(admin.delete_topic(name))
 
     def forget_retries(self, topic: str) -> None:
         """Delete the retry and dead-letter topics of the consumer groups that read a topic.
@@ -434,7 +435,8 @@ class LocalCluster(Lifetime):
                 if await admin.consumer_connections(group) is None:
                     for name in (RETRY_PREFIX + group, DEAD_LETTER_PREFIX + group):
                         if name in topics:
-                            await admin.delete_topic(name)
+                            with contextlib.suppress(PartlyDoneError):
+                                await admin.delete_topic(name)
 
         nameserver.run(forget())
 

@@ -203,7 +203,7 @@ class AsyncAdmin(AsyncLifetime):
                 new topic. A removed queue accepts no more writes, but stays readable until every
                 consumer group has consumed it.
             permission: 2 for write, 4 for read, 6 for both. Defaults to 6 for a new topic.
-            broker_names: The broker groups to create the topic in. Defaults to all.
+            broker_names: The broker groups to create the topic in. Defaults to all that run.
             wait_visible: Wait up to 5 s for a nameserver to list the topic in all these broker
                 groups, so that the next send finds every queue.
             lite: Create a parent of lite topics. It has one queue, in one broker group.
@@ -245,9 +245,13 @@ class AsyncAdmin(AsyncLifetime):
 
         Attributes that `config` does not name are kept.
         """
+        skipped = await self._session.skipped_groups()
         groups = await self.topic(config.name)
         await self._change_on_leaders(
-            groups, RequestCode.UPDATE_AND_CREATE_TOPIC, header_with_attributes(config)
+            groups,
+            RequestCode.UPDATE_AND_CREATE_TOPIC,
+            header_with_attributes(config),
+            skipped=skipped,
         )
 
     async def delete_topic(self, name: str) -> None:
@@ -262,7 +266,8 @@ class AsyncAdmin(AsyncLifetime):
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
 
-        await fan_out(await self._broker_groups(None), delete)
+        skipped = await self._session.skipped_groups()
+        await fan_out(await self._broker_groups(None), delete, skipped=skipped)
         header = DeleteTopicInNameserverHeader(topic=name)
         try:
             await self._session.request_all_nameservers(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
@@ -559,8 +564,9 @@ class AsyncAdmin(AsyncLifetime):
         header = CloneGroupOffsetHeader(
             source_group=source, target_group=target, topic=topic, offline=offline
         )
+        code, skipped = RequestCode.CLONE_GROUP_OFFSET, await self._session.skipped_groups()
         await self._change_on_leaders(
-            await self._broker_groups(None), RequestCode.CLONE_GROUP_OFFSET, header
+            await self._broker_groups(None), code, header, skipped=skipped
         )
 
     async def consumer_connections(self, group: str) -> ConnectionList | None:

@@ -53,6 +53,7 @@ class OffsetResets:
         Returns:
             The next offset to consume, by queue.
         """
+        skipped = await self._session.skipped_groups() if queue is None else None
         route = await self._session.route(topic, refresh=True)
         names = {found.broker_name for found in route.subscribe_queues}
         if queue is not None:
@@ -82,7 +83,7 @@ class OffsetResets:
                 return await self._commit(group, [queue] if queue else chosen, timestamp_ms, offset)
             return decode_offset_table(response.body)
 
-        moved = await fan_out(sorted(names), move)
+        moved = await fan_out(sorted(names), move, skipped=skipped)
         return dict(sorted(pair for table in moved.values() for pair in table.items()))
 
     async def _commit(

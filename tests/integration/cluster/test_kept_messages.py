@@ -348,16 +348,21 @@ def test_an_unmarked_copy_stays_while_the_broker_group_that_keeps_it_has_never_r
         cluster.wait_until_serving()
 
 
-def test_a_change_of_retention_reports_a_broker_group_that_is_down(scene):
+def test_a_change_in_all_broker_groups_reports_one_that_is_down(scene):
     cluster, admin = scene.cluster, scene.admin
     scene.create("halved", ("broker-a", "broker-b"))
+    scene.consume_all("readers", "halved")
     cluster.stop("broker-b-0")
     try:
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
         for change in (
             lambda: admin.retention().set("halved", retention_s=3600),
             lambda: admin.retention().release("halved", "gone"),
+            lambda: admin.update_topic(admin.topic("halved")["broker-a"]),
+            lambda: admin.reset_offsets("readers", "halved", "earliest"),
+            lambda: admin.clone_offsets("readers", "gone"),
             lambda: admin.delete_group("gone"),
+            lambda: admin.delete_topic("absent"),
         ):
             with pytest.raises(PartlyDoneError, match="done in broker-a, but not in broker-b"):
                 change()
