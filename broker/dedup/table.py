@@ -29,7 +29,7 @@ ENTRIES_PER_ITERATION: Final = 8  # of the event loop; a duplicate costs the rea
 # Lookups that shared the time evenly would all miss their deadlines under overload.
 ENTRIES_PER_TURN: Final = 256
 RECENT_IDS_MAX: Final = 32_768  # about 600 bytes each
-_SCATTERED_IDS_MAX: Final = 16  # in one entry
+_SCATTERED_IDS_MAX: Final = 256  # in one entry; more share its cost well enough
 _LOADING: Final = "the deduplication ids are still being loaded; try again"
 
 # What a log entry records about an id, by the entry's index and the id's digest.
