@@ -187,13 +187,20 @@ class PeerGroups:
             self.unknown = heard.unknown
             return heard
 
-    async def unreachable_bindings(self, topic: str, queue: str) -> dict[str, list[BindingRule]]:
-        """Return the last known rules of a task queue in each broker group that is silent."""
-        return {
-            name: found.bindings[queue]
-            for name in sorted((await self.ask()).silent)
-            if (found := self._answers.get(name, {}).get(topic)) and queue in found.bindings
-        }
+    async def unreachable_bindings(
+        self, topic: str, queue: str
+    ) -> dict[str, list[BindingRule] | None]:
+        """Return the last known rules of a task queue in the silent broker groups that have some.
+
+        None stands for the rules of a broker group that has never responded.
+        """
+        rules: dict[str, list[BindingRule] | None] = {}
+        for name in sorted((await self.ask()).silent):
+            if name not in self._answers:
+                rules[name] = None
+            elif (found := self._answers[name].get(topic)) and queue in found.bindings:
+                rules[name] = found.bindings[queue]
+        return rules
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""

@@ -42,7 +42,7 @@ class BindingProcessor:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        unreachable_bindings: Callable[[str, str], Awaitable[dict[str, list[BindingRule]]]],
+        unreachable_bindings: Callable[[str, str], Awaitable[dict[str, list[BindingRule] | None]]],
     ) -> None:
         """For the last argument, see `broker.admin.peer_groups.PeerGroups`."""
         self._unreachable_bindings = unreachable_bindings
@@ -92,18 +92,20 @@ class BindingProcessor:
         """Return a change that keeps the rules equal to those of the broker groups that are down.
 
         Raises:
-            FlowControlError: One of them would miss the change, and therefore skip tasks.
+            FlowControlError: One of them may miss the change, and therefore skip tasks.
         """
         known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
         if bindings.changed(known or (), change.add, change.remove) == known:
             return change
         for name, rules in (await self._unreachable_bindings(source.name, queue)).items():
             is_copy = change.from_start  # of rules that were bound earlier
-            if not is_copy and bindings.changed(rules, change.add, change.remove) != rules:
+            if rules is None or not (
+                is_copy or bindings.changed(rules, change.add, change.remove) == rules
+            ):
                 raise FlowControlError(
                     f"the bindings of {queue} to {source.name} cannot change while broker group "
-                    f"{name}, which routes by them, does not respond; if it is gone for good, run "
-                    "`dledger broker-group forget`"
+                    f"{name}, which may route by them, does not respond; if it is gone for good, "
+                    "run `dledger broker-group forget`"
                 )
             if known is None:
                 change = msgspec.structs.replace(change, add=[*rules, *change.add])

@@ -47,7 +47,7 @@ class ExchangeBindings:
 
     async def repair(self, rules: Sequence[BindingRule]) -> None:
         """Bind the queue in broker groups that the topic has reached, or that were down."""
-        await self._spread(await self._broker_names(), rules)
+        await self._spread(await self._broker_names(refresh=True), rules)
 
     async def _change(self, change: BindingChange) -> bool:
         """Apply a change in every broker group of the topic, and return whether they all route.

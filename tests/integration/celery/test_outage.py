@@ -60,3 +60,23 @@ def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_do
             cluster.restart()
             cluster.wait_until_serving()
         bind("order.*")
+
+
+def test_a_leader_that_has_never_heard_from_a_broker_group_refuses_a_new_binding():
+    def bind(key):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", Exchange("events", type="topic"), key)(
+                connection.default_channel
+            ).declare()
+
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("events%exchange")
+        bind("user.*")
+        for name in ("broker-b-0", "broker-a-0"):
+            cluster.stop(name)
+        cluster.restart("broker-a-0")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            wait_until(lambda: [*admin.cluster().brokers] == ["broker-a"], "only broker-a runs")
+        bind("user.*")
+        with pytest.raises(Exception, match="cannot change while broker group broker-b"):
+            bind("order.*")
