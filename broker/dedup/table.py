@@ -63,6 +63,7 @@ class IdTable:
         self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
         # The attempt that follows a timeout continues where the earlier one stopped.
         self._recent: OrderedDict[tuple[int, bytes], LoggedRow | None] = OrderedDict()
+        self._rows.on_replaced(self._recent.clear)
         self._turn = asyncio.Lock()  # lets one call of `prefetch` read in each iteration
         self._read_count = 0  # of the entries that `find` has read in this iteration
         self.first_gap()  # before the next entry is applied
