@@ -70,7 +70,10 @@ KEPT = {
         "topic IDs are never reused",
         "_ends _inspected _yielded_s",
     ),
-    "admin/peer_groups.py:PeerGroups": ("what other broker groups say", "_absent _kept unknown"),
+    "admin/peer_groups.py:PeerGroups": (
+        "what other broker groups say",
+        "_absent _answers _kept unknown",
+    ),
     "topics/subscribers.py:Subscribers": ("what clients have said", "_pending"),
     "lite/sweeper.py:LiteSweeper": (LEADER_ONLY, None),
     "grpc/receive.py:_ReceiveCall": ("one call", None),
