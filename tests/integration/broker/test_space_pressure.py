@@ -104,6 +104,13 @@ class Group:
             for broker in self.brokers.values():
                 await broker._retention.run_once()
 
+    async def log_leases(self, size_bytes):
+        """Append an entry without messages, which stands for lease renewals, and run retention."""
+        self.context.gate.check()
+        noise = TopicConfig(name="noise", attributes={"text": "x" * size_bytes})
+        await self.leader.raft.submit(encode_put_topic(noise))
+        await self.run_retention(1)
+
     async def commit(self, topic, offset):
         fields = {"consumerGroup": "g", "topic": topic, "queueId": 0, "commitOffset": offset}
         answer = await self.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)
@@ -563,11 +570,8 @@ async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(run
         await group.run_retention(1)
         kept = group.context.gate.kept
         assert 0.9 < kept.total_bytes / kept.usable_bytes < 0.95
-        entry = encode_put_topic(TopicConfig(name="noise", attributes={"text": "x" * 20_000}))
-        for _ in range(150):  # stands for 3 MB of lease renewals
-            group.context.gate.check()
-            await group.leader.raft.submit(entry)
-            await group.run_retention(1)
+        for _ in range(150):
+            await group.log_leases(20_000)
         assert group.context.gate.move_room_bytes >= SEGMENT
         assert group.lost("jobs", "%DLQ%g") == [0, 0]
 
@@ -580,11 +584,8 @@ async def test_leases_do_not_use_up_the_room_for_moves_on_a_disk_full_of_kept_me
         await group.run_retention(1)
         group.leave_free(group.reserves().for_copies)
         await until(lambda: group.context.gate.is_disk_full, "sends are refused")
-        entry = encode_put_topic(TopicConfig(name="noise", attributes={"text": "x" * 10_000}))
-        for _ in range(30):  # stands for 300 KB of lease renewals
-            group.context.gate.check()
-            await group.leader.raft.submit(entry)
-            await group.run_retention(1)
+        for _ in range(30):
+            await group.log_leases(10_000)
             assert group.context.gate.move_room_bytes >= SEGMENT
         assert group.lost("jobs") == [0]
 
