@@ -245,14 +245,8 @@ class AsyncAdmin(AsyncLifetime):
 
         Attributes that `config` does not name are kept.
         """
-        skipped = await self._session.skipped_groups()
-        groups = await self.topic(config.name)
-        await self._change_on_leaders(
-            groups,
-            RequestCode.UPDATE_AND_CREATE_TOPIC,
-            header_with_attributes(config),
-            skipped=skipped,
-        )
+        code, header = RequestCode.UPDATE_AND_CREATE_TOPIC, header_with_attributes(config)
+        await self._change_on_leaders(code, header, await self.topic(config.name))
 
     async def delete_topic(self, name: str) -> None:
         """Delete a topic and its messages from all broker groups. Ignore an unknown topic."""
@@ -266,8 +260,7 @@ class AsyncAdmin(AsyncLifetime):
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
 
-        skipped = await self._session.skipped_groups()
-        await fan_out(await self._broker_groups(None), delete, skipped=skipped)
+        await self._session.change_groups(delete)
         header = DeleteTopicInNameserverHeader(topic=name)
         try:
             await self._session.request_all_nameservers(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
@@ -433,7 +426,7 @@ class AsyncAdmin(AsyncLifetime):
     # --- consumer groups ------------------------------------------------------------------------
 
     async def create_group(self, config: GroupConfig) -> None:
-        """Create or update a consumer group in all broker groups.
+        """Create or update a consumer group in all broker groups that run.
 
         If `config.attributes` is empty, an existing group keeps its attributes, such as quotas.
         """
@@ -453,10 +446,7 @@ class AsyncAdmin(AsyncLifetime):
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""
         header = DeleteGroupHeader(group=name, clean_offset=clean_offsets)
-        code, skipped = RequestCode.DELETE_SUBSCRIPTION_GROUP, await self._session.skipped_groups()
-        await self._change_on_leaders(
-            await self._broker_groups(None), code, header, skipped=skipped
-        )
+        await self._change_on_leaders(RequestCode.DELETE_SUBSCRIPTION_GROUP, header)
 
     async def groups(self) -> list[GroupConfig]:
         """Return the settings of all consumer groups, sorted by name."""
@@ -564,10 +554,7 @@ class AsyncAdmin(AsyncLifetime):
         header = CloneGroupOffsetHeader(
             source_group=source, target_group=target, topic=topic, offline=offline
         )
-        code, skipped = RequestCode.CLONE_GROUP_OFFSET, await self._session.skipped_groups()
-        await self._change_on_leaders(
-            await self._broker_groups(None), code, header, skipped=skipped
-        )
+        await self._change_on_leaders(RequestCode.CLONE_GROUP_OFFSET, header)
 
     async def consumer_connections(self, group: str) -> ConnectionList | None:
         """Return the online members of a consumer group, or None if there are none."""
@@ -778,24 +765,12 @@ class AsyncAdmin(AsyncLifetime):
     # --- requests -------------------------------------------------------------------------------
 
     async def _change_on_leaders(
-        self,
-        groups: Iterable[str],
-        code: RequestCode,
-        header: msgspec.Struct | None,
-        body: bytes = b"",
-        *,
-        skipped: Mapping[str, str] | None = None,
+        self, code: RequestCode, header: msgspec.Struct, groups: Iterable[str] | None = None
     ) -> None:
-        """Send a request that changes state to the leader of each broker group.
-
-        Raises:
-            PartlyDoneError, DLedgerError: As for `fan_out`.
-        """
+        """Send a request that changes state to the leaders of these broker groups, or of all."""
         call, on_unknown = self._session.call_leader, self._record_unknown_outcome
-        await fan_out(
-            groups,
-            lambda name: call(name, code, header, body, on_unknown_outcome=on_unknown),
-            skipped=skipped,
+        await self._session.change_groups(
+            lambda name: call(name, code, header, on_unknown_outcome=on_unknown), groups
         )
 
     def _record_unknown_outcome(self) -> None:

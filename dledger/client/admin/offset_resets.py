@@ -53,11 +53,7 @@ class OffsetResets:
         Returns:
             The next offset to consume, by queue.
         """
-        skipped = await self._session.skipped_groups() if queue is None else None
         route = await self._session.route(topic, refresh=True)
-        names = {found.broker_name for found in route.subscribe_queues}
-        if queue is not None:
-            names = {queue.broker_name}
         header = ResetOffsetHeader(
             group=group,
             topic=topic,
@@ -83,7 +79,10 @@ class OffsetResets:
                 return await self._commit(group, [queue] if queue else chosen, timestamp_ms, offset)
             return decode_offset_table(response.body)
 
-        moved = await fan_out(sorted(names), move, skipped=skipped)
+        if queue is not None:
+            return await move(queue.broker_name)
+        names = sorted({found.broker_name for found in route.subscribe_queues})
+        moved = await self._session.change_groups(move, names)
         return dict(sorted(pair for table in moved.values() for pair in table.items()))
 
     async def _commit(

@@ -73,7 +73,7 @@ class PartialSession(ClientSession):
         """Return the broker groups besides `present`, including the unavailable ones."""
         return {**await super().missing_groups(present), **self.missing}
 
-    async def skipped_groups(self) -> dict[str, str]:
+    async def _skipped_groups(self, running: Collection[str]) -> dict[str, str]:
         """Return none: the caller reports `missing` itself."""
         return {}
 

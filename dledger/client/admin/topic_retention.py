@@ -88,7 +88,6 @@ class TopicRetention:
         changes = [_change(name, value) for name, value in values.items() if value is not None]
         if retention_s == 0:
             changes.append(f"-{retention.RESERVE_HOURS}")
-        skipped = await self._session.skipped_groups() if broker_names is None else None
         configs = await self._admin.topic(topic)
         names = list(configs if broker_names is None else broker_names)
         if missing := [name for name in names if name not in configs]:
@@ -102,7 +101,10 @@ class TopicRetention:
             header = topic_header(configs[name], ",".join(changes))
             await self._session.call_leader(name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
-        await fan_out(names, change, skipped=skipped)
+        if broker_names is None:
+            await self._session.change_groups(change, names)
+        else:
+            await fan_out(names, change)
 
     async def waiting_for(self, topic: str) -> dict[str, list[str]]:
         """Return the sorted names of the consumer groups that a topic waits for, by broker group.
@@ -138,15 +140,13 @@ class TopicRetention:
         Durability:
             On return, a majority of each broker group has committed the change.
         """
-        header, released = ReleaseTopicHeader(topic=topic, group=group), []
+        header = ReleaseTopicHeader(topic=topic, group=group)
 
-        async def release(name: str) -> None:
+        async def release(name: str) -> bool:
             response = await self._session.call_leader(name, RequestCode.RELEASE_TOPIC, header)
-            released.append(response.ext.get(EXT_RELEASED) == "1")
+            return response.ext.get(EXT_RELEASED) == "1"
 
-        skipped = await self._session.skipped_groups()
-        await fan_out(sorted((await self._admin.cluster()).brokers), release, skipped=skipped)
-        return any(released)
+        return any((await self._session.change_groups(release)).values())
 
     async def _check_support(self, broker_name: str) -> None:
         """Reject a broker that would store the attributes but ignore them."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dledger.access.policies import Rule, make_rule
@@ -169,7 +169,7 @@ class Users:
             fields, body = _acl(name, merged_rules(user.rules, rules))
             await self._session.call_leader(group, Code.AUTH_CREATE_ACL, fields, body)
 
-        await self._in_all_groups(add)
+        await self._session.change_groups(add)
 
     async def revoke(self, name: str, resource: str | None = None) -> None:
         """Remove a user's rules for one resource, or all rules if `resource` is None."""
@@ -199,11 +199,7 @@ class Users:
         async def change(group: str) -> None:
             await self._session.call_leader(group, code, ext, body)
 
-        await self._in_all_groups(change)
-
-    async def _in_all_groups(self, change: Callable[[str], Awaitable[None]]) -> None:
-        skipped = await self._session.skipped_groups()
-        await fan_out(await self._session.broker_names(), change, skipped=skipped)
+        await self._session.change_groups(change)
 
     async def _of_group(self, group: str) -> dict[str, UserDescription]:
         users = await self._session.call_leader(group, Code.AUTH_LIST_USER)

@@ -12,10 +12,12 @@ import os
 import secrets
 import socket
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from typing import TypeVar
 
 import msgspec
 
 from dledger.client.cluster.denials import DenialLog
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.heartbeats import Heartbeats, Member
 from dledger.client.cluster.leader_discovery import LeaderFinder
 from dledger.client.cluster.nameservers import Nameservers
@@ -66,6 +68,8 @@ from dledger.runtime.lifecycle import LoopEnd, shielded, start_task
 from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _ATTEMPT_MIN_S = 0.2
 SILENCE_S = 0.5  # time without a response before the other replicas are probed
@@ -277,9 +281,27 @@ class ClientSession:
             return {}
         return dict.fromkeys(sorted(names - {*present}), "none of its replicas is registered")
 
-    async def skipped_groups(self) -> dict[str, str]:
-        """Return the `missing_groups` that a change of all broker groups must report as failed."""
-        return await self.missing_groups(await self.broker_names())
+    async def change_groups(
+        self, change: Callable[[str], Awaitable[T]], names: Iterable[str] | None = None
+    ) -> dict[str, T]:
+        """Apply a change that concerns the whole cluster. A broker group that is down fails it.
+
+        Args:
+            change: Applies the change to one broker group.
+            names: The running broker groups that need the change. Defaults to all.
+
+        Raises:
+            RouteNotFoundError: No broker is registered. Nothing took effect.
+            PartlyDoneError, DLedgerError: As for `fan_out`.
+        """
+        running = await self.broker_names()
+        if not running:
+            raise RouteNotFoundError("no broker is registered with any nameserver")
+        skipped = await self._skipped_groups(running)
+        return await fan_out(running if names is None else names, change, skipped=skipped)
+
+    async def _skipped_groups(self, running: Collection[str]) -> dict[str, str]:
+        return await self.missing_groups(running)
 
     async def cluster_info(self) -> ClusterInfo:
         """Return all broker groups known to a nameserver, after resolving their host names.

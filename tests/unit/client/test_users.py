@@ -12,11 +12,8 @@ class Session:
     def __init__(self):
         self.granted = {}
 
-    async def broker_names(self):
-        return ["a-new", "b-old"]
-
-    async def skipped_groups(self):
-        return {}
+    async def change_groups(self, change):
+        return {group: await change(group) for group in ("a-new", "b-old")}
 
     async def call_leader(self, group, _code, _fields, body):
         [acl] = decode_acls(b"[" + body + b"]")
