@@ -25,12 +25,14 @@ from broker.messages.dead_letters import deliveries_max
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, redelivered
 from broker.pop.selection import DeadLetterCandidate
+from broker.pop.undelivered import release_undelivered
 from broker.pull.admission import check_group, count_fetched, read_limits
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.lite_commands import PopLite, is_blocked, lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
+from broker.replicated.pop_table import RunKey
 from broker.runtime.repair_wait import retry_during_repair
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
@@ -243,12 +245,15 @@ class LiteDelivery:
             if error is not None:
                 respond(pop.connection, pop.command, error, self._redirect)
                 return
+            popped, tasks = cast("_Result", result), context.tasks
             try:
-                deliver(*cast("_Result", result))
+                deliver(*popped)
             except RepairPendingError:
-                again = partial(deliver, *cast("_Result", result))
-                fail = partial(pop.connection.reply_error, pop.command)
-                retry_during_repair(context.tasks, again, fail)
+                retry_during_repair(
+                    tasks,
+                    partial(deliver, *popped),
+                    lambda error: tasks.spawn(self._release(pop, popped, error), "pop-release"),
+                )
 
         def deliver(pop_ms: int, delivered: Iterable[tuple[int, int]]) -> None:
             body = [
@@ -266,6 +271,13 @@ class LiteDelivery:
         command = PopLite(*pop.key, pop.client, *times, counts, follows_all)
         context.raft.propose(encode_entry(command), done)
         consumers.proposed.update(name for name, _ in counts)
+
+    async def _release(self, pop: _Pop, popped: _Result, error: Exception) -> None:
+        """Fail a pop whose messages are leased, but unreadable."""
+        (pop_ms, delivered), header = popped, pop.header
+        messages = [(QUEUE_ID, RunKey(offset, pop_ms), offset) for offset, _ in delivered]
+        await release_undelivered(self._context, header.consumer_group, header.topic, messages)
+        pop.connection.reply_error(pop.command, error)
 
     def _respond(self, pop: _Pop, pop_ms: int = 0, body: Iterable[bytes | memoryview] = ()) -> None:
         header, messages, consumers = pop.header, list(body), self._consumers(pop.key)

@@ -36,6 +36,7 @@ from broker.pop.request_state import (
     record_receiver,
 )
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
+from broker.pop.undelivered import release_undelivered
 from broker.pull.admission import (
     check_filter,
     check_group,
@@ -583,8 +584,24 @@ class PopProcessor:
         try:
             respond()
         except RepairPendingError:
-            fail = partial(request.connection.reply_error, request.command)
-            retry_during_repair(self._context.tasks, respond, fail)
+            tasks, release = self._context.tasks, partial(self._release, request, scan, pop_ms)
+            retry_during_repair(
+                tasks, respond, lambda error: tasks.spawn(release(error), "pop-release")
+            )
+
+    async def _release(
+        self, request: PopRequest, scan: QueueScan, pop_ms: int, error: Exception
+    ) -> None:
+        """Fail a pop whose messages are leased, but unreadable."""
+        messages = [
+            (queue_id, RunKey(choice.messages[0].offset, pop_ms), message.offset)
+            for queue_id, choice in scan.found
+            for message in choice.messages
+        ]
+        topic = request.topic.name
+        await release_undelivered(self._context, request.criteria.group, topic, messages)
+        request.connection.reply_error(request.command, error)
+        self.visibility_changed(topic)
 
     def _respond(self, request: PopRequest, scan: QueueScan, pop_ms: int) -> None:
         found = [(queue_id, choice) for queue_id, choice in scan.found if choice.messages]

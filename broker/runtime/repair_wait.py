@@ -14,7 +14,7 @@ _RETRY_S: Final = 0.05
 
 
 def retry_during_repair(
-    tasks: Tasks, action: Callable[[], None], fail: Callable[[Exception], None]
+    tasks: Tasks, action: Callable[[], None], fail: Callable[[Exception], object]
 ) -> None:
     """Repeat an action that has raised `RepairPendingError`, for up to `WAIT_S`.
 

@@ -16,7 +16,8 @@ from broker.monitoring import runtime_info
 from broker.replicated.commands import encode_trim_log
 from broker.replicated.feature_levels import Level
 from dledger import Admin, LiteConsumer, Message, Producer, PullConsumer, SimpleConsumer
-from dledger.errors import Corruption, CorruptRecordError, DLedgerError
+from dledger.errors import Corruption, CorruptRecordError, DLedgerError, RepairPendingError
+from dledger.model import GroupConfig
 from dledger.testing import LocalCluster, server_loader
 from store.log.commit_log import CommitLog
 from store.log.group_commit import ManualSyncWorker
@@ -30,6 +31,10 @@ segment_deleter = import_module(f"{server_loader.__name__}.broker.disk.segment_d
 exchange, repairer, scrubber, startup = (
     import_module(f"{server_loader.__name__}.broker.repair.{name}")
     for name in ("exchange", "repairer", "scrubber", "startup")
+)
+pop, lite, undelivered, repair_wait = (
+    import_module(f"{server_loader.__name__}.broker.{name}")
+    for name in ("pop.handler", "lite.delivery", "pop.undelivered", "runtime.repair_wait")
 )
 
 SETTINGS = {"store": {"segment_bytes": 64 << 10, "tail_cache_bytes": 0}}
@@ -119,6 +124,52 @@ def test_a_pop_waits_for_the_repair_with_its_lease(group: Group) -> None:
     nameserver = group.cluster.nameserver
     with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=nameserver) as consumer:
         assert [message.body for message in consumer.receive(8)] == BODIES[:8]
+
+
+@pytest.mark.parametrize("is_lite", [False, True], ids=["pop", "lite pop"])
+def test_a_pop_that_fails_during_a_long_repair_is_no_delivery(
+    group: Group, monkeypatch: pytest.MonkeyPatch, is_lite: bool
+) -> None:
+    cluster, options = group.cluster, {"nameserver": group.cluster.nameserver}
+    cluster.create_topic("jobs", queue_count=1, lite=is_lite)
+    bodies = [b"job %d" % number for number in range(3)]
+    with Admin(**options) as admin, Producer("p", **options) as producer:
+        admin.create_group(GroupConfig(name="g", retry_max=0))
+        for body in bodies:
+            message = Message("jobs", body)
+            producer.send(message.with_lite_topic("a") if is_lite else message)
+    processor = lite.LiteDelivery if is_lite else pop.PopProcessor
+    respond, released = processor._respond, []
+
+    def respond_after_a_release(*arguments: object) -> None:
+        if not released:
+            raise RepairPendingError("the record is being repaired")
+        respond(*arguments)
+
+    async def release(*arguments: object) -> None:
+        await undelivered.release_undelivered(*arguments)
+        released.append(arguments)
+
+    monkeypatch.setattr(repair_wait, "WAIT_S", 0.1)
+    monkeypatch.setattr(processor, "_respond", respond_after_a_release)
+    monkeypatch.setattr(lite if is_lite else pop, "release_undelivered", release)
+    if is_lite:
+        consumer = LiteConsumer("g", "jobs", lite_topics="a", **options)
+    else:
+        consumer = SimpleConsumer("g", subscriptions={"jobs": "*"}, **options)
+    received = []
+
+    def has_all() -> bool:
+        with contextlib.suppress(DLedgerError):
+            for message in consumer.receive(8, wait_s=0.2, invisible_s=600):
+                received.append((message.body, message.reconsume_times))
+                consumer.ack(message)
+        return len(received) == len(bodies)
+
+    with consumer:
+        wait_until(has_all)
+    assert released
+    assert received == [(body, 0) for body in bodies]
 
 
 def test_the_scrub_repairs_records_that_nobody_reads(
