@@ -82,6 +82,7 @@ _BROKER_PROPERTIES: Final = (
     Property.REGION,
     Property.CLUSTER,
     Property.ORIGIN_MESSAGE_ID,
+    Property.DEAD_LETTER_ID,
 )
 _DEAD_LETTER_PROPERTIES: Final = (
     Property.REAL_TOPIC,

@@ -34,6 +34,7 @@ from dledger.message import (
     decode_properties,
     encode_properties,
 )
+from dledger.message.dead_letter_ids import drop_dead_letter_id, with_dead_letter_id
 from dledger.model import GroupConfig
 
 REASON_LENGTH_MAX: Final = 512
@@ -96,7 +97,7 @@ def send_back(
     is_dead = delay_level < 0 or 0 <= limit <= message.reconsume_times
     times = min(message.reconsume_times + 1, RECONSUME_TIMES_MAX)
     retry_topic = system_topics.retry_topic(group.name)
-    properties = dict(message.properties)
+    properties = with_dead_letter_id(message)
     properties.setdefault(Property.RETRY_TOPIC, message.topic)
     properties.setdefault(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)
     for name in DELAY_PROPERTIES:
@@ -112,8 +113,10 @@ def send_back(
         return SendBack(retry_topic, level, properties, times)
     properties[Property.DEAD_LETTER_ORIGIN_TOPIC] = origin[0]
     properties[Property.DEAD_LETTER_ORIGIN_MESSAGE_ID] = origin[1]
+    dead_letter_topic = system_topics.dead_letter_topic(group.name)
+    drop_dead_letter_id(properties, dead_letter_topic)
     make_fit(properties)
-    return SendBack(system_topics.dead_letter_topic(group.name), 0, properties, times)
+    return SendBack(dead_letter_topic, 0, properties, times)
 
 
 def is_beyond_retries(

@@ -66,6 +66,8 @@ class Property:
     OPENER = "dlOpener"
     # dledger extension: when the requester stops waiting, by the broker's clock. Set on a reply.
     REPLY_DEADLINE_MS = "dlReplyDeadline"
+    # dledger extension: see `dledger.message.dead_letter_ids`.
+    DEAD_LETTER_ID = "dlDeadLetterId"
 
 
 # Names that user properties may not use, because brokers and clients interpret them.

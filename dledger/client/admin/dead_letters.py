@@ -29,6 +29,7 @@ from dledger.message import (
     encode_properties,
     validate_group,
 )
+from dledger.message.dead_letter_ids import drop_dead_letter_id
 from dledger.model import MessageQueue, PullStatus
 from dledger.remoting.admin_headers import DeleteDeadLettersHeader
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
@@ -53,6 +54,7 @@ _DEAD_LETTER_PROPERTIES = {
     Property.DEAD_LETTER_ORIGIN_MESSAGE_ID,
 }
 _RETRY_PROPERTIES = {
+    Property.DEAD_LETTER_ID,
     Property.RETRY_TOPIC,
     Property.ORIGIN_MESSAGE_ID,
     Property.RECONSUME_TIME,
@@ -203,6 +205,7 @@ class DeadLetters:
             topic, extra = letter.original_topic, {}
             dropped |= _RETRY_PROPERTIES
         kept = {name: value for name, value in message.properties.items() if name not in dropped}
+        drop_dead_letter_id(kept, message.topic)
         broker_name = message.broker_name
         if message.lite_topic:  # the parent may be in another broker group by now
             with suppress(RouteNotFoundError):

@@ -36,7 +36,7 @@ from dledger.client.producer.sender import BatchSender, result_of, unsupported_i
 from dledger.client.results import SendResult
 from dledger.client.retry import Step, classify_error
 from dledger.clock import Clock
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import DEAD_LETTER_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     ConnectFailedError,
@@ -48,6 +48,7 @@ from dledger.errors import (
     RouteNotFoundError,
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
+from dledger.message.dead_letter_ids import with_dead_letter_id
 from dledger.message.records import OutputPhase, OutputState
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
@@ -90,10 +91,13 @@ class _Placed(NamedTuple):
 
 def input_id(message: ReceivedMessage) -> str:
     """Return an id that a stored message shares with its retries, and with no other message."""
-    named = message.properties
+    named = with_dead_letter_id(message)
     is_retry = named.get(Property.RETRY_TOPIC) == message.topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
-    text = f"{message.topic} {origin or message.offset_message_id} {message.unique_key}"
+    first_copy = f"{message.topic} {origin or message.offset_message_id}"
+    if is_retry or message.topic.startswith(DEAD_LETTER_PREFIX):
+        first_copy = named.get(Property.DEAD_LETTER_ID, first_copy)
+    text = f"{first_copy} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 
 

@@ -26,6 +26,7 @@ from dledger.client.tasks import TaskSet
 from dledger.codes import DELAY_LEVELS_MS, RETRY_PREFIX, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.message import Property, ReceivedMessage, Rejection, encode_properties
+from dledger.message.dead_letter_ids import with_dead_letter_id
 from dledger.model import GroupConfig
 from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2
 
@@ -186,7 +187,7 @@ class BrokerRedelivery:
         properties = {
             Property.RETRY_TOPIC: message.topic,
             Property.ORIGIN_MESSAGE_ID: message.offset_message_id,
-            **message.properties,
+            **with_dead_letter_id(message),
             Property.DELAY: str(max(1, min(level, len(DELAY_LEVELS_MS)))),
         }
         header = SendMessageHeaderV2(

@@ -43,3 +43,21 @@ def test_a_running_producer_recalls_a_message_of_a_forgotten_broker_group(two):
         two.run("broker-group forget broker-b")
         producer.recall(handle)
     assert two.timers("broker-a") == []
+
+
+def test_a_moved_dead_letter_is_the_same_input(two):
+    earliest = {"consume_from": ConsumeFrom.EARLIEST, **two.place}
+    two.cluster.create_topic("refunds", queue_count=1, groups=["broker-a"])
+    with Producer(**two.place) as producer:
+        producer.send(Message("t", b"payment"), queue=LEAVING)
+    with PushConsumer("g", subscriptions={"t": "*"}, **earliest) as consumer:
+        consumer.poll(30).nack(dead_letter=True)
+
+    def refund():
+        with PushConsumer("refunds", subscriptions={"%DLQ%g": "*"}, **earliest) as consumer:
+            [result] = consumer.ack_and_send(consumer.poll(30), Message("refunds", b"refund"))
+        return result.deduplicated
+
+    assert not refund()
+    two.run("broker-group retire broker-b", *QUICKLY)
+    assert refund()

@@ -1,0 +1,32 @@
+"""The identity of a dead letter that a consumer group reads as a message. No I/O.
+
+A dead letter's RETRY_TOPIC and ORIGIN_MESSAGE_ID name the message that failed, so they cannot tell
+a retry of the dead letter from a retry of that message. Each copy of a dead letter, moved or
+retried, therefore has `Property.DEAD_LETTER_ID`: the topic and offset message ID of the first copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.message.properties import Property
+from dledger.message.records import ReceivedMessage
+
+
+def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
+    """Return the properties for a copy of a message, with its ID if it is a dead letter."""
+    properties, topic = dict(message.properties), message.topic
+    if topic.startswith(DEAD_LETTER_PREFIX) and not _is_of(topic, properties):
+        properties[Property.DEAD_LETTER_ID] = f"{topic} {message.offset_message_id}"
+    return properties
+
+
+def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:
+    """Remove the ID of a dead letter of `topic`, from a message that is no copy of it."""
+    if _is_of(topic, properties):
+        del properties[Property.DEAD_LETTER_ID]
+
+
+def _is_of(topic: str, properties: Mapping[str, str]) -> bool:
+    return properties.get(Property.DEAD_LETTER_ID, "").startswith(f"{topic} ")

@@ -1,0 +1,53 @@
+"""Tests of which deliveries count as one input of ack-and-send."""
+
+from itertools import count
+
+from msgspec.structs import replace
+
+from broker.messages.dead_letters import send_back
+from dledger.client.consumer.ack_and_send import input_id
+from dledger.message import Property, decode_stored, encode_properties, encode_stored, pack_host
+from dledger.model import GroupConfig
+
+_offsets = count(step=1000)
+
+
+def stored(topic, properties):
+    host = pack_host("127.0.0.1", 1)
+    numbers = "queue_id flag queue_offset sys_flag born_timestamp_ms store_timestamp_ms"
+    record = encode_stored(
+        topic=topic.encode(),
+        physical_offset=next(_offsets),
+        born_host=host,
+        store_host=host,
+        reconsume_times=0,
+        prepared_transaction_offset=0,
+        body=b"",
+        properties=encode_properties(properties),
+        **dict.fromkeys(numbers.split(), 0),
+    )
+    return decode_stored(record)
+
+
+def failed(message, group, *, level):
+    back = send_back(
+        message, GroupConfig(name=group), delay_level=level, reconsume_max=None, reason="", now_ms=0
+    )
+    return stored(back.topic, back.properties)
+
+
+def as_delivered(retry):
+    return replace(retry, topic=retry.properties[Property.RETRY_TOPIC])
+
+
+def test_a_message_and_each_of_its_dead_letters_are_inputs_that_their_retries_share():
+    payment = stored("payments", {Property.UNIQUE_KEY: "K"})
+    letters = [failed(payment, group, level=-1) for group in ("a", "b")]
+    letters.append(failed(failed(letters[0], "a", level=1), "a", level=-1))  # it fails in a again
+    letters.append(failed(letters[0], "reader", level=-1))
+    inputs = [payment, *letters]
+    assert len(set(map(input_id, inputs))) == len(inputs)
+    for message in inputs:
+        retry = failed(message, "other", level=1)
+        assert input_id(as_delivered(retry)) == input_id(message)
+        assert input_id(as_delivered(failed(retry, "other", level=1))) == input_id(message)
