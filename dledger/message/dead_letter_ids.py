@@ -17,16 +17,17 @@ from dledger.message.records import ReceivedMessage
 def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
     """Return the properties for a copy of a message, with its ID if it is a dead letter."""
     properties, topic = dict(message.properties), message.topic
-    if topic.startswith(DEAD_LETTER_PREFIX) and not _is_of(topic, properties):
+    if topic.startswith(DEAD_LETTER_PREFIX) and dead_letter_topic_of(properties) != topic:
         properties[Property.DEAD_LETTER_ID] = f"{topic} {message.offset_message_id}"
     return properties
 
 
 def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:
     """Remove the ID of a dead letter of `topic`, from a message that is no copy of it."""
-    if _is_of(topic, properties):
+    if dead_letter_topic_of(properties) == topic:
         del properties[Property.DEAD_LETTER_ID]
 
 
-def _is_of(topic: str, properties: Mapping[str, str]) -> bool:
-    return properties.get(Property.DEAD_LETTER_ID, "").startswith(f"{topic} ")
+def dead_letter_topic_of(properties: Mapping[str, str]) -> str:
+    """Return the topic of the dead letter of which a message is a copy, or "" if it is none."""
+    return properties.get(Property.DEAD_LETTER_ID, "").partition(" ")[0]

@@ -13,11 +13,13 @@ from dledger import (
     AsyncPushConsumer,
     Message,
     Producer,
+    PushConsumer,
     SessionConfig,
     SimpleConsumer,
     SimpleConsumerConfig,
 )
 from dledger.client.admin.users import UserRule
+from dledger.client.consumer.ack_and_send import input_id
 from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
@@ -326,6 +328,22 @@ def test_a_retried_input_is_remembered_for_the_window_of_its_own_topic(cluster, 
     with stage.push() as consumer:
         consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"second"))
     assert stage.outputs(stage.near) == [b"first"]
+
+
+def test_a_retried_dead_letter_is_delivered_as_the_same_input(stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        consumer.poll(30).nack(dead_letter=True)
+    topic = f"%DLQ%{stage.name}"
+    options = {"subscriptions": {topic: "*"}, "consume_from": "earliest", **stage.place}
+    with PushConsumer(f"{stage.name}-reader", **options) as consumer:
+        letter = consumer.poll(30)
+        letter.nack(0)
+        retry = consumer.poll(30)
+        assert (retry.topic, retry.body, retry.reconsume_times) == (topic, b"in", 2)
+        assert input_id(retry) == input_id(letter)
+        consumer.ack_and_send(retry, Message(stage.near, b"refund"))
+    assert stage.outputs(stage.near) == [b"refund"]
 
 
 @pytest.mark.parametrize("group", ["broker-a", "broker-b"])
