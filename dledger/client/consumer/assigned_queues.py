@@ -524,9 +524,8 @@ class AssignedQueues:
         ours: list[ReceivedMessage] = []
         for message in messages:
             message.topic = message.properties.get(Property.RETRY_TOPIC, message.topic)
-            if (
-                dead_letter_topic := dead_letter_topic_of(message.properties)
-            ) in self._subscriptions:
+            dead_letter_topic = dead_letter_topic_of(message.properties)
+            if dead_letter_topic in self._subscriptions:
                 message.topic = dead_letter_topic
             if message.topic in self._subscriptions:
                 ours.append(message)
