@@ -94,18 +94,18 @@ class Claimer:
         self._topic: str | None = None
         self._cursors: dict[str, _Cursor] = {}
         self._swept: tuple[str | None, str | None] = (None, None)
-        self._expired_after_ms = READY
+        self._locked_count = 0  # of the expired rows at the front
 
     def claim(self, queries: Queries, budget: Budget, now_ms: int, until_ms: int) -> Claim:
         """Hold and return the next rows."""
         count_max = budget.total.row_count
         with queries.reading():
-            expired = queries.expired(self._expired_after_ms, now_ms, count_max)
+            expired = queries.expired(now_ms, count_max, self._locked_count)
             orphans, has_swept = self._sweep(queries)
         woken = _move(queries, [*expired, *orphans], READY, lambda held: not is_held(held, now_ms))
         # Rows that another session has locked stay in the window, so the next claim looks past it.
         is_clogged = len(expired) >= count_max > woken
-        self._expired_after_ms = sorted(expired.values())[count_max - 1] if is_clogged else READY
+        self._locked_count = self._locked_count + count_max - woken if is_clogged else 0
         with queries.reading():
             turns = self._take_turns(queries, budget, now_ms)
             chosen = _within_bytes(queries, turns, budget.total.size_bytes)

@@ -103,10 +103,13 @@ def has_exact_collation(connection: Connection) -> bool:
 
 
 def exact_collation_sql(table: str, *, is_mariadb: bool) -> str:
-    """Return the statement after which MySQL minds case, accents and trailing spaces."""
+    """Return the statement after which MySQL minds case, accents and trailing spaces.
+
+    It also sets the storage engine, because the server's default may lack transactions.
+    """
     text = f"CHARACTER SET utf8mb4 COLLATE {_MARIADB_COLLATION if is_mariadb else _MYSQL_COLLATION}"
     return (
-        f"ALTER TABLE {table} MODIFY dedup_id VARCHAR(256) {text} NOT NULL, "
+        f"ALTER TABLE {table} ENGINE=InnoDB, MODIFY dedup_id VARCHAR(256) {text} NOT NULL, "
         f"MODIFY topic VARCHAR(255) {text} NOT NULL, MODIFY shard_key VARCHAR(255) {text} NULL"
     )
 
@@ -168,16 +171,16 @@ class Queries:
 
     # --- ranges of an index ---------------------------------------------------------------------
 
-    def expired(self, after_ms: int, now_ms: int, limit: int) -> dict[int, int]:
-        """Return `held_until_ms` by id, for holds that ended after `after_ms` or are far ahead."""
-        ended = f"held_until_ms > {after_ms:d} AND held_until_ms <= {now_ms:d}"
-        ahead = f"held_until_ms > {max(after_ms, now_ms + HOLD_MAX_MS):d}"
+    def expired(self, now_ms: int, limit: int, skip: int) -> list[int]:
+        """Return the rows whose holds have ended or are far ahead, after `skip` of each kind."""
+        ended = f"held_until_ms > {READY:d} AND held_until_ms <= {now_ms:d}"
+        ahead = f"held_until_ms > {now_ms + HOLD_MAX_MS:d}"
         parts = [
-            f"SELECT id, held_until_ms FROM {self._indexed(BY_STATE)} WHERE {condition} "
-            f"ORDER BY {', '.join(BY_STATE)} {self._limit(limit)}"
+            f"SELECT id FROM {self._indexed(BY_STATE)} WHERE {condition} "
+            f"ORDER BY {', '.join(BY_STATE)} {self._limit(limit, skip)}"
             for condition in (ended, ahead)
         ]
-        return {row[0]: row[1] for row in self._execute(_union(parts))}
+        return [row[0] for row in self._execute(_union(parts))]
 
     def topics(self, state: int, after: str | None, limit: int) -> list[str]:
         """Return the topic of each of the first rows in a state, from the topic after `after`."""
@@ -387,10 +390,10 @@ class Queries:
     def _is_topic(self) -> str:
         return f"{self._topic} = {self._exact(':topic')}"
 
-    def _limit(self, count: int) -> str:
+    def _limit(self, count: int, skip: int = 0) -> str:
         if self._vendor in (POSTGRESQL, MYSQL, SQLITE):
-            return f"LIMIT {count:d}"
-        return f"OFFSET 0 ROWS FETCH NEXT {count:d} ROWS ONLY"
+            return f"LIMIT {count:d} OFFSET {skip:d}"
+        return f"OFFSET {skip:d} ROWS FETCH NEXT {count:d} ROWS ONLY"
 
 
 def _union(parts: Iterable[str]) -> str:

@@ -79,6 +79,8 @@ class Outbox:
             sa.Column("held_until_ms", sa.BigInteger, nullable=False, default=0, index=True),
             *self._indexes.values(),
             sqlite_autoincrement=True,  # a slow relay must not delete a new row under an old id
+            mysql_engine="InnoDB",  # the server's default engine may lack transactions
+            mariadb_engine="InnoDB",
         )
         sa.event.listen(self.table, "after_create", _set_collation)
 
@@ -119,8 +121,9 @@ class Outbox:
     def migrate(self, connection: sa.Connection) -> None:
         """Bring an existing table up to date. Further calls do nothing.
 
-        This adds the missing indexes and, on MySQL and MariaDB, sets an exact collation. It keeps
-        the rows, and leaves the commit to the caller. In Alembic, pass `op.get_bind()`.
+        This adds the missing indexes and, on MySQL and MariaDB, sets an exact collation and the
+        engine InnoDB. It keeps the rows, and leaves the commit to the caller. In Alembic, pass
+        `op.get_bind()`.
         """
         adapter = _Connection(self.table, connection)
         if adapter.vendor == MYSQL and not queries.has_exact_collation(adapter):

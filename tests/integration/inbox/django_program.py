@@ -25,6 +25,8 @@ settings.configure(
 )
 django.setup()
 call_command("makemigrations", check=True, dry_run=True, verbosity=0)
+if connections["bank"].vendor == "mysql":  # the table must not get an engine without transactions
+    connections["bank"].cursor().execute("SET default_storage_engine = Aria")
 call_command("migrate", database="bank", verbosity=0)
 rows = django.apps.apps.get_model("dledger_inbox", "InboxRecord").objects.using("bank")
 

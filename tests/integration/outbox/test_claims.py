@@ -234,10 +234,10 @@ def test_rows_without_a_key_all_get_a_turn_however_many_fail_or_arrive(shop, cou
 
 
 @on_servers
-@pytest.mark.parametrize("held_until_ms", [0, 1], ids=["ready", "due"])
-def test_a_window_of_locked_rows_hides_no_other_row(shop, held_until_ms):
-    shop.fill([None] * 5, held_until_ms=held_until_ms)
-    shop.fill([None], held_until_ms=2 * held_until_ms)
+@pytest.mark.parametrize("holds_ms", [(0, 0), (1, 2), (1, 1)], ids=["ready", "due", "due together"])
+def test_a_window_of_locked_rows_hides_no_other_row(shop, holds_ms):
+    shop.fill([None] * 5, held_until_ms=holds_ms[0])
+    shop.fill([None], held_until_ms=holds_ms[1])
     with shop.engine.begin() as frozen:
         for row_id in range(1, 6):
             frozen.execute(shop.table.update().filter_by(id=row_id).values(error="edited"))
@@ -278,6 +278,24 @@ def test_a_relay_works_in_safe_update_mode_and_keeps_it(shop):
     assert not shop.rows()
     with shop.engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT @@sql_safe_updates").scalar() == 1
+
+
+@pytest.mark.parametrize("database", ["mariadb"])
+@pytest.mark.parametrize("is_new", [True, False], ids=["created", "migrated"])
+def test_the_table_has_transactions_whatever_the_default_engine(new_shop, is_new):
+    shop = new_shop(is_migrated=False)
+    with shop.engine.begin() as connection:
+        connection.exec_driver_sql("SET SESSION default_storage_engine = Aria")
+        if is_new:
+            shop.table.drop(connection)
+            shop.table.create(connection)
+        else:
+            connection.exec_driver_sql(f"ALTER TABLE {shop.table.name} ENGINE=Aria")
+            shop.outbox.migrate(connection)
+    with shop.engine.connect() as connection:
+        connection.execute(shop.insert(b"rolled back"))
+        connection.rollback()
+    assert not shop.rows()
 
 
 def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
