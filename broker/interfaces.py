@@ -136,3 +136,7 @@ class LogView(Protocol):
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
         """Return consecutive entries from index `first`, or none if it is not in the log."""
         ...
+
+    def peek_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
+        """Do as `read_entries`, but damage does not stop the replica even if no peer has a copy."""
+        ...

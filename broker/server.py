@@ -18,7 +18,6 @@ from broker.cluster.peer_status import PeerStatusClient
 from broker.cluster.raft_setup import make_raft, make_repair_only_node, raise_level
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
-from broker.delays.upkeep import TimerUpkeep
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.id_indexer import IdIndexer
 from broker.disk.indexer import Indexer
@@ -27,7 +26,7 @@ from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.state_repair import StateRepair
-from broker.disk.stores import Stores, open_stores, read_retained_offset
+from broker.disk.stores import Stores, is_of_earlier_release, open_stores, read_retained_offset
 from broker.dispatcher import Dispatcher
 from broker.forwarding import Forwarder, ForwarderLimits
 from broker.grpc.listener import GrpcListener
@@ -413,7 +412,12 @@ class Broker:
         """Open the stores. Return them and the number of repairs that the log needed first."""
         config, count = self.config, 0
         make_node = partial(make_repair_only_node, config, self._transport_class, self._random)
-        retained = partial(read_retained_offset, config, self._boot_id)
+
+        def retained() -> int:
+            # Opening the state would keep the earlier release from starting on a damaged log.
+            is_earlier = is_of_earlier_release(config)
+            return 0 if is_earlier else read_retained_offset(config, self._boot_id)
+
         while True:
             try:
                 return self._open_stores(), count
@@ -701,7 +705,7 @@ class Broker:
         self._tasks.spawn(services.ids.run(), "dedup-ids")
         id_indexer = IdIndexer(services.context, services.ids, self._maintenance)
         self._tasks.spawn(id_indexer.run(), "id-indexer")
-        self._tasks.spawn(TimerUpkeep(services.context).run(), "timer-upkeep")
+        self._tasks.spawn(services.timer_upkeep.run(), "timer-upkeep")
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
         self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
         interval_s = self.config.store.snapshot_interval_s

@@ -37,8 +37,10 @@ from broker.dedup.handlers import DedupProcessor
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.delays.admission import Delays
+from broker.delays.comparison import TimerComparison
 from broker.delays.delivery import TimerDelivery
 from broker.delays.recall import RecallProcessor
+from broker.delays.upkeep import TimerUpkeep
 from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
@@ -126,6 +128,7 @@ class Services:
     commits: OffsetCommits
     encoder: MessageEncoder
     timers: TimerDelivery
+    timer_upkeep: TimerUpkeep
     deletions: DeletionCleanup
     transactions: TransactionService
     lock_clock: LockClock
@@ -287,6 +290,7 @@ def make_services(
         health=context.tasks.health,
         on_fatal=context.on_fatal,
     )
+    timer_comparison = TimerComparison(context, client)
     transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
     topics = TopicChanges(context, client)
@@ -323,6 +327,7 @@ def make_services(
             context, catalog, reader, delays, store_host=store_host, redirect=redirect
         ),
         RecallProcessor(context, timers),
+        timer_comparison,
         ReplyProcessor(context, producers),
         producers,
         offsets,
@@ -388,6 +393,7 @@ def make_services(
         commits=commits,
         encoder=encoder,
         timers=timers,
+        timer_upkeep=TimerUpkeep(context, timer_comparison),
         deletions=DeletionCleanup(context),
         transactions=transactions,
         lock_clock=lock_clock,

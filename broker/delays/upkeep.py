@@ -15,12 +15,14 @@ import logging
 from typing import Final
 
 from broker.context import BrokerContext
+from broker.delays.comparison import TimerComparison
 from broker.delays.delivery import COMMAND_BYTES_MAX, TIMERS_PER_COMMAND
 from broker.replicated.feature_levels import Level
 from broker.replicated.timer_commands import TimerMoveBuilder
 from broker.runtime.timer_bodies import until_deadline
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, StoreError
+from store.state.timer_rows import DamagedTimerError
 
 logger = logging.getLogger(__name__)
 
@@ -34,8 +36,9 @@ TRANSFER_INTERVAL_S: Final = 3600.0  # if all replicas have the damage, transfer
 class TimerUpkeep:
     """The service that migrates inline timers, and gives up leadership after finding damage."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, comparison: TimerComparison) -> None:
         self._context = context
+        self._comparison = comparison
         self._next_scan_s = self._next_transfer_s = context.clock.monotonic()
 
     async def run(self) -> None:
@@ -71,17 +74,35 @@ class TimerUpkeep:
             some = timers.after(last_key, count_max=TIMERS_PER_COMMAND, bytes_max=COMMAND_BYTES_MAX)
             if not some:
                 return
-            command = TimerMoveBuilder()
+            command, unverified = TimerMoveBuilder(), {}
             for timer in until_deadline(some, context.clock):
                 last_key = timer.key
                 try:
-                    if timer.location() is None:
-                        command.add(timer.key, context.timer_bodies.read(timer))
+                    if timer.location() is not None:
+                        continue
+                    stored = context.timer_bodies.read(timer)
                 except FATAL_ERRORS:
                     raise
                 except StoreError as error:
                     context.tasks.health.record_failure(MIGRATION_TASK, error)
+                    continue
+                if timer.origin < context.log.offset_min:
+                    unverified[timer.key] = stored
+                else:
+                    command.add(timer.key, stored)
+            await self._add_confirmed(command, unverified)
             await (context.raft.submit(command) if command.count else asyncio.sleep(0))
+
+    async def _add_confirmed(self, command: TimerMoveBuilder, messages: dict[bytes, bytes]) -> None:
+        """Add the messages that another replica has too. The others wait for the next scan."""
+        context = self._context
+        for key, is_same in (await self._comparison.compare(messages)).items():
+            if is_same:
+                command.add(key, messages[key])
+            else:
+                context.timer_bodies.has_found_damage = True
+                error = DamagedTimerError(key, "it differs from the other replicas' copies")
+                context.tasks.health.record_failure(MIGRATION_TASK, error)
 
     async def _transfer_leadership(self) -> None:
         context = self._context

@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 INTERVAL_S: Final = 1.0
 PROGRESS_S: Final = 5.0
 ENTRIES_PER_READ: Final = 1000
-_BYTES_PER_READ: Final = 4 << 20
+BYTES_PER_READ: Final = 4 << 20
 _BYTES_PER_ITERATION: Final = 256 << 10  # while the replica serves
 _TASK: Final = "indexer"
 
@@ -61,7 +61,7 @@ def changes_of(entries: Iterable[Entry]) -> IndexChanges:
 def _read(log: CommitLog, first: int, last: int) -> Iterator[tuple[IndexChanges, int, int]]:
     """Yield the entries [first, last] in steps: their changes, last index and last term."""
     while first <= last:
-        entries = log.read_entries(first, min(ENTRIES_PER_READ, last + 1 - first), _BYTES_PER_READ)
+        entries = log.read_entries(first, min(ENTRIES_PER_READ, last + 1 - first), BYTES_PER_READ)
         yield changes_of(entries), entries[-1].index, entries[-1].term
         first += len(entries)
 

@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from broker.config import BrokerConfig
-from broker.disk.indexer import recover_index
+from broker.disk.indexer import BYTES_PER_READ, ENTRIES_PER_READ, PROGRESS_S, recover_index
 from broker.disk.install_marker import Installation, finish_installation
 from broker.disk.join_marker import DATA_NAMES, STAGING
 from dledger.clock import Clock
 from dledger.errors import ConfigError, Corruption, CorruptRecordError, StoreError
 from dledger.runtime.private_files import make_private
+from dledger.runtime.start_progress import StartProgress
 from store.durable_io import make_directory
 from store.filesystem import FileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
@@ -21,9 +22,11 @@ from store.log.config import StoreConfig
 from store.log.group_commit import SyncWorker
 from store.log.segment import segment_name
 from store.log.verify import open_error
+from store.state.clean_shutdown import read_mark
 from store.state.id_file import IdFile
+from store.state.lmdb_env import store_errors
 from store.state.snapshots import Snapshots
-from store.state.state_store import StateStore
+from store.state.state_store import MARK_FILE, StateStore
 
 
 class StateAheadError(StoreError):
@@ -123,6 +126,8 @@ def open_stores(
     log = CommitLog.open(log_directory, log_config, fs, sync_worker=sync_worker, clock=clock)
     ahead_max = 0 if catching_up is None else catching_up.applied_index
     try:
+        if is_of_earlier_release(config):
+            _verify_log(log)
         _check_start(config, log, snapshots, boot_id)
         # Keep only snapshots that match the log's index and term. The exception is a snapshot just
         # installed, which the log has not reached yet.
@@ -154,6 +159,25 @@ def open_stores(
         log.close()
         raise
     return Stores(log, store, snapshots, catching_up)
+
+
+def is_of_earlier_release(config: BrokerConfig) -> bool:
+    """Return whether a release whose state has no checksums was the last to open the state."""
+    with store_errors(config.data_directory):
+        mark = read_mark(config.data_directory / "state" / MARK_FILE)
+    return mark is not None and not mark.has_checksums
+
+
+def _verify_log(log: CommitLog) -> None:
+    """Read the whole log, before opening the state discards the earlier release's message index.
+
+    Neither release could build an index from a damaged log.
+    """
+    index = log.first_index
+    progress = StartProgress("verifying the log", log.last_index + 1 - index, PROGRESS_S)
+    while entries := log.read_entries(index, ENTRIES_PER_READ, BYTES_PER_READ):
+        index += len(entries)
+        progress.advance(len(entries))
 
 
 def _is_derived_from(log: CommitLog, file: IdFile) -> bool:

@@ -23,7 +23,7 @@ from broker.replicated.state_machine import messages_of
 from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
-from dledger.errors import CorruptRecordError, RepairPendingError
+from dledger.errors import CorruptRecordError
 from dledger.model import Role
 from dledger.raft.member_configuration import Member
 from dledger.remoting.bodies import encode_kv_table
@@ -126,8 +126,8 @@ def _earliest_ms(context: BrokerContext) -> int:
     """
     log = context.log
     try:
-        entries = log.read_entries(log.first_index, _ENTRIES_SCANNED_MAX, 1024 * 1024)
-    except (RepairPendingError, CorruptRecordError):
+        entries = log.peek_entries(log.first_index, _ENTRIES_SCANNED_MAX, 1024 * 1024)
+    except CorruptRecordError:
         return -1  # operators and peers need the status most while the log is damaged
     for entry in entries:
         messages = messages_of(entry.body)

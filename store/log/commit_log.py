@@ -922,6 +922,10 @@ class CommitLog:
         except CorruptRecordError as error:
             raise self._read_error(error) from None
 
+    def peek_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
+        """Do as `read_entries`, for a caller that can do without. `on_damage` is not called."""
+        return self._reader.read_entries(first, count_max, bytes_max)
+
     def read_records(self, first: int, bytes_max: int) -> tuple[list[bytes | memoryview], int]:
         """Return the encoded records from index `first` on, and the index of the last.
 

@@ -53,6 +53,8 @@ class Log:
     def read_entries(self, _first, _count_max, _bytes_max):
         return []
 
+    peek_entries = read_entries
+
     def truncate(self, last_index):
         del self.ends[last_index + 1 :]
         del self.image[self.ends[-1] :]

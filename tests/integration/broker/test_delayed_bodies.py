@@ -98,12 +98,12 @@ async def running(directory, level=NEWEST, count=3):
             await group.client.close()
 
 
-def damage(broker):
+def damage(broker, change=(b"pay 100", b"pay 900")):
     """Change the payment in a replica's state, as a release without checksums would have it."""
     environment = broker.store._environment
     timers = broker.store.timers.after(b"", count_max=1000, bytes_max=1 << 30)
     [timer] = [timer for timer in timers if PAYMENT in timer.row]
-    row = timer.row.replace(b"pay 100", b"pay 900")
+    row = timer.row.replace(*change)
     database = environment.databases[TIMERS]
     environment.write(lambda txn: txn.put(timer.key, row, db=database), bytes_estimate=4096)
 
@@ -266,3 +266,19 @@ async def test_another_replica_takes_over_a_damaged_older_timer(
             await group.everywhere(lambda broker: not broker.store.timers.count(), "delivered")
         await group.connect()
         assert await group.delivered(1) == [PAYMENT]
+
+
+@pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "follower"])
+async def test_a_damaged_property_of_an_older_timer_replaces_no_intact_copy(
+    tmp_path, older_release, is_leader
+):
+    async with running(tmp_path, older_release) as group:
+        await group.delay(PAYMENT, 5)
+        await group.turn_log_over()
+        damaged = next(b for b in group.brokers.values() if (b is group.leader) == is_leader)
+        damage(damaged, (b"TIMER_DELAY_SEC", b"TIMER_DELAY_SEB"))
+        await group.leader.raft.submit(encode_raise_level(NEWEST))
+        await group.everywhere(lambda broker: not broker.store.timers.inline_count(), "moved")
+        for broker in group.brokers.values():
+            [timer] = broker.store.timers.after(b"", count_max=2, bytes_max=1 << 20)
+            assert b"TIMER_DELAY_SEC" in broker._services.context.timer_bodies.read(timer)

@@ -8,20 +8,20 @@ import os
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
-from broker.monitoring import runtime_info
 from broker.replicated.commands import encode_trim_log
 from broker.replicated.feature_levels import Level
 from dledger import Admin, LiteConsumer, Message, Producer, PullConsumer, SimpleConsumer
-from dledger.errors import Corruption, CorruptRecordError, DLedgerError, RepairPendingError
+from dledger.errors import CorruptRecordError, DLedgerError, RepairPendingError
 from dledger.model import GroupConfig
 from dledger.testing import LocalCluster, server_loader
 from store.log.commit_log import CommitLog
 from store.log.group_commit import ManualSyncWorker
 from store.log.record import HEADER_BYTES, MAGIC_BYTES
+from store.state.clean_shutdown import CleanMark, read_mark, write_mark
+from store.state.state_store import MARK_FILE
 from tests.support.waiting import wait_until
 
 # The cluster runs its own copies of the server's modules.
@@ -289,6 +289,28 @@ def test_a_start_fails_if_no_peer_has_the_record(
     assert sum(group.cluster.state(name) == "running" for name in group.cluster.replicas()) == 2
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_an_upgrade_repairs_a_damaged_log_or_changes_nothing(tmp_path: Path, replicas: int) -> None:
+    with LocalCluster(directory=tmp_path, settings=SETTINGS, replicas=replicas) as cluster:
+        group, name = Group(cluster, tmp_path), cluster.replicas()[0]
+        cluster.stop(name)
+        state = group.log(name).with_name("state")
+        write_mark(state / MARK_FILE, CleanMark(read_mark(state / MARK_FILE)[0], clean=True))
+        group.flip(name, 30)
+
+        def files() -> dict[Path, bytes]:
+            return {path: path.read_bytes() for path in state.rglob("*") if path.is_file()}
+
+        before = files()
+        if replicas == 1:
+            with pytest.raises(DLedgerError, match="physical offset"):
+                cluster.restart(name)
+            assert files() == before
+        else:
+            cluster.restart(name)
+            assert group.find(name, 30)
+
+
 def test_released_peers_are_not_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_setup, "NEWEST", Level.FOURTH_RELEASE)
     requests: list[object] = []
@@ -320,16 +342,11 @@ def test_the_scrub_rewrites_damaged_vote_and_members_files(
         assert group.is_running()
 
 
-def test_the_status_is_served_while_the_oldest_record_awaits_repair(group: Group) -> None:
+def test_the_status_does_not_need_the_oldest_record(group: Group) -> None:
     leader = group.cluster.leader()
     group.flip(leader, 0)
-    assert group.info(leader, "logDamagedRecords") == 1
-
-
-def test_the_status_of_a_replica_without_peers_survives_a_damaged_oldest_record() -> None:
-    damage = CorruptRecordError("log", 0, next(iter(Corruption)))
-    context = Mock(**{"log.read_entries.side_effect": damage})
-    assert runtime_info._earliest_ms(context) == -1
+    assert group.info(leader, "earliestMessageTimeStamp") == -1
+    assert (group.info(leader, "logDamagedRecords"), group.info(leader, "logRepairs")) == (0, 0)
 
 
 def release_without_deleting(group: Group, victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
