@@ -38,7 +38,6 @@ from dledger.remoting.bodies.dedup import FoundIds, StoredSend
 CONTEST_PAUSE_S: Final = 0.005
 CONTESTS_MAX: Final = 8
 ROUND_IDS_MAX: Final = IDS_PER_QUERY  # the requests of a round wait for each other
-ROUND_DUPLICATES_MAX: Final = 512  # a round is decided in one iteration of the event loop
 
 Found = dict[bytes, StoredSend]
 
@@ -227,16 +226,9 @@ class Admission:
         waiting = self._waiting[key]
         try:
             while waiting:
-                lookups = _take_round(waiting, ROUND_IDS_MAX)
+                lookups = _take_round(waiting)
                 prefetched = await self._table.prefetch(_digests_of(lookups))
-                has_many = len(prefetched) > ROUND_DUPLICATES_MAX
-                while lookups:
-                    taken = _take_round(
-                        lookups, ROUND_DUPLICATES_MAX if has_many else ROUND_IDS_MAX
-                    )
-                    await self._decide_round(key, taken, prefetched)
-                    if has_many:
-                        await asyncio.sleep(0)
+                await self._decide_round(key, lookups, prefetched)
         finally:
             del self._waiting[key]
 
@@ -287,10 +279,10 @@ def _digests_of(lookups: Iterable[Lookup]) -> list[bytes]:
     return [digest for lookup in lookups for digest in lookup.digests]
 
 
-def _take_round(waiting: list[Lookup], ids_max: int) -> list[Lookup]:
+def _take_round(waiting: list[Lookup]) -> list[Lookup]:
     """Remove and return the requests for the next query, at least one."""
     count = total = 0
-    while count < len(waiting) and total < ids_max:
+    while count < len(waiting) and total < ROUND_IDS_MAX:
         total += len(waiting[count].digests)
         count += 1
     taken = waiting[:count]

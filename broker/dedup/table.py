@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from hashlib import blake2b
+from itertools import accumulate, groupby
 from typing import Final
 
 from broker.context import BrokerContext
@@ -26,6 +28,8 @@ from store.state.id_file import DamagedIdFileError
 CHECK_S: Final = 1.0
 ENTRIES_CACHED: Final = 2
 ENTRIES_PER_ITERATION: Final = 8  # of the event loop; a duplicate costs the read of a whole entry
+IDS_PER_STEP: Final = 256
+_IDS_PER_ENTRY: Final = 128  # duplicates that take as long as the read of an entry
 # Lookups that shared the time evenly would all miss their deadlines under overload.
 ENTRIES_PER_TURN: Final = 256
 RECENT_IDS_MAX: Final = 32_768  # about 600 bytes each
@@ -33,11 +37,27 @@ _SCATTERED_IDS_MAX: Final = 256  # in one entry; more share its cost well enough
 _LOADING: Final = "the deduplication ids are still being loaded; try again"
 
 # What a log entry records about an id, by the entry's index and the id's digest.
-Prefetched = dict[tuple[int, bytes], LoggedRow | None]
+_Logged = dict[tuple[int, bytes], LoggedRow | None]
+_Candidates = dict[bytes, list[int]]  # the entries that may record an id, newest first
+
+
+@dataclass(slots=True)
+class Prefetched:
+    """The part of a lookup that was done ahead, in small steps.
+
+    Attributes:
+        term: The term in which `found` is valid.
+        logged: What was read from the log.
+        found: Ids that are known to be stored. The others must be looked up again.
+    """
+
+    term: int = 0
+    logged: _Logged = field(default_factory=dict)
+    found: dict[bytes, StoredSend] = field(default_factory=dict)
 
 
 class PrefetchNeededError(Exception):
-    """A lookup needs more log entries than this iteration of the event loop may still read."""
+    """A lookup has more duplicates than this iteration of the event loop has time for."""
 
 
 def digests_of(scope: str, ids: Iterable[bytes]) -> list[bytes]:
@@ -49,6 +69,10 @@ def digests_of(scope: str, ids: Iterable[bytes]) -> list[bytes]:
         hasher.update(each)
         digests.append(hasher.digest())
     return digests
+
+
+def _steps(digests: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    return (digests[at : at + IDS_PER_STEP] for at in range(0, len(digests), IDS_PER_STEP))
 
 
 class IdTable:
@@ -65,7 +89,7 @@ class IdTable:
         self._recent: OrderedDict[tuple[int, bytes], LoggedRow | None] = OrderedDict()
         self._rows.on_replaced(self._recent.clear)
         self._turn = asyncio.Lock()  # lets one call of `prefetch` read in each iteration
-        self._read_count = 0  # of the entries that `find` has read in this iteration
+        self._cost = 0  # of the calls of `find` in this iteration, in duplicates
         self.first_gap()  # before the next entry is applied
 
     @property
@@ -93,29 +117,53 @@ class IdTable:
         return gap
 
     async def prefetch(self, digests: Sequence[bytes]) -> Prefetched:
-        """Read the entries that `find` will need, a few per iteration. `find` reports any error."""
-        prefetched, recent = Prefetched(), self._recent
-        by_index: defaultdict[int, list[bytes]] = defaultdict(list)
+        """Do the slow part of `find`, a little in each iteration. `find` reports any error."""
+        raft, candidates = self._context.raft, _Candidates()
+        prefetched = Prefetched(raft.term)
         with suppress(DamagedIdFileError):
-            for digest, indexes in self._context.store.ids.candidates(digests).items():
-                for index in indexes:
-                    by_index[index].append(digest)
+            for number, some in enumerate(_steps(digests)):
+                if number:
+                    await asyncio.sleep(0)
+                candidates |= self._context.store.ids.candidates(some)
+        prefetched.logged = await self._read_entries(candidates)
+        suspects = digests if self._has_state_rows() else list(candidates)
+        if len(suspects) > IDS_PER_STEP:
+            async with self._turn:
+                for some in _steps(suspects):
+                    if not raft.is_serving:
+                        break
+                    own = {digest: candidates[digest] for digest in some if digest in candidates}
+                    try:
+                        prefetched.found |= self._find(some, own, prefetched.logged)
+                    except FATAL_ERRORS:
+                        raise
+                    except DLedgerError:
+                        break
+                    await asyncio.sleep(0)
+        return prefetched
+
+    async def _read_entries(self, candidates: _Candidates) -> _Logged:
+        logged, recent = _Logged(), self._recent
+        by_index: defaultdict[int, list[bytes]] = defaultdict(list)
+        for digest, indexes in candidates.items():
+            for index in indexes:
+                by_index[index].append(digest)
         unread = []
         for index, own in sorted(by_index.items()):
             if all((index, digest) in recent for digest in own):
-                prefetched |= {(index, digest): recent[index, digest] for digest in own}
+                logged |= {(index, digest): recent[index, digest] for digest in own}
             else:
                 unread.append(index)
         for start in range(0, len(unread), ENTRIES_PER_TURN):
             async with self._turn:
                 turn = unread[start : start + ENTRIES_PER_TURN]
                 for count, index in enumerate(turn, 1):
-                    prefetched |= self._read(index, by_index[index])
+                    logged |= self._read(index, by_index[index])
                     if count % ENTRIES_PER_ITERATION == 0 or count == len(turn):
                         await asyncio.sleep(0)
-        return prefetched
+        return logged
 
-    def _read(self, index: int, digests: Sequence[bytes]) -> Prefetched:
+    def _read(self, index: int, digests: Sequence[bytes]) -> _Logged:
         """Return what an entry records about ids. Remember it if it was read for just a few."""
         rows = self._readable_rows(index)
         found = {} if rows is None else {(index, digest): rows.get(digest) for digest in digests}
@@ -149,16 +197,38 @@ class IdTable:
         """
         if not self._index.is_complete or self.first_gap() is not None:
             raise FlowControlError(_LOADING)
-        rows = self._find_in_state(digests) if dedup_table.counts(self._rows)[1] else {}
-        try:
-            rows |= self._find_in_log(digests, prefetched)
-        except DamagedIdFileError as error:
-            raise FlowControlError(_LOADING) from error
-        found = {}
-        for digest, row in rows.items():
+        ahead, found = prefetched or Prefetched(), {}
+        if ahead.found and ahead.term == self._context.raft.term:
+            found = {digest: ahead.found[digest] for digest in digests if digest in ahead.found}
+            digests = [digest for digest in digests if digest not in found]
+        for some in _steps(digests):
+            try:
+                candidates = self._context.store.ids.candidates(some)
+            except DamagedIdFileError as error:
+                raise FlowControlError(_LOADING) from error
+            if prefetched is None and candidates:
+                entries = {index for indexes in candidates.values() for index in indexes}
+                self._spend(_IDS_PER_ENTRY * len(entries))
+            step = self._find(some, candidates, ahead.logged)
+            if prefetched is None and step:
+                self._spend(len(step))
+            found |= step
+        return found
+
+    def _has_state_rows(self) -> bool:
+        return dedup_table.counts(self._rows)[1] > 0
+
+    def _find(
+        self, digests: Sequence[bytes], candidates: _Candidates, logged: _Logged
+    ) -> dict[bytes, StoredSend]:
+        rows = self._find_in_state(digests) if self._has_state_rows() else {}
+        rows |= self._find_in_log(candidates, logged)
+        found: dict[bytes, StoredSend] = {}
+        for row, group in groupby(rows, rows.__getitem__):
             if (topic := self._context.store.topic_by_id(row.topic_id)) is not None:
-                number = row.digests.index(digest) // DIGEST_BYTES
-                found[digest] = self.stored_send(topic.name, row, number)
+                own = list(group)
+                numbers = [row.digests.index(digest) // DIGEST_BYTES for digest in own]
+                found.update(zip(own, self.stored_sends(topic.name, row, numbers), strict=True))
         return found
 
     def _find_in_state(self, digests: Sequence[bytes]) -> dict[bytes, IdRow]:
@@ -169,16 +239,11 @@ class IdTable:
             if (row := read(number)) and digest in row.digests and is_live(self._context, row)
         }
 
-    def _find_in_log(
-        self, digests: Sequence[bytes], prefetched: Prefetched | None
-    ) -> dict[bytes, IdRow]:
+    def _find_in_log(self, candidates: _Candidates, known: _Logged) -> dict[bytes, IdRow]:
         context, found = self._context, dict[bytes, IdRow]()
-        candidates = context.store.ids.candidates(digests)
         if not candidates or (first := id_ranges.first_index(self._rows)) is None:
             return found
-        if prefetched is None:
-            self._count_reads(len({index for indexes in candidates.values() for index in indexes}))
-        known, read = prefetched or {}, cache(self._rows_at)
+        read = cache(self._rows_at)
         for digest, indexes in candidates.items():
             rows = (
                 known[index, digest] if (index, digest) in known else read(index).get(digest)
@@ -193,32 +258,37 @@ class IdTable:
                     break  # it supersedes all earlier rows
         return found
 
-    def _count_reads(self, count: int) -> None:
-        if self._read_count + count > ENTRIES_PER_ITERATION:
+    def _spend(self, cost: int) -> None:
+        if self._cost + cost > ENTRIES_PER_ITERATION * _IDS_PER_ENTRY:
             raise PrefetchNeededError
-        if not self._read_count:
-            asyncio.get_running_loop().call_soon(self._reset_read_count)
-        self._read_count += count
+        if not self._cost:
+            asyncio.get_running_loop().call_soon(self._reset_cost)
+        self._cost += cost
 
-    def _reset_read_count(self) -> None:
-        self._read_count = 0
+    def _reset_cost(self) -> None:
+        self._cost = 0
 
-    def stored_send(
-        self, topic: str, row: IdRow, number: int, *, is_duplicate: bool = True
-    ) -> StoredSend:
-        """Return the location of a row's message."""
-        key = row.unique_keys.split(b"\x02", number + 1)[number].decode(errors="replace")
+    def stored_sends(
+        self, topic: str, row: IdRow, numbers: Sequence[int], *, is_duplicate: bool = True
+    ) -> Iterator[StoredSend]:
+        """Yield the locations of some of a row's messages, which are numbered from 0."""
+        count = max(numbers) + 1
+        keys = row.unique_keys.split(b"\x02", count)
+        positions = list(accumulate(row.sizes[:count], initial=row.physical_offset))
         broker_name = row.broker_name or self._context.config.broker_name
-        handle = RecallHandle(topic, broker_name, row.deliver_ms, key)
-        return StoredSend(
-            key,
-            offset_message_id(row.store_host, row.physical_offset + sum(row.sizes[:number])),
-            broker_name,
-            row.queue_id,
-            row.queue_offset + number,
-            handle.encode() if row.deliver_ms else "",
-            is_duplicate,
-        )
+        for number in numbers:
+            key = keys[number].decode(errors="replace")
+            yield StoredSend(
+                key,
+                offset_message_id(row.store_host, positions[number]),
+                broker_name,
+                row.queue_id,
+                row.queue_offset + number,
+                RecallHandle(topic, broker_name, row.deliver_ms, key).encode()
+                if row.deliver_ms
+                else "",
+                is_duplicate,
+            )
 
     async def run(self) -> None:
         """Rebuild the index when necessary and, on the leader, delete expired ids."""

@@ -284,8 +284,8 @@ class DeduplicatedSends:
                 queue_offset=send.queue_offset + relative.queue_offset,
                 physical_offset=send.physical_offsets[relative.queue_offset],
             )
-            for number in range(row.count):
-                yield self._table.stored_send(send.topic.name, row, number, is_duplicate=False)
+            numbers = range(row.count)
+            yield from self._table.stored_sends(send.topic.name, row, numbers, is_duplicate=False)
 
     def _prepare(self, send: Send, seen: set[bytes], born_host: bytes) -> _Prepared | None:
         """Encode the messages whose ids are not in `seen`, and add these ids to it."""

@@ -125,7 +125,10 @@ class IdFile:
     def _find_from(self, position: int, prefix: bytes) -> Iterator[bytes]:
         for block in self._chain(position):
             if prefix[4:] in block:
-                yield from (slot for slot in self._slots([block]) if slot.startswith(prefix))
+                slots, at = self._slots([block]), -1
+                while (at := slots.find(prefix, at + 1)) >= 0:
+                    if at % SLOT_BYTES == 0:
+                        yield slots[at : at + SLOT_BYTES]
 
     def slots_between(self, start: int, stop: int) -> list[bytes]:
         """Return the sorted slots whose keys are in [start, stop)."""
@@ -138,7 +141,7 @@ class IdFile:
             self._verified(data[at : at + _BLOCK_BYTES], first + at)
             for at in range(0, len(data), _BLOCK_BYTES)
         ]
-        return between(self._slots([*blocks, *self._chain(last)]), start, stop)
+        return between(_split_slots(self._slots([*blocks, *self._chain(last)])), start, stop)
 
     def verify(self, start: int, stop: int) -> None:
         """Check the header, and the blocks and slots of the keys in [start, stop)."""
@@ -153,8 +156,8 @@ class IdFile:
                 return
             position += _BLOCK_BYTES
 
-    def _slots(self, blocks: Sequence[bytes]) -> list[bytes]:
-        """Return the slots of consecutive blocks."""
+    def _slots(self, blocks: Sequence[bytes]) -> bytes:
+        """Return the packed slots of consecutive blocks."""
         heads = [_BLOCK.unpack_from(block) for block in blocks]
         first, stop = heads[0][0], heads[-1][0] + heads[-1][2]
         data = self._read(_BLOCK_BYTES + first * SLOT_BYTES, (stop - first) * SLOT_BYTES)
@@ -162,7 +165,7 @@ class IdFile:
             at = (number - first) * SLOT_BYTES
             if crc32(data[at : at + count * SLOT_BYTES]) != crc:
                 raise DamagedIdFileError(self.path, f"wrong checksum at slot {number}")
-        return _split_slots(data)
+        return data
 
     def _block(self, position: int) -> bytes:
         return self._verified(self._read(position, _BLOCK_BYTES), position)

@@ -10,7 +10,7 @@ from broker.append.appender import Attached
 from broker.dedup import limit, log_rows
 from broker.dedup.admission import Lookup
 from broker.dedup.peers import PeerUnavailableError
-from broker.dedup.table import ENTRIES_PER_ITERATION, digests_of
+from broker.dedup.table import ENTRIES_PER_ITERATION, IDS_PER_STEP, Prefetched, digests_of
 from broker.disk import compaction, id_indexer, state_repair
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import (
@@ -181,10 +181,36 @@ async def test_scattered_duplicates_get_their_own_results_from_within_batches(tm
         await group.leader.raft.apply_barrier()
         table = group.leader._services.sends.deduplicated._admission._table
         digests = digests_of("t", [b"%d-%d" % (batch, 1 + batch % 5) for batch in range(20)])
-        direct = table.find(digests, {})
+        direct = table.find(digests, Prefetched())
         assert [direct[each].queue_offset for each in digests] == [5 * n + n % 5 for n in range(20)]
         for _ in range(2):
             assert table.find(digests, await table.prefetch(digests)) == direct
+
+
+async def test_a_large_batch_of_duplicates_is_looked_up_in_steps(tmp_path, monkeypatch):
+    async with running(tmp_path, count=1) as group:
+        ids = [b"%d" % n for n in range(8 * IDS_PER_STEP)]
+        properties = (encode_properties({DEDUP_ID_PROPERTY: each.decode()}) for each in ids)
+        body = b"".join(encode_batch_element(b"", each) for each in properties)
+        assert not (await group.client.send("t", body, batch=True)).code
+        await group.leader.raft.apply_barrier()
+        admission = group.leader._services.sends.deduplicated._admission
+        stored_sends, counts = admission._table.stored_sends, [0]
+
+        def counted(topic, row, numbers):
+            if not counts[-1]:
+                asyncio.get_running_loop().call_soon(counts.append, 0)
+            counts[-1] += len(numbers)
+            return stored_sends(topic, row, numbers)
+
+        monkeypatch.setattr(admission._table, "stored_sends", counted)
+        digests, results = digests_of("t", [*ids, b"new"]), []
+        topics = [group.leader.store.topic("t")]
+        admission.look_up(Lookup(topics, digests, results.append, pytest.fail))
+        await until(lambda: results, "the lookup has ended")
+        assert [results[0][each].queue_offset for each in digests[:-1]] == [*range(len(ids))]
+        assert digests[-1] not in results[0]
+        assert max(counts) <= len(ids) // 2
 
 
 def test_many_lookups_in_one_entry_use_a_table_with_the_same_results():

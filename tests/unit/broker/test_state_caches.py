@@ -33,7 +33,7 @@ KEPT = {
     "dedup/admission.py:Admission": (LEADER_ONLY, None),
     "dedup/peers.py:TopicPeers": (LEADER_ONLY, "_joined_terms"),
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
-    "dedup/table.py:IdTable": (SELF_INVALIDATING, "_read_count _recent"),
+    "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
     "other_groups.py:OtherGroups": ("addresses of other broker groups", "_leaders"),
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
