@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
+from broker.dedup.limit import id_limit, import_room
 from broker.dedup.log_rows import read_live_rows
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
@@ -163,7 +164,8 @@ class DedupProcessor:
                     new.append(replace(row, topic_id=topic.topic_id, expires_ms=expires_ms))
         if new:
             context.gate.check()
-            self._admission.check_capacity(sum(row.count for row in new))
+            if sum(row.count for row in new) > import_room(context):
+                raise id_limit(context).error()
             await context.raft.submit(encode_entry(PutIds(context.group_clock.now_ms(), new)))
         connection.reply(command)
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 from broker.config import DEDUP_IDS_MAX
 from broker.context import BrokerContext
-from broker.replicated import id_ranges
+from broker.replicated import dedup_table, id_ranges
 from broker.replicated.feature_levels import Level
 from dledger.errors import FlowControlError
 
@@ -14,6 +15,7 @@ STATE_IDS_MAX: Final = 20_000_000  # the default while ids take memory and enlar
 # Ids do not wait for the share of kept messages, because draining those may need ids. The two
 # shares together must therefore leave room for all other messages.
 DISK_SHARE_MAX: Final = 0.2
+IMPORT_SHARE_MAX: Final = 0.9  # of the limit; copied ids leave the rest to sends
 INDEX_BYTES_PER_ID: Final = 30  # including slots that have expired
 
 
@@ -44,3 +46,9 @@ def id_limit(context: BrokerContext) -> IdLimit:
     usable_bytes = max(context.gate.usable_bytes, context.config.store.disk_free_min_bytes)
     fitting = int(DISK_SHARE_MAX * usable_bytes / (size_bytes / id_count + INDEX_BYTES_PER_ID))
     return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
+
+
+def import_room(context: BrokerContext) -> int:
+    """Return how many more ids this broker group takes from one that retires."""
+    limit = math.ceil(IMPORT_SHARE_MAX * id_limit(context).id_count)
+    return max(0, limit - dedup_table.id_count(context.store.rows))

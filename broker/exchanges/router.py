@@ -30,7 +30,7 @@ from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ac
 from broker.replicated.pop_table import RunKey, pack_bits
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.task_health import FATAL_ERRORS
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, TopicNotFoundError
 from dledger.message import stored_properties
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
@@ -145,7 +145,10 @@ class ExchangeRouter:
                 del self._queues[topic_id]
             return None
         if target is None:
-            return None  # the messages wait until the queue is declared and bound again
+            raise TopicNotFoundError(
+                f"tasks of {source.name} wait for the queue {queue}, which this broker group "
+                "lacks: create its topic here, or delete its consumer group"
+            )
         policy, backlog = policy_of(target), Backlog()
         if policy.has_backlog_limit:
             backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)

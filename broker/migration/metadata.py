@@ -9,8 +9,10 @@ from typing import Final
 from broker.access.permissions import GET, checks, of_user, on_cluster
 from broker.access.users import read_rules, read_users
 from broker.context import BrokerContext
+from broker.dedup.limit import import_room
 from broker.handler_registry import HandledBy, handles
 from broker.migration.kept_room import room_bytes
+from broker.replicated.dedup_table import id_count
 from broker.replicated.live_settings import stored_settings
 from broker.replicated.request_modes import request_modes
 from broker.system_topics import is_system_group, is_system_topic
@@ -82,6 +84,8 @@ class MetadataProcessor:
             live_settings=stored_settings(store.rows),
             users=users,
             kept_room_bytes=room_bytes(self._context.gate.kept),
+            id_count=id_count(store.rows),
+            id_room=import_room(self._context),
         )
         connection.reply(command, body=encode_body(body))
 

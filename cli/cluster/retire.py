@@ -134,6 +134,14 @@ class Succession:
                 return names, size_bytes, room_bytes
         return None
 
+    def id_room(self) -> int | None:
+        """Return how many deduplication ids the targets take together, if they all report it."""
+        moves = self.move_request()
+        rooms = [
+            self.staying[name].id_room for name in {moves.target, *moves.topic_targets.values()}
+        ]
+        return None if None in rooms else sum(filter(None, rooms))
+
     def _topics(self) -> list[TopicConfig]:
         return [t for t in self.own.topics.values() if not t.name.startswith(MADE_BY_BROKERS)]
 
@@ -216,6 +224,15 @@ class Retirement:
                 f"the kept and delayed messages of {self._name} do not fit into {_some(targets)}: "
                 f"they need {needed_bytes:,} bytes of the kept share, and {room_bytes:,} are left. "
                 "Consume backlogs first, enlarge the disks, or choose another target with --to"
+            )
+        id_count, id_room = succession.own.id_count, succession.id_room()
+        # An earlier run may have copied some of the ids, which would now count twice.
+        is_resumed = self._name in await self._migration.unrouted()
+        if id_room is not None and id_count > id_room and not is_resumed:
+            raise CommandError(
+                f"the {id_count:,} deduplication ids of {self._name} do not fit into "
+                f"{succession.successor}, which has room for {id_room:,}. Raise "
+                "limits.dedup_ids_max, enlarge the disks, or choose another target with --to"
             )
         return succession
 

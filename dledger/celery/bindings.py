@@ -74,9 +74,9 @@ class ExchangeBindings:
         known = [rules for rules in found.values() if rules is not None]
         wanted = [rule for rules in known or [list(default)] for rule in rules]
         for name, rules in found.items():
+            if default:  # a broker group routes only into its own part of the queue
+                await self._client.extend_topic(self._queue, name)
             if rules is None and wanted:
-                if default:
-                    await self._client.extend_topic(self._queue, name)
                 # A new broker group has offsets for the queue, although no worker reads there.
                 change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))
                 await self._request(name, change)

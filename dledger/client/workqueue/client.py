@@ -18,7 +18,7 @@ from dledger.client.consumer.subscription_check import to_subscription_data
 from dledger.client.producer.outputs import OutputProducer
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
-from dledger.errors import RouteNotFoundError
+from dledger.errors import PartlyDoneError, RouteNotFoundError
 from dledger.model import ConsumeFrom, GroupConfig
 from dledger.remoting.bodies import ConsumerData
 
@@ -98,8 +98,12 @@ class WorkQueueClient:
             self._topics.add(topic)
 
     async def extend_topic(self, topic: str, broker_name: str) -> None:
-        """Create a topic in a broker group that was down when it was declared, if it lacks it."""
-        if broker_name not in (await self.session.route(topic, refresh=True)).groups:
+        """Create a topic in a broker group that lacks it, unless no broker group has it."""
+        try:
+            route = await self.session.route(topic, refresh=True)
+        except RouteNotFoundError:
+            return
+        if broker_name not in route.groups:
             await self.admin.create_topic(topic, broker_names=[broker_name])
 
     def has_priorities(self, queue: str) -> bool:
@@ -144,7 +148,11 @@ class WorkQueueClient:
         self._topics.discard(queue)
         self._priorities.pop(queue, None)
         self._delivery_limits.pop(queue, None)
-        await self.admin.delete_topic(queue)
+        try:
+            await self.admin.delete_topic(queue)
+        except PartlyDoneError:
+            await self.admin.delete_group(queue)  # a binding would keep tasks for no queue
+            raise
         await self.admin.delete_group(queue)
         self.session.routes.forget(queue)
 

@@ -27,6 +27,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
         users: The properties of each user that the caller may see. A secret appears as a
             fingerprint.
         kept_room_bytes: What is left of the disks' kept share. Older versions do not report it.
+        id_count, id_room: The stored deduplication ids, and how many more may be copied here.
     """
 
     topics: dict[str, TopicConfig] = {}
@@ -37,6 +38,8 @@ class Metadata(Struct, frozen=True, kw_only=True):
     live_settings: dict[str, str] = {}
     users: dict[str, dict[str, str]] = {}
     kept_room_bytes: int | None = None
+    id_count: int = 0
+    id_room: int | None = None
 
     def possible_bindings(self) -> list[tuple[str, str]]:
         """Return the pairs of a topic and a task queue between which the broker group may route.

@@ -1,5 +1,7 @@
 """Tests of Celery while one of two broker groups is down."""
 
+import contextlib
+
 import pytest
 from celery import Celery
 from kombu import Connection, Exchange, Queue
@@ -7,6 +9,7 @@ from kombu.exceptions import OperationalError
 
 from broker.replicated import bindings
 from dledger import Admin
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
 from tests.support.waiting import wait_until
@@ -80,3 +83,42 @@ def test_a_leader_that_has_never_heard_from_a_broker_group_refuses_a_new_binding
         bind("user.*")
         with pytest.raises(Exception, match="cannot change while broker group broker-b"):
             bind("order.*")
+
+
+@pytest.mark.parametrize("keeps_binding", [False, True], ids=["queue", "topic"])
+def test_a_queue_that_was_deleted_in_one_broker_group_gets_tasks_again(monkeypatch, keeps_binding):
+    monkeypatch.setattr("dledger.celery.shared_queues.REPAIR_S", 0.1)
+    exchange, received = Exchange("events", type="topic"), []
+    queue = Queue("mail", exchange, "user.*")
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            bound = queue(connection.default_channel)
+            bound.declare()
+            cluster.stop("broker-b-0")
+            wait_until(lambda: "broker-b" not in admin.cluster().brokers)
+            with pytest.raises(Exception, match="broker-b"):
+                admin.delete_topic("mail") if keeps_binding else bound.delete()
+            broker = cluster._hosts["broker-a-0"]._broker
+            assert bool([*bindings.routes(broker.store.rows)]) == keeps_binding
+            if keeps_binding:
+                connection.Producer().publish(0, exchange=exchange, routing_key="user.x")
+                health = broker._services.context.tasks.health
+                wait_until(lambda: "lacks" in health.failing().get("exchange-routing", ""))
+        cluster.restart()
+        cluster.wait_until_serving()
+        CLUSTER_CLIENTS.close()
+        with (
+            Connection(f"dledger://{cluster.nameserver}") as connection,
+            connection.Consumer([queue], on_message=received.append, no_ack=True),
+        ):
+            connection.Producer().publish(1, exchange=exchange, routing_key="user.x")
+
+            def has_all():
+                with contextlib.suppress(TimeoutError):
+                    connection.drain_events(timeout=0.1)
+                return len(received) == 1 + keeps_binding
+
+            wait_until(has_all)

@@ -3,10 +3,12 @@
 import pytest
 
 from dledger import ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
+from dledger.errors import BrokerResponseError
+from dledger.remoting.bodies.dedup import CopyIds
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
 
-LEAVING = MessageQueue("t", "broker-b", 0)
+STAYING, LEAVING = (MessageQueue("t", name, 0) for name in ("broker-a", "broker-b"))
 
 
 @pytest.fixture
@@ -61,3 +63,20 @@ def test_a_moved_dead_letter_is_the_same_input(two):
     assert not refund()
     two.run("broker-group retire broker-b", *QUICKLY)
     assert refund()
+
+
+def test_ids_that_do_not_fit_into_the_successor_refuse_the_retirement(capfd):
+    with LocalCluster(1, 2, settings={"limits": {"dedup_ids_max": 20}}) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        two = Operator(cluster, capfd)
+        with Producer(**two.place) as producer:
+            for number in range(19):
+                queue = LEAVING if number % 2 else STAYING
+                producer.send(Message("t", b""), queue=queue, dedup_id=str(number))
+            said = two.run("broker-group retire broker-b", *QUICKLY, code=1)
+            assert "9 deduplication ids of broker-b do not fit" in " ".join(said.split())
+            request = CopyIds(target="broker-a")
+            with pytest.raises(BrokerResponseError, match="dedup_ids_max"):
+                two.call(lambda admin: admin.migration().copy_dedup_ids("broker-b", request))
+            for queue in (LEAVING, STAYING):
+                producer.send(Message("t", b""), queue=queue, dedup_id=queue.broker_name)
