@@ -147,7 +147,7 @@ class ExchangeRouter:
         if target is None:
             raise TopicNotFoundError(
                 f"tasks of {source.name} wait for the queue {queue}, which this broker group "
-                "lacks: create its topic here, or delete its consumer group"
+                "lacks: create its topic here, or delete the queue"
             )
         policy, backlog = policy_of(target), Backlog()
         if policy.has_backlog_limit:

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 from dledger.client.retry import backoff_s
 from dledger.errors import ClientClosedError, DLedgerError
 from dledger.escaping import escape_line
+from dledger.outbox.budget import ROWS_MAX
 from dledger.outbox.dispatcher import Dispatcher
 from dledger.outbox.metrics import RelayMetrics
 from dledger.outbox.rows import HOLD_MAX_MS, Claim, Failure, Row
@@ -31,6 +32,7 @@ _DATABASE_RETRY_MAX_S: Final = 5.0
 _MEASURE_EVERY_S: Final = 5.0
 _LOG_EVERY_S: Final = 1.0
 _ERROR_LENGTH_MAX: Final = 500
+_CLAIM_SHRINKING: Final = 16  # after each error of the database; each claim doubles the size again
 
 
 class OnLoop(Protocol):
@@ -67,6 +69,8 @@ class Rounds:
         self._hold_s = hold_s
         self._is_measured = is_measured and hasattr(store, "backlog")
         self._measure_at = self._log_at = 0.0
+        # Holding rows needs space, so a table that has filled its disk drains only in small claims.
+        self._claim_rows_max = ROWS_MAX
         self._unreported = Sent()  # survives an error of the database, or another session's lock
 
     async def run(self) -> None:
@@ -89,6 +93,7 @@ class Rounds:
                 if interrupt := _hidden_interrupt(error, handled):
                     raise interrupt from None
                 failures += 1
+                self._claim_rows_max = max(1, self._claim_rows_max // _CLAIM_SHRINKING)
                 self.metrics.database_errors += 1
                 pause_s = backoff_s(failures, self._poll_s, _DATABASE_RETRY_MAX_S)
                 logger.warning("cannot use the outbox table, will retry: error=%s", _text(error))
@@ -134,11 +139,12 @@ class Rounds:
         budget = await self._on_loop(self._dispatcher.budget())
         if not (budget.total.row_count and budget.total.size_bytes):
             return Claim()
+        count_max = min(budget.total.row_count, self._claim_rows_max)
+        budget.total = budget.total._replace(row_count=count_max)
         claim = self._store.claim
         extra = _accepted(claim, budget=budget)
-        rows = await self._call(
-            claim, budget.total.row_count, now_ms, _in_ms(self._hold_s), **extra
-        )
+        rows = await self._call(claim, count_max, now_ms, _in_ms(self._hold_s), **extra)
+        self._claim_rows_max = min(ROWS_MAX, 2 * self._claim_rows_max)
         await self._on_loop(self._dispatcher.send(rows, budget))
         return rows if isinstance(rows, Claim) else Claim(rows)
 

@@ -23,6 +23,7 @@ from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
     NotAdmittedError,
+    PartlyDoneError,
 )
 from dledger.remoting.bodies import ClusterInfo
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader
@@ -154,18 +155,26 @@ class PartialAdmin(AsyncAdmin):
     async def forget(self, broker_name: str) -> None:
         """Remove a decommissioned broker group from the nameservers and the other broker groups.
 
-        The other broker groups stop looking up deduplication ids in it. Repeat the call for those
-        that are unavailable now.
+        The other broker groups stop looking up deduplication ids in it. The call can be repeated.
 
         Raises:
             InvalidParameterError: A replica of the broker group is still registered. Nothing took
                 effect.
+            PartlyDoneError: Another broker group is unavailable. Repeat the call when it is back.
         """
         if broker_name in (await self._session.cluster_info()).brokers:
             raise InvalidParameterError(
                 f"replicas of {broker_name} are still running; stop them first"
             )
-        for name in (await self.cluster()).brokers:
+        running = list((await self.cluster()).brokers)
+        for name in running:
             await self.migration().remove_dedup_peer(name, broker_name)
         header = DeleteKvConfigHeader(namespace=BROKER_GROUPS_NAMESPACE, key=broker_name)
         await self._session.request_all_nameservers(RequestCode.DELETE_KV_CONFIG, header)
+        missing = await self._session.missing_groups(running)
+        if failures := {
+            name: ConnectFailedError(f"{why}; when it is back, forget {broker_name} again")
+            for name, why in missing.items()
+            if name != broker_name
+        }:
+            raise PartlyDoneError(["the nameservers", *running], failures)

@@ -7,6 +7,7 @@ from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies.dedup import CopyIds
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
+from tests.support.waiting import wait_until
 
 STAYING, LEAVING = (MessageQueue("t", name, 0) for name in ("broker-a", "broker-b"))
 
@@ -80,3 +81,15 @@ def test_ids_that_do_not_fit_into_the_successor_refuse_the_retirement(capfd):
                 two.call(lambda admin: admin.migration().copy_dedup_ids("broker-b", request))
             for queue in (LEAVING, STAYING):
                 producer.send(Message("t", b""), queue=queue, dedup_id=queue.broker_name)
+
+
+def test_forget_reports_a_broker_group_that_misses_it(capfd):
+    with LocalCluster(replicas=1, groups=3) as cluster:
+        three = Operator(cluster, capfd)
+        cluster.stop("broker-b-0")
+        cluster.stop("broker-c-0")
+        said = three.run("broker-group forget broker-b", code=3)
+        assert "forget broker-b again" in " ".join(said.split())
+        cluster.restart("broker-c-0")
+        wait_until(lambda: "broker-c" in three.call(lambda admin: admin.cluster()).brokers)
+        three.run("broker-group forget broker-b")

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from dledger import Admin, Message, MessageQueue, ProducerConfig
 from dledger.errors import ConfigError
 from dledger.outbox import AsyncRelay, Relay
+from dledger.outbox.queries import Queries
 from dledger.outbox.rows import Row, new_dedup_id, new_row
 from tests.support.databases import database_server
 from tests.support.outbox import in_ms
@@ -39,6 +40,28 @@ def test_a_message_is_sent_if_and_only_if_its_transaction_commits(shop):
     [stored] = messages_in(shop.cluster, shop.topic)
     assert (stored.body, stored.tags, stored.keys) == (b"\0\xff", "t", ["key"])
     assert stored.properties["né"] == "'; --"
+
+
+@on_sqlite
+def test_a_database_that_is_too_full_for_large_claims_is_drained(shop, monkeypatch):
+    set_errors = Queries.set_errors
+
+    def set_errors_of_few_rows(queries, errors, held_until_ms):
+        if len(errors) > 3:
+            raise OSError("the table is full")
+        set_errors(queries, errors, held_until_ms)
+
+    monkeypatch.setattr(Queries, "set_errors", set_errors_of_few_rows)
+    shop.commit(*[shop.insert(b"tick")] * 10)
+    with shop.relay() as relay:
+        thread = threading.Thread(target=relay.run)
+        thread.start()
+        try:
+            wait_until(lambda: not shop.rows())
+        finally:
+            relay.stop()
+            thread.join()
+    assert len(messages_in(shop.cluster, shop.topic)) == 10
 
 
 def test_a_statement_adds_a_message_each_time_it_is_executed(shop):
