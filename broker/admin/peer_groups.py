@@ -54,6 +54,7 @@ PAIRS_PER_COMMAND: Final = 200
 OFFSETS_PER_COMMAND: Final = 2000  # an added group gets an offset in every queue
 
 Answer = dict[str, TopicGroups]  # by topic
+_Routed = dict[str, list[BindingRule] | None]  # the rules of each queue of an exchange
 
 
 class Heard(NamedTuple):
@@ -112,7 +113,7 @@ class PeerGroups:
         consumption, answer = await Consumption.load(self._context), Answer()
         rows = self._context.store.rows
         for number, topic in enumerate(self._context.store.topics.values(), 1):
-            routed = {
+            routed: _Routed = {
                 queue: bindings.rules_of(rows, topic.topic_id, queue) or []
                 for queue in bindings.queues_of(rows, topic.topic_id)
             }
@@ -192,7 +193,7 @@ class PeerGroups:
     ) -> dict[str, list[BindingRule] | None]:
         """Return the last known rules of a task queue in the silent broker groups that have some.
 
-        None stands for the rules of a broker group that has never responded.
+        None stands for the rules of a broker group that has never told them.
         """
         rules: dict[str, list[BindingRule] | None] = {}
         for name in sorted((await self.ask()).silent):
@@ -268,11 +269,21 @@ class PeerGroups:
 
 
 def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
-    """Return the answer of a broker group whose version has no table: the groups with offsets."""
+    """Return the answer of a broker group whose version has no table: the groups with offsets.
+
+    That version routes, but does not report its rules.
+    """
+    routed: defaultdict[str, _Routed] = defaultdict(dict)
+    for exchange, queue in metadata.possible_bindings():
+        routed[exchange][queue] = None
+
+    def groups_of(topic: str) -> Iterable[str]:
+        return metadata.consumers.get(topic, ())
+
     return {
-        topic.name: found
-        for topic in metadata.topics.values()
-        if (found := _describe(topic, wanted, lambda name: metadata.consumers.get(name, ()), {}))
+        name: found
+        for name, topic in metadata.topics.items()
+        if (found := _describe(topic, wanted, groups_of, routed[name]))
     }
 
 
@@ -280,7 +291,7 @@ def _describe(
     topic: TopicConfig,
     wanted: Collection[str],
     groups_of: Callable[[str], Iterable[str]],
-    routed: dict[str, list[BindingRule]],
+    routed: _Routed,
 ) -> TopicGroups | None:
     """Return what another broker group needs to know about a topic, if anything."""
     is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)

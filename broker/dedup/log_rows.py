@@ -66,6 +66,11 @@ class EntryRows:
         self._digests = b"".join(digests)
         self._ends = list(accumulate(map(len, digests)))
 
+    @property
+    def id_count(self) -> int:
+        """The number of ids in the rows."""
+        return len(self._digests) // DIGEST_BYTES
+
     @cached_property
     def _by_digest(self) -> dict[bytes, LoggedRow]:
         rows = sorted(self._rows, key=lambda each: each.row.expires_ms)

@@ -30,6 +30,7 @@ ENTRIES_CACHED: Final = 2
 ENTRIES_PER_ITERATION: Final = 8  # of the event loop; a duplicate costs the read of a whole entry
 IDS_PER_STEP: Final = 256
 _IDS_PER_ENTRY: Final = 128  # duplicates that take as long as the read of an entry
+_COST_PER_ITERATION: Final = ENTRIES_PER_ITERATION * _IDS_PER_ENTRY
 # Lookups that shared the time evenly would all miss their deadlines under overload.
 ENTRIES_PER_TURN: Final = 256
 RECENT_IDS_MAX: Final = 32_768  # about 600 bytes each
@@ -156,16 +157,19 @@ class IdTable:
                 unread.append(index)
         for start in range(0, len(unread), ENTRIES_PER_TURN):
             async with self._turn:
-                turn = unread[start : start + ENTRIES_PER_TURN]
-                for count, index in enumerate(turn, 1):
-                    logged |= self._read(index, by_index[index])
-                    if count % ENTRIES_PER_ITERATION == 0 or count == len(turn):
+                turn, cost = unread[start : start + ENTRIES_PER_TURN], 0
+                for index in turn:
+                    rows = self._readable_rows(index)
+                    logged |= self._pick(index, rows, by_index[index])
+                    # Decoding one of an entry's ids costs far less than a duplicate.
+                    cost += max(_IDS_PER_ENTRY, 0 if rows is None else rows.id_count // 16)
+                    if cost >= _COST_PER_ITERATION or index == turn[-1]:
+                        cost = 0
                         await asyncio.sleep(0)
         return logged
 
-    def _read(self, index: int, digests: Sequence[bytes]) -> _Logged:
+    def _pick(self, index: int, rows: EntryRows | None, digests: Sequence[bytes]) -> _Logged:
         """Return what an entry records about ids. Remember it if it was read for just a few."""
-        rows = self._readable_rows(index)
         found = {} if rows is None else {(index, digest): rows.get(digest) for digest in digests}
         if len(found) <= _SCATTERED_IDS_MAX:
             for key, each in found.items():
@@ -259,7 +263,7 @@ class IdTable:
         return found
 
     def _spend(self, cost: int) -> None:
-        if self._cost + cost > ENTRIES_PER_ITERATION * _IDS_PER_ENTRY:
+        if self._cost + cost > _COST_PER_ITERATION:
             raise PrefetchNeededError
         if not self._cost:
             asyncio.get_running_loop().call_soon(self._reset_cost)

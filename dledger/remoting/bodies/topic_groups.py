@@ -25,10 +25,10 @@ class TopicGroups(Struct, frozen=True):
         is_kept: Whether the responding broker group keeps the topic until it is consumed.
         groups: The consumer groups that have used the topic there.
         protections: The topic's own attributes there with which a higher value keeps more.
-        bindings: For an exchange, the rules by which it routes there, by task queue.
+        bindings: For an exchange, the rules of each task queue there, or None if they are unknown.
     """
 
     is_kept: bool
     groups: list[str]
     protections: dict[str, int] = {}
-    bindings: dict[str, list[BindingRule]] = {}
+    bindings: dict[str, list[BindingRule] | None] = {}

@@ -1,6 +1,7 @@
 """Tests of Celery while one of two broker groups is down."""
 
 import contextlib
+from importlib import import_module
 
 import pytest
 from celery import Celery
@@ -10,6 +11,7 @@ from kombu.exceptions import OperationalError
 from broker.replicated import bindings
 from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.codes import RequestCode
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
 from tests.support.waiting import wait_until
@@ -63,6 +65,33 @@ def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_do
             cluster.restart()
             cluster.wait_until_serving()
         bind("order.*")
+
+
+def test_a_new_binding_is_refused_while_a_broker_group_of_an_earlier_release_is_down(monkeypatch):
+    def bind(key):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", Exchange("events", type="topic"), key)(connection).declare()
+
+    async def call_earlier_release(others, name, code, *arguments, **options):
+        if code is RequestCode.EXCHANGE_TOPIC_GROUPS:
+            raise other_groups.OlderVersionError("it runs an older version")
+        return await call(others, name, code, *arguments, **options)
+
+    other_groups = import_module("dledger.testing.server_loader.broker.other_groups")
+    call = other_groups.OtherGroups.call
+    monkeypatch.setattr(other_groups.OtherGroups, "call", call_earlier_release)
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("events%exchange")
+        bind("user.*")
+        host = cluster._hosts["broker-a-0"]
+        host._loop.run(host._broker._services.peer_groups.ask())
+        cluster.stop("broker-b-0")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        bind("user.*")
+        with pytest.raises(Exception, match="cannot change while broker group broker-b"):
+            bind("order.*")
 
 
 def test_a_leader_that_has_never_heard_from_a_broker_group_refuses_a_new_binding():
