@@ -4,8 +4,8 @@ From `Level.FIFTH_RELEASE`, the leader moves the messages of inline timers into 
 themselves record the progress, so the next leader continues where this one stopped. It waits until
 the disks have room for all of them, so that the move causes no early deletion.
 
-A leader that finds a timer damaged in its state transfers leadership. The next leader has its own
-copy. It delivers that, or moves it into the log, which replaces a damaged inline message.
+A leader that finds a timer or a half message damaged in its state transfers leadership. The next
+leader has its own copy. It delivers that, or moves it into the log, which replaces a damaged one.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class TimerUpkeep:
         context.timer_bodies.has_found_damage = False  # the next failed read sets it again
         if context.clock.monotonic() < self._next_transfer_s or not context.raft.peer_progress():
             return
-        logger.warning("a delayed message is damaged on this leader, transferring leadership")
+        logger.warning("a message in this leader's state is damaged, transferring leadership")
         try:
             await context.raft.transfer_leadership()
         except DLedgerError as error:

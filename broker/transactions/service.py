@@ -37,6 +37,7 @@ from dledger.errors import (
     InvalidParameterError,
     LeadershipLostError,
     OffsetOutOfRangeError,
+    RemoteProtocolError,
     RepairPendingError,
     RequestError,
     TopicNotFoundError,
@@ -45,6 +46,7 @@ from dledger.errors import (
 from dledger.message import (
     Property,
     ReceivedMessage,
+    decode_stored,
     offset_message_id,
     pack_host,
     validate_group,
@@ -361,8 +363,18 @@ class TransactionService:
             kept = transaction_table.kept_message(self._context.store.rows, half_offset)
             if kept is None:
                 return None  # deleted by an earlier dledger version
-            stored = memoryview(kept)
+            return self._verified_copy(half_offset, kept)
         return half_messages.decode_half(stored)
+
+    def _verified_copy(self, half_offset: int, kept: bytes) -> ReceivedMessage:
+        """Decode a copy from the state, which an earlier release may have left damaged."""
+        try:
+            return decode_stored(kept, decompress=False, verify_crc=True)
+        except RemoteProtocolError as error:
+            self._context.timer_bodies.has_found_damage = True  # hands over to another replica
+            raise RepairPendingError(
+                f"half message {half_offset} is damaged in this replica's state: {error}"
+            ) from error
 
     # --- checking -----------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from broker.replicated import transaction_table
 from broker.transactions.service import TransactionService
 from dledger import (
     AsyncTransactionProducer,
@@ -101,6 +102,23 @@ def test_an_open_transaction_survives_log_retention(tmp_path):
             assert message.properties["UNIQ_KEY"] == "U"
 
     asyncio.run(run())
+
+
+async def test_a_damaged_copy_of_a_half_message_is_not_committed(tmp_path, monkeypatch):
+    store = {"segment_bytes": 64 * 1024, "disk_free_min_bytes": 1, "retention_bytes": 200_000}
+    timing = {"retention_check_s": 0.05, "drain_s": 0.3}
+    async with single_broker(tmp_path, store=store, timing=timing) as (broker, client):
+        await client.create_topic("t", queues=2)
+        opened, read = await half(client, b"pay 100"), transaction_table.kept_message
+        while broker.log.offset_min <= opened["commitLogOffset"]:
+            assert (await client.send("t", bytes(30_000))).code == 0
+        with monkeypatch.context() as damaged:
+            damaged.setattr(
+                transaction_table, "kept_message", lambda *at: read(*at).replace(b"y 100", b"y 900")
+            )
+            assert "is damaged in this replica's state" in (await end(client, opened, 8)).remark
+        assert (await end(client, opened, 8)).code == 0
+        assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"pay 100"]
 
 
 def test_a_delayed_half_message_is_rejected_and_not_stored(tmp_path):
