@@ -1,8 +1,11 @@
 """The identity of a dead letter that a consumer group reads as a message. No I/O.
 
 A dead letter's RETRY_TOPIC and ORIGIN_MESSAGE_ID name the message that failed, so they cannot tell
-a retry of the dead letter from a retry of that message. Each copy of a dead letter, moved or
-retried, therefore has `Property.DEAD_LETTER_ID`: the topic and offset message ID of the first copy.
+a retry of the dead letter from a retry of that message. Each copy of a dead letter therefore has an
+ID in `Property.DEAD_LETTER_ID`: the topic and offset message ID of the first copy.
+
+The message that failed may be a dead letter itself. Its ID then follows after a semicolon, and
+applies again after a replay.
 """
 
 from __future__ import annotations
@@ -18,16 +21,24 @@ def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
     """Return the properties for a copy of a message, with its ID if it is a dead letter."""
     properties, topic = dict(message.properties), message.topic
     if topic.startswith(DEAD_LETTER_PREFIX) and dead_letter_topic_of(properties) != topic:
-        properties[Property.DEAD_LETTER_ID] = f"{topic} {message.offset_message_id}"
+        ids = f"{topic} {message.offset_message_id}", properties.get(Property.DEAD_LETTER_ID)
+        properties[Property.DEAD_LETTER_ID] = ";".join(filter(None, ids))
     return properties
 
 
 def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:
     """Remove the ID of a dead letter of `topic`, from a message that is no copy of it."""
     if dead_letter_topic_of(properties) == topic:
-        del properties[Property.DEAD_LETTER_ID]
+        earlier = properties.pop(Property.DEAD_LETTER_ID).partition(";")[2]
+        if earlier:
+            properties[Property.DEAD_LETTER_ID] = earlier
+
+
+def dead_letter_id(properties: Mapping[str, str]) -> str:
+    """Return the ID of the dead letter of which a message is a copy, or "" if it is none."""
+    return properties.get(Property.DEAD_LETTER_ID, "").partition(";")[0]
 
 
 def dead_letter_topic_of(properties: Mapping[str, str]) -> str:
     """Return the topic of the dead letter of which a message is a copy, or "" if it is none."""
-    return properties.get(Property.DEAD_LETTER_ID, "").partition(" ")[0]
+    return dead_letter_id(properties).partition(" ")[0]

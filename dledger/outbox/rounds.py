@@ -69,7 +69,7 @@ class Rounds:
         self._hold_s = hold_s
         self._is_measured = is_measured and hasattr(store, "backlog")
         self._measure_at = self._log_at = 0.0
-        # Holding rows needs space, so a table that has filled its disk drains only in small claims.
+        # Holding rows needs space, and a nearly full database may have it only for a few.
         self._claim_rows_max = ROWS_MAX
         self._unreported = Sent()  # survives an error of the database, or another session's lock
 

@@ -29,7 +29,7 @@ from dledger.message import (
     encode_properties,
     validate_group,
 )
-from dledger.message.dead_letter_ids import drop_dead_letter_id
+from dledger.message.dead_letter_ids import drop_dead_letter_id, with_dead_letter_id
 from dledger.model import MessageQueue, PullStatus
 from dledger.remoting.admin_headers import DeleteDeadLettersHeader
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
@@ -232,7 +232,7 @@ class DeadLetters:
             message.broker_name,
             message,
             message.topic,
-            message.properties,
+            with_dead_letter_id(message),
             reconsume_times=message.reconsume_times,
         )
 

@@ -48,7 +48,7 @@ from dledger.errors import (
     RouteNotFoundError,
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
-from dledger.message.dead_letter_ids import with_dead_letter_id
+from dledger.message.dead_letter_ids import dead_letter_id, with_dead_letter_id
 from dledger.message.records import OutputPhase, OutputState
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
@@ -96,7 +96,7 @@ def input_id(message: ReceivedMessage) -> str:
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
     first_copy = f"{message.topic} {origin or message.offset_message_id}"
     if is_retry or message.topic.startswith(DEAD_LETTER_PREFIX):
-        first_copy = named.get(Property.DEAD_LETTER_ID, first_copy)
+        first_copy = dead_letter_id(named) or first_copy
     text = f"{first_copy} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cli.main import run
 from dledger import (
     Admin,
+    AsyncAdmin,
     AsyncPushConsumer,
     Message,
     Producer,
@@ -18,6 +19,7 @@ from dledger import (
     SimpleConsumer,
     SimpleConsumerConfig,
 )
+from dledger.client.admin.dead_letters import dead_letter
 from dledger.client.admin.users import UserRule
 from dledger.client.consumer.ack_and_send import input_id
 from dledger.errors import (
@@ -328,6 +330,19 @@ def test_a_retried_input_is_remembered_for_the_window_of_its_own_topic(cluster, 
     with stage.push() as consumer:
         consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"second"))
     assert stage.outputs(stage.near) == [b"first"]
+
+
+async def test_a_requeued_dead_letter_is_the_same_input(stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        consumer.poll(30).nack(dead_letter=True)
+    options = {"subscriptions": {f"%DLQ%{stage.name}": "*"}, "consume_from": "earliest"}
+    with PushConsumer(f"{stage.name}-reader", **options, **stage.place) as consumer:
+        letter = consumer.poll(30)
+        async with AsyncAdmin(**stage.place) as admin:
+            await admin.dead_letters().requeue(dead_letter(stage.name, letter))
+        copy = consumer.poll(30)
+    assert (copy.queue_offset, input_id(copy)) == (1, input_id(letter))
 
 
 def test_a_retried_dead_letter_is_delivered_as_the_same_input(stage):

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from broker.messages.dead_letters import send_back
 from dledger.client.consumer.ack_and_send import input_id
 from dledger.message import Property, decode_stored, encode_properties, encode_stored, pack_host
+from dledger.message.dead_letter_ids import drop_dead_letter_id, with_dead_letter_id
 from dledger.model import GroupConfig
 
 _offsets = count(step=1000)
@@ -51,3 +52,14 @@ def test_a_message_and_each_of_its_dead_letters_are_inputs_that_their_retries_sh
         retry = failed(message, "other", level=1)
         assert input_id(as_delivered(retry)) == input_id(message)
         assert input_id(as_delivered(failed(retry, "other", level=1))) == input_id(message)
+
+
+def test_copies_of_a_dead_letter_of_a_dead_letter_keep_both_identities():
+    first = failed(stored("payments", {Property.UNIQUE_KEY: "K"}), "a", level=-1)
+    second = failed(first, "reader", level=-1)
+    moved = stored(second.topic, with_dead_letter_id(second))
+    assert input_id(moved) == input_id(second) != input_id(first)
+    for letter in (second, moved):
+        drop_dead_letter_id(letter.properties, letter.topic)  # as a replay does
+        replayed = stored("%RETRY%reader", letter.properties)
+        assert input_id(as_delivered(replayed)) == input_id(first)
