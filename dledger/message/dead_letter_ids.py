@@ -10,7 +10,7 @@ applies again after a replay.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.message.properties import Property
@@ -42,3 +42,9 @@ def dead_letter_id(properties: Mapping[str, str]) -> str:
 def dead_letter_topic_of(properties: Mapping[str, str]) -> str:
     """Return the topic of the dead letter of which a message is a copy, or "" if it is none."""
     return dead_letter_id(properties).partition(" ")[0]
+
+
+def restore_dead_letter_topic(message: ReceivedMessage, subscribed: Container[str]) -> None:
+    """Give a retried dead letter the topic from which its consumer first got it."""
+    if (topic := dead_letter_topic_of(message.properties)) in subscribed:
+        message.topic = topic

@@ -26,7 +26,7 @@ from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import ONLY_HIGHER
 from dledger.errors import DLedgerError, InvalidParameterError
 from dledger.message import Property, ReceivedMessage
-from dledger.message.dead_letter_ids import dead_letter_topic_of
+from dledger.message.dead_letter_ids import restore_dead_letter_topic
 from dledger.model import MessageQueue, PullStatus
 from dledger.runtime.lifecycle import start_task
 
@@ -524,9 +524,7 @@ class AssignedQueues:
         ours: list[ReceivedMessage] = []
         for message in messages:
             message.topic = message.properties.get(Property.RETRY_TOPIC, message.topic)
-            dead_letter_topic = dead_letter_topic_of(message.properties)
-            if dead_letter_topic in self._subscriptions:
-                message.topic = dead_letter_topic
+            restore_dead_letter_topic(message, self._subscriptions)
             if message.topic in self._subscriptions:
                 ours.append(message)
             else:

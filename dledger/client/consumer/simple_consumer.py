@@ -35,6 +35,7 @@ from dledger.errors import (
     RouteNotFoundError,
 )
 from dledger.message import ReceivedMessage
+from dledger.message.dead_letter_ids import restore_dead_letter_topic
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.bodies import ConsumerData
 from dledger.runtime.lifecycle import start_task
@@ -323,6 +324,8 @@ class AsyncSimpleConsumer(LeasingConsumer):
                     forbidden = error
                 continue
             responded = True
+            for message in popped if source.topic == self._retry.topic else ():
+                restore_dead_letter_topic(message, self._subscriptions)
             self._leaderless.discard(source.broker_name)
             found = [message for message in popped if self._is_wanted(message, subscription)]
             if found:

@@ -345,7 +345,8 @@ async def test_a_requeued_dead_letter_is_the_same_input(stage):
     assert (copy.queue_offset, input_id(copy)) == (1, input_id(letter))
 
 
-def test_a_retried_dead_letter_is_delivered_as_the_same_input(stage):
+@pytest.mark.parametrize("kind", [PushConsumer, SimpleConsumer])
+def test_a_retried_dead_letter_is_delivered_as_the_same_input(stage, kind):
     stage.put(b"in")
     with stage.push() as consumer:
         consumer.poll(30).nack(dead_letter=True)
@@ -353,8 +354,10 @@ def test_a_retried_dead_letter_is_delivered_as_the_same_input(stage):
     options = {"subscriptions": {topic: "*"}, "consume_from": "earliest", **stage.place}
     with PushConsumer(f"{stage.name}-reader", **options) as consumer:
         letter = consumer.poll(30)
+        consumer.pause()
         letter.nack(0)
-        retry = consumer.poll(30)
+    with kind(f"{stage.name}-reader", **options) as consumer:
+        retry = consumer.poll(30) if kind is PushConsumer else wait_until(consumer.receive)[0]
         assert (retry.topic, retry.body, retry.reconsume_times) == (topic, b"in", 2)
         assert input_id(retry) == input_id(letter)
         consumer.ack_and_send(retry, Message(stage.near, b"refund"))
