@@ -56,6 +56,7 @@ class _Pass:
             for name, row in self.table.groups().items()
             if waits_for(context.store, topic.name, name)
         }
+        self._selective = [name for name, row in self.groups.items() if not row.follows_all]
         self._name = topic.name
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)
@@ -91,7 +92,9 @@ class _Pass:
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
         followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
-        is_consumed = bool(followers) and topic.end <= needed_offset
+        # A group that reads everything says nothing about one that may yet ask for this name.
+        is_followed = any(group in followers for group in self._selective or followers)
+        is_consumed = is_followed and topic.end <= needed_offset
         for group in followers or self.groups:
             progress = table.progress(name, group, self.groups[group], low)
             found = table.messages(name, progress.cursor, 1) if progress.cursor < topic.end else []

@@ -413,6 +413,18 @@ def test_a_lite_topic_does_not_expire_after_a_reset_to_its_messages(scene, is_ke
     assert scene.read_lite("replaying", parent, "alice") == [b"hello"]
 
 
+def test_a_group_that_reads_all_lite_topics_lets_none_expire_for_another(scene):
+    options = ["--lite", "--lite-expiration", "30m", "--nameserver", scene.cluster.nameserver]
+    assert run(["topic", "create", "chats", *options]) == 0
+    for name in ("alice", "bob"):
+        scene.producer.send(Message("chats", name.encode()).with_lite_topic(name))
+    assert scene.read_lite("gateway", "chats", "bob") == [b"bob"]
+    assert sorted(scene.read_lite("archive", "chats", "*")) == [b"alice", b"bob"]
+    scene.cluster.advance(hours=1)
+    assert scene.read_lite("late", "chats", "bob") == []
+    assert scene.read_lite("gateway", "chats", "alice") == [b"alice"]
+
+
 def test_a_reset_stops_the_removal_of_an_expired_lite_topic(scene, monkeypatch):
     commands = sys.modules[f"{server_loader.__name__}.broker.replicated.lite_commands"]
     monkeypatch.setattr(commands, "DELETIONS_PER_COMMAND_MAX", 2)
