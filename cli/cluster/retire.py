@@ -134,13 +134,17 @@ class Succession:
                 return names, size_bytes, room_bytes
         return None
 
-    def id_room(self) -> int | None:
-        """Return how many deduplication ids the targets take together, if they all report it."""
+    def id_shortage(self) -> tuple[str, int] | None:
+        """Return a target that lacks room for the deduplication ids, with the number that fit.
+
+        The topics of the ids are unknown, so each target must have room for all.
+        """
         moves = self.move_request()
-        rooms = [
-            self.staying[name].id_room for name in {moves.target, *moves.topic_targets.values()}
-        ]
-        return None if None in rooms else sum(filter(None, rooms))
+        for name in sorted({moves.target, *moves.topic_targets.values()}):
+            room = self.staying[name].id_room
+            if room is not None and room < self.own.id_count:
+                return name, room
+        return None
 
     def _topics(self) -> list[TopicConfig]:
         return [t for t in self.own.topics.values() if not t.name.startswith(MADE_BY_BROKERS)]
@@ -225,13 +229,13 @@ class Retirement:
                 f"they need {needed_bytes:,} bytes of the kept share, and {room_bytes:,} are left. "
                 "Consume backlogs first, enlarge the disks, or choose another target with --to"
             )
-        id_count, id_room = succession.own.id_count, succession.id_room()
         # An earlier run may have copied some of the ids, which would now count twice.
         is_resumed = self._name in await self._migration.unrouted()
-        if id_room is not None and id_count > id_room and not is_resumed:
+        if not is_resumed and (id_shortage := succession.id_shortage()):
+            target, id_room = id_shortage
             raise CommandError(
-                f"the {id_count:,} deduplication ids of {self._name} do not fit into "
-                f"{succession.successor}, which has room for {id_room:,}. Raise "
+                f"the {succession.own.id_count:,} deduplication ids of {self._name} do not fit "
+                f"into {target}, which has room for {id_room:,}. Raise "
                 "limits.dedup_ids_max, enlarge the disks, or choose another target with --to"
             )
         return succession
