@@ -126,7 +126,9 @@ class Outbox:
         `op.get_bind()`.
         """
         adapter = _Connection(self.table, connection)
-        if adapter.vendor == MYSQL and not queries.has_exact_collation(adapter):
+        if adapter.vendor == MYSQL and not (
+            queries.has_exact_collation(adapter) and queries.has_innodb(adapter)
+        ):
             _set_collation(self.table, connection)
         existing = adapter.indexes()
         for columns, index in self._indexes.items():

@@ -290,7 +290,8 @@ def test_the_table_has_transactions_whatever_the_default_engine(new_shop, is_new
             shop.table.drop(connection)
             shop.table.create(connection)
         else:
-            connection.exec_driver_sql(f"ALTER TABLE {shop.table.name} ENGINE=Aria")
+            exact = "CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_nopad_bin"
+            connection.exec_driver_sql(f"ALTER TABLE {shop.table.name} ENGINE=Aria, {exact}")
             shop.outbox.migrate(connection)
     with shop.engine.connect() as connection:
         connection.execute(shop.insert(b"rolled back"))
