@@ -17,6 +17,7 @@ from broker.access.permissions import UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
+from broker.messages.copies import copy_of
 from broker.migration.remaining import holds_user_messages, pending
 from broker.other_groups import OtherGroups
 from broker.replicated.commands import encode_commit_offsets
@@ -26,8 +27,9 @@ from broker.runtime.message_reader import real_topic
 from broker.runtime.timer_bodies import until_deadline
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
-from dledger.errors import RequestError
-from dledger.message import stored_topic
+from dledger.errors import MessageRejectedError, RequestError
+from dledger.message import decode_stored, encode_properties, pack_host, stored_topic
+from dledger.message.dead_letter_ids import with_dead_letter_id
 from dledger.remoting.bodies.migration import (
     ImportMessages,
     MoveMessages,
@@ -41,6 +43,7 @@ from store.state.timer_table import Timer
 BATCH_COUNT_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 512 * 1024
 _ALL: Final = 1 << 62
+_NO_HOST: Final = pack_host("127.0.0.1", 0)  # the target stores its own
 
 
 class ExportProcessor:
@@ -113,7 +116,8 @@ class ExportProcessor:
         for queue_id in sorted(queue for of, queue in store.queues if of == topic.topic_id):
             if offsets := pending(store, REPLAY_GROUP, topic, queue_id)[:BATCH_COUNT_MAX]:
                 batch = self._read(topic.topic_id, queue_id, offsets)
-                messages = [(stored, 0, context.message_ages.age_ms(stored)) for stored in batch]
+                age_ms = context.message_ages.age_ms
+                messages = [(_identified(stored), 0, age_ms(stored)) for stored in batch]
                 await self._send(request.topic_targets.get(topic.name, request.target), messages)
                 progress = (REPLAY_GROUP, topic.name, queue_id, offsets.start + len(messages))
                 await context.raft.submit(encode_commit_offsets([progress]))
@@ -139,3 +143,25 @@ class ExportProcessor:
         topics = (self._context.store.topic(name) for name in names if name.startswith(on_demand))
         body = ImportMessages(topics=list(filter(None, topics)), messages=list(messages))
         await self._others.call(target, Code.IMPORT_MESSAGES, body)
+
+
+def _identified(stored: bytes) -> bytes:
+    """Return a stored message, with its ID added if it is a dead letter and has room for it."""
+    if not stored_topic(stored).startswith(DEAD_LETTER_PREFIX):
+        return stored
+    message = decode_stored(stored, decompress=False)
+    properties = with_dead_letter_id(message)
+    try:
+        raw = encode_properties(properties)
+    except MessageRejectedError:
+        return stored
+    copy = copy_of(
+        message,
+        topic=message.topic,
+        queue_id=message.queue_id,
+        reconsume_times=message.reconsume_times,
+        properties=properties,
+        raw=raw,
+        store_host=_NO_HOST,
+    )
+    return bytes(copy.stored)

@@ -38,7 +38,6 @@ from dledger.message import (
     stored_properties,
     validate_topic,
 )
-from dledger.message.dead_letter_ids import with_dead_letter_id
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import ImportMessages, decode_body
 from dledger.remoting.commands import Command
@@ -145,10 +144,6 @@ class ImportProcessor:
         self, message: ReceivedMessage, stored: bytes, queue_id: int, due_ms: int, age_ms: int
     ) -> EncodedMessage:
         raw = self._properties(stored, due_ms, age_ms)
-        if message.topic.startswith(DEAD_LETTER_PREFIX):
-            message.properties = decode_properties(raw)
-            with suppress(MessageRejectedError):  # without room for its ID, it is a new input
-                raw = encode_properties(with_dead_letter_id(message))
         copy = copy_of(
             message,
             topic=message.topic,

@@ -361,6 +361,12 @@ def test_a_retried_dead_letter_is_delivered_as_the_same_input(stage, kind):
         assert (retry.topic, retry.body, retry.reconsume_times) == (topic, b"in", 2)
         assert input_id(retry) == input_id(letter)
         consumer.ack_and_send(retry, Message(stage.near, b"refund"))
+    with Admin(**stage.place) as admin:
+        admin.delete_topic(stage.name)  # the input is remembered under the dead-letter topic
+        admin.reset_offsets(f"{stage.name}-reader", topic, "earliest")
+    with PushConsumer(f"{stage.name}-reader", **options) as consumer:
+        consumer.ack_and_send(consumer.poll(30), Message(stage.second, b"declined"))
+    assert stage.outputs(stage.second) == []
     assert stage.outputs(stage.near) == [b"refund"]
 
 
