@@ -372,13 +372,15 @@ def test_damage_that_the_peers_have_deleted_stops_no_replica(
     victim = group.followers()[0]
     release_without_deleting(group, victim, monkeypatch)
     group.flip(victim, 0)
-    health = group.cluster._host(victim)._broker._tasks.health
-    # Each request for the status reads the oldest records.
-    wait_until(
-        lambda: (
-            group.info(victim, "logDamagedRecords") and health.failure_counts["log-repair"] >= 12
-        )
-    )
+    host = group.cluster._host(victim)
+
+    async def count_failures_after_a_read() -> int:
+        log = host._broker.log
+        with pytest.raises(RepairPendingError):
+            log.read_entries(log.first_index, 100, 1 << 20)
+        return host._broker._tasks.health.failure_counts["log-repair"]
+
+    wait_until(lambda: host._loop.run(count_failures_after_a_read()) >= 12)
     group.cluster.kill(victim)
     group.cluster.restart(victim)
     assert group.find(victim, 1), "the start did not need the damaged segment"
