@@ -55,9 +55,9 @@ class KeptShare:
         """Whether producers have used up their share."""
         return self._exceeds(SHARE)
 
-    def accepts(self, holder: str, *, is_output: bool = False) -> bool:
-        """Return whether a holder may grow."""
-        return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE)
+    def accepts(self, holder: str, *, is_output: bool = False, added_bytes: int = 0) -> bool:
+        """Return whether a holder may grow, after it has by `added_bytes` since the measurement."""
+        return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE, added_bytes)
 
     def accepts_copies(self, holders: Sequence[str], copied_bytes: int) -> bool:
         """Return whether holders may grow by copies, after `copied_bytes` of unmeasured ones."""

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, Limits
-from broker.append.kept_share import KeptShare
+from broker.append.kept_share import TRANSACTIONS, KeptShare
 from broker.interfaces import RaftView
 from dledger.errors import DiskFullError, FlowControlError, NotLeaderError
 
@@ -41,6 +41,7 @@ class WriteGate:
         measure: Updates the three attributes above.
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
+        opened_bytes: How much the space for open transactions has grown since then.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
@@ -65,7 +66,7 @@ class WriteGate:
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
-        self.copied_bytes = 0
+        self.copied_bytes = self.opened_bytes = 0
         self.held_topics: Collection[str] = ()
         self.owed_half_bytes = 0
 
@@ -137,7 +138,8 @@ class WriteGate:
 
     def check_kept_data(self, holder: str, *, is_output: bool = False) -> None:
         """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow."""
-        if not self.kept.accepts(holder, is_output=is_output):
+        added_bytes = self.opened_bytes if holder == TRANSACTIONS else 0
+        if not self.kept.accepts(holder, is_output=is_output, added_bytes=added_bytes):
             raise DiskFullError(
                 f"further {holder} are refused: the disk is nearly full of messages that must stay"
             )

@@ -17,6 +17,7 @@ from broker.append.write_gate import LAST_BYTES
 from broker.context import BrokerContext
 from broker.disk.eviction import AMPLIFICATION_RESCUE
 from broker.disk.id_indexer import merge_bytes_max
+from broker.disk.lite_positions import owed_position_bytes
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError
 from store.filesystem import FileSystem
@@ -180,7 +181,7 @@ class DiskBudget:
                 "topics that are kept until consumed cannot grow: kept_bytes=%d",
                 kept_bytes,
             )
-        gate.kept, gate.copied_bytes = kept, 0
+        gate.kept, gate.copied_bytes, gate.opened_bytes = kept, 0, 0
 
     def _update_gate(self) -> None:
         free_bytes = self.measure().own.free_bytes
@@ -270,5 +271,5 @@ class DiskBudget:
             snapshot_bytes=store.snapshot_bytes(),
             merge_bytes=merge_bytes_max(store.ids),
             move_bytes=move_bytes,
-            owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
+            owed_bytes=delayed_bytes + context.gate.owed_half_bytes + owed_position_bytes(context),
         )

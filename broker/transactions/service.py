@@ -188,6 +188,7 @@ class TransactionService:
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
         attached = transaction_table.attached_open(group, immunity_ms)
         self._context.gate.owed_half_bytes += COPY_AMPLIFICATION * encoder.size_bytes
+        self._context.gate.opened_bytes += COPY_AMPLIFICATION * encoder.size_bytes
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
             def appended(first: int, offsets: list[int], failure: DLedgerError | None) -> None:
@@ -257,12 +258,14 @@ class TransactionService:
         self._refused.discard(end.half_offset)
         if not end.is_commit:
             await self._end_without_message(end.half_offset, Outcome.ROLLED_BACK)
-            return
-        try:
-            await self._commit(end.half_offset, message)
-        except DiskFullError:
-            self._refused.add(end.half_offset)
-            raise
+        else:
+            try:
+                await self._commit(end.half_offset, message)
+            except DiskFullError:
+                self._refused.add(end.half_offset)
+                raise
+        gate = self._context.gate
+        gate.opened_bytes = max(0, gate.opened_bytes - COPY_AMPLIFICATION * half.size_bytes)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
         """Return the half message of the open transaction at these offsets, or None."""

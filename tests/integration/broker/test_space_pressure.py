@@ -754,6 +754,16 @@ async def test_a_short_disk_does_not_copy_many_open_transactions_into_the_state(
         assert group.leader.store.queue_bounds(group.leader.store.topic("t").topic_id, 1)[1] == 60
 
 
+async def test_open_transactions_count_toward_the_kept_share_between_two_passes(running):
+    async with running() as group:
+        await group.client.create_topic("t", queues=2)
+        group.context.gate.kept = KeptShare(usable_bytes=60 * BODY)  # the share of 10 transactions
+        for _ in range(20):
+            assert (await end(group.client, await half(group.client, bytes(BODY)), 12)).code == 0
+        properties = {"TRAN_MSG": "true", "PGROUP": "p"}
+        assert await group.fill("t", BODY, properties=properties, sys_flag=4) == 10
+
+
 async def test_the_size_limit_does_not_copy_many_open_transactions_into_the_state(running):
     async with running() as group:
         await group.client.create_topic("t", queues=2)

@@ -425,6 +425,27 @@ def test_a_group_that_reads_all_lite_topics_lets_none_expire_for_another(scene):
     assert scene.read_lite("gateway", "chats", "alice") == [b"alice"]
 
 
+def test_room_is_reserved_for_the_positions_in_kept_lite_topics_until_they_exist(scene):
+    def owed_bytes():
+        broker = scene.broker()
+        return scene.cluster._hosts["broker-a-0"]._loop.run(measure(broker))
+
+    async def measure(broker):
+        return broker._retention._retention._budget.measure().reserves.owed_bytes
+
+    scene.cluster.create_topic("inboxes", lite=True)
+    scene.admin.retention().set("inboxes", keep_until_consumed=True)
+    scene.producer.send(Message("inboxes", b"").with_lite_topic("first"))
+    for group in ("one", "two"):
+        scene.read_lite(group, "inboxes", "*")
+    before = owed_bytes()
+    scene.producer.send_batch([Message("inboxes", b"").with_lite_topic(f"u{n}") for n in range(8)])
+    both = owed_bytes() - before
+    assert both > 2 * 8 * 500
+    assert len(scene.read_lite("one", "inboxes", "*")) == 8
+    assert owed_bytes() - before == both // 2
+
+
 def test_a_reset_stops_the_removal_of_an_expired_lite_topic(scene, monkeypatch):
     commands = sys.modules[f"{server_loader.__name__}.broker.replicated.lite_commands"]
     monkeypatch.setattr(commands, "DELETIONS_PER_COMMAND_MAX", 2)
