@@ -70,8 +70,7 @@ class Reserves:
         snapshot_bytes: For the snapshot that precedes the deletion of segments.
         merge_bytes: For merging files of the id index.
         move_bytes: For moving the messages that must stay out of the oldest segments.
-        owed_bytes: For the copies that pending delayed messages and open transactions will need,
-            and for the positions of consumer groups in kept lite topics.
+        owed_bytes: For the copies that pending delayed messages and open transactions will need.
     """
 
     unit_bytes: int

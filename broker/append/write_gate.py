@@ -17,7 +17,9 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, Limits
@@ -42,6 +44,7 @@ class WriteGate:
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
         opened_bytes: How much the space for open transactions has grown since then.
+        position_bytes: The space that consuming each kept parent of lite topics will take.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
@@ -67,6 +70,7 @@ class WriteGate:
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
         self.copied_bytes = self.opened_bytes = 0
+        self.position_bytes = Counter[str]()
         self.held_topics: Collection[str] = ()
         self.owed_half_bytes = 0
 
@@ -143,6 +147,17 @@ class WriteGate:
             raise DiskFullError(
                 f"further {holder} are refused: the disk is nearly full of messages that must stay"
             )
+
+    def accepts_kept_topic(self, topic: str, *, is_output: bool) -> bool:
+        """Return whether a topic that is kept until consumed may grow."""
+        kept, own_bytes = self.kept, self.position_bytes[topic]
+        if own_bytes:
+            kept = replace(
+                kept,
+                usable_bytes=min(kept.usable_bytes, self.usable_bytes),  # the state grows fast
+                total_bytes=kept.total_bytes + self.position_bytes.total() - own_bytes,
+            )
+        return kept.accepts(topic, is_output=is_output, added_bytes=own_bytes)
 
     def check_messages(self, size_bytes: int, is_owed: bool = False) -> None:
         """Raise `DiskFullError` if messages would take space that is reserved for other work."""

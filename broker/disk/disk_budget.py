@@ -184,6 +184,7 @@ class DiskBudget:
         gate.kept, gate.copied_bytes, gate.opened_bytes = kept, 0, 0
 
     def _update_gate(self) -> None:
+        self._context.gate.position_bytes = owed_position_bytes(self._context)
         free_bytes = self.measure().own.free_bytes
         was_full, self._was_full = self._was_full, self._context.gate.is_disk_full
         if self._was_full and not was_full:
@@ -271,5 +272,5 @@ class DiskBudget:
             snapshot_bytes=store.snapshot_bytes(),
             merge_bytes=merge_bytes_max(store.ids),
             move_bytes=move_bytes,
-            owed_bytes=delayed_bytes + context.gate.owed_half_bytes + owed_position_bytes(context),
+            owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
         )

@@ -49,6 +49,7 @@ LOG_INTERVAL_S: Final = 10.0
 UNITS_PER_STEP: Final = 16_384  # about 10 ms
 IN_FLIGHT_MAX: Final = 4096  # messages in flight that one measurement looks at individually
 _COST_SHARE: Final = 20
+_LITE_MESSAGES_PER_MEASUREMENT: Final = 256  # each may be a new lite topic, which owes much more
 _NO_ROOM: Final = "the disk is nearly full, and unconsumed messages must stay"
 _EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
@@ -168,6 +169,7 @@ class BacklogLimits:
         self._consumption: Consumption | None = None
         self._backlogs: dict[int, Backlog] = {}  # by topic ID
         self._refusals: dict[str, tuple[float, str]] = {}  # by topic: the last time and text
+        self._unmeasured_count = 0  # of the messages for kept parents of lite topics
         self._is_refreshing = False
         self._quiet_until_s = 0.0
 
@@ -195,7 +197,14 @@ class BacklogLimits:
         if topic.name.startswith(_EXEMPT):
             return None
         gate = self._context.gate
-        if policy.keep_until_consumed and not gate.kept.accepts(topic.name, is_output=is_output):
+        if policy.keep_until_consumed and topic.is_lite:
+            self._unmeasured_count += count
+            if self._unmeasured_count >= _LITE_MESSAGES_PER_MEASUREMENT:
+                self._unmeasured_count = 0
+                gate.measure()
+        if policy.keep_until_consumed and not gate.accepts_kept_topic(
+            topic.name, is_output=is_output
+        ):
             cause = _NO_ROOM
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"

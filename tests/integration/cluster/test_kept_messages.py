@@ -425,25 +425,33 @@ def test_a_group_that_reads_all_lite_topics_lets_none_expire_for_another(scene):
     assert scene.read_lite("gateway", "chats", "alice") == [b"alice"]
 
 
-def test_room_is_reserved_for_the_positions_in_kept_lite_topics_until_they_exist(scene):
-    def owed_bytes():
-        broker = scene.broker()
-        return scene.cluster._hosts["broker-a-0"]._loop.run(measure(broker))
+def test_future_positions_limit_only_the_sends_to_their_kept_parent(scene, monkeypatch):
+    async def measure():
+        gate.measure()
+        return gate.position_bytes["inboxes"], budget.measure().reserves.owed_bytes
 
-    async def measure(broker):
-        return broker._retention._retention._budget.measure().reserves.owed_bytes
-
+    run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
+    gate, budget = (
+        scene.broker()._services.context.gate,
+        scene.broker()._retention._retention._budget,
+    )
     scene.cluster.create_topic("inboxes", lite=True)
     scene.admin.retention().set("inboxes", keep_until_consumed=True)
     scene.producer.send(Message("inboxes", b"").with_lite_topic("first"))
     for group in ("one", "two"):
         scene.read_lite(group, "inboxes", "*")
-    before = owed_bytes()
+    _, owed_bytes = run_on_broker(measure())
     scene.producer.send_batch([Message("inboxes", b"").with_lite_topic(f"u{n}") for n in range(8)])
-    both = owed_bytes() - before
-    assert both > 2 * 8 * 500
+    assert run_on_broker(measure()) == (2 * 8 * 642, owed_bytes)
+
+    async def accepts(*topics):
+        with monkeypatch.context() as small:
+            small.setattr(gate, "kept", type(gate.kept)(usable_bytes=12_000))
+            return [gate.accepts_kept_topic(topic, is_output=False) for topic in topics]
+
+    assert run_on_broker(accepts("inboxes", "jobs")) == [False, True]
     assert len(scene.read_lite("one", "inboxes", "*")) == 8
-    assert owed_bytes() - before == both // 2
+    assert run_on_broker(measure())[0] == 8 * 642
 
 
 def test_a_reset_stops_the_removal_of_an_expired_lite_topic(scene, monkeypatch):
