@@ -15,8 +15,8 @@ STATE_IDS_MAX: Final = 20_000_000  # the default while ids take memory and enlar
 # Ids do not wait for the share of kept messages, because draining those may need ids. The two
 # shares together must therefore leave room for all other messages.
 DISK_SHARE_MAX: Final = 0.2
-# Of the limit. Copied ids leave the rest to sends, also once their reserves have lowered the limit.
-IMPORT_SHARE_MAX: Final = 0.75
+IMPORT_SHARE_MAX: Final = 0.75  # of the limit; copied ids leave the rest to sends
+RESERVE_UNITS: Final = 3  # of `disk_free_min_bytes`: for moves and merges on a small disk
 TYPICAL_BYTES_PER_ID: Final = 100  # in the log
 INDEX_BYTES_PER_ID: Final = 30  # including slots that have expired
 
@@ -45,18 +45,28 @@ def id_limit(context: BrokerContext) -> IdLimit:
     _, id_count, size_bytes = id_ranges.totals(context.store.rows)
     if not id_count:
         return IdLimit(configured)
-    fitting = _fitting_count(context, size_bytes / id_count)
-    return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
-
-
-def _fitting_count(context: BrokerContext, bytes_per_id: float) -> int:
     usable_bytes = max(context.gate.usable_bytes, context.config.store.disk_free_min_bytes)
-    return int(DISK_SHARE_MAX * usable_bytes / (bytes_per_id + INDEX_BYTES_PER_ID))
+    fitting = _fitting_count(usable_bytes, size_bytes / id_count)
+    return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
 
 
 def import_room(context: BrokerContext) -> int:
     """Return how many more ids this broker group takes from one that retires."""
-    limit, count = id_limit(context).id_count, dedup_table.id_count(context.store.rows)
-    if not count:
-        limit = min(limit, _fitting_count(context, TYPICAL_BYTES_PER_ID))
-    return max(0, math.ceil(IMPORT_SHARE_MAX * limit) - count)
+    return _room(context, id_limit(context).id_count)
+
+
+def expected_import_room(context: BrokerContext) -> int:
+    """Return `import_room` as it will be once the copied ids have their reserves on the disk."""
+    _, id_count, size_bytes = id_ranges.totals(context.store.rows)
+    bytes_per_id = size_bytes / id_count if id_count else TYPICAL_BYTES_PER_ID
+    reserve_bytes = RESERVE_UNITS * context.config.store.disk_free_min_bytes
+    fitting = _fitting_count(context.gate.usable_bytes - reserve_bytes, bytes_per_id)
+    return _room(context, min(id_limit(context).id_count, fitting))
+
+
+def _room(context: BrokerContext, limit: int) -> int:
+    return max(0, math.ceil(IMPORT_SHARE_MAX * limit) - dedup_table.id_count(context.store.rows))
+
+
+def _fitting_count(usable_bytes: int, bytes_per_id: float) -> int:
+    return int(DISK_SHARE_MAX * usable_bytes / (bytes_per_id + INDEX_BYTES_PER_ID))

@@ -9,7 +9,7 @@ from typing import Final
 from broker.access.permissions import GET, checks, of_user, on_cluster
 from broker.access.users import read_rules, read_users
 from broker.context import BrokerContext
-from broker.dedup.limit import import_room
+from broker.dedup.limit import expected_import_room
 from broker.handler_registry import HandledBy, handles
 from broker.migration.kept_room import room_bytes
 from broker.replicated.dedup_table import id_count
@@ -85,7 +85,7 @@ class MetadataProcessor:
             users=users,
             kept_room_bytes=room_bytes(self._context.gate.kept),
             id_count=id_count(store.rows),
-            id_room=import_room(self._context),
+            id_room=expected_import_room(self._context),
         )
         connection.reply(command, body=encode_body(body))
 

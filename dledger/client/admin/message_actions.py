@@ -20,12 +20,14 @@ from dledger.errors import (
 )
 from dledger.message import (
     Message,
+    Property,
     RecallHandle,
     ReceivedMessage,
     encode_properties,
     message_properties,
     validate_topic,
 )
+from dledger.message.dead_letter_ids import dead_letter_id, with_dead_letter_id
 from dledger.model import MessageQueue
 from dledger.remoting.headers import (
     ConsumerSendBackHeader,
@@ -72,9 +74,11 @@ class Interventions:
         timers = await self._admin.waiting().timers(
             RETRY_PREFIX + group, unique_key=message.unique_key
         )
+        # Other messages may have the unique key too, such as the dead letters of this one.
+        own = message.unique_key, _origin_id(message)
         for broker_name, waiting in timers.found.items():
             for timer in waiting.timers:
-                if timer.unique_key and timer.unique_key == message.unique_key:
+                if timer.unique_key and (timer.unique_key, timer.origin_id) == own:
                     handle = RecallHandle(
                         timer.topic, broker_name, timer.deliver_ms, timer.unique_key
                     )
@@ -232,3 +236,10 @@ class Interventions:
             recall_handle=handle.encode(),
         )
         await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, header)
+
+
+def _origin_id(message: ReceivedMessage) -> str:
+    """Return the `TimerInfo.origin_id` of a message's retries."""
+    named = with_dead_letter_id(message)
+    letter_id = dead_letter_id(named).partition(" ")[2]
+    return letter_id or named.get(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)

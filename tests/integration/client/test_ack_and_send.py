@@ -332,6 +332,33 @@ def test_a_retried_input_is_remembered_for_the_window_of_its_own_topic(cluster, 
     assert stage.outputs(stage.near) == [b"first"]
 
 
+def test_an_operator_retries_one_dead_letter_of_two_with_the_same_unique_key(stage):
+    stage.put(b"in")
+    groups, reader = [stage.name, f"{stage.name}-tax"], f"{stage.name}-reader"
+    options = {"consume_from": "earliest", **stage.place}
+    for group in groups:
+        with PushConsumer(group, subscriptions={stage.name: "*"}, **options) as consumer:
+            original = consumer.poll(30)
+            original.nack(dead_letter=True)
+    subscriptions = {f"%DLQ%{group}": "*" for group in groups}
+    with PushConsumer(reader, subscriptions=subscriptions, **options) as consumer:
+        letters = [consumer.poll(30), consumer.poll(30)]
+        for letter in letters:
+            letter.nack(3600)
+    own, other = sorted(letters, key=lambda letter: letter.topic)
+
+    async def retry():
+        async with AsyncAdmin(**stage.place) as admin:
+            await admin.interventions().retry(reader, own)
+            await admin.interventions().retry(stage.name, own)  # that group does not read letters
+            found = (await admin.waiting().timers(f"%RETRY%{reader}")).found
+        return [(t.origin_topic, t.origin_id) for each in found.values() for t in each.timers]
+
+    assert asyncio.run(retry()) == [(other.topic, other.offset_message_id)]
+    with stage.push() as consumer:
+        assert input_id(consumer.poll(30)) == input_id(original)
+
+
 async def test_a_requeued_dead_letter_is_the_same_input(stage):
     stage.put(b"in")
     with stage.push() as consumer:
