@@ -17,7 +17,6 @@ from broker.append.write_gate import LAST_BYTES
 from broker.context import BrokerContext
 from broker.disk.eviction import AMPLIFICATION_RESCUE
 from broker.disk.id_indexer import merge_bytes_max
-from broker.disk.lite_positions import owed_position_bytes
 from broker.disk.stores import Stores
 from dledger.errors import DiskFailureError
 from store.filesystem import FileSystem
@@ -184,7 +183,6 @@ class DiskBudget:
         gate.kept, gate.copied_bytes, gate.opened_bytes = kept, 0, 0
 
     def _update_gate(self) -> None:
-        self._context.gate.position_bytes = owed_position_bytes(self._context)
         free_bytes = self.measure().own.free_bytes
         was_full, self._was_full = self._was_full, self._context.gate.is_disk_full
         if self._was_full and not was_full:

@@ -47,6 +47,9 @@ SILENCE_MAX_MS: Final = 180_000
 RENEWAL_RACE_MS: Final = 10_000
 EVICTIONS_REPORTED_MAX: Final = 256
 CHANGES_MAX: Final = 64
+# Consuming needs subscriptions, but they must not take the room for acknowledgements.
+_COUNT_ON_A_FULL_DISK: Final = 1000  # of one parent
+_DISK_BYTES: Final = 1000  # of one, in the state and its snapshots
 
 
 class LiteSubscriptions:
@@ -127,7 +130,10 @@ class LiteSubscriptions:
                 f"unsubscribe, or raise the group's attribute {lite.CLIENT_QUOTA}"
             )
         limit = self._context.config.limits.lite_subscriptions_max
-        if table.parent().subscription_count + growth > limit:
+        count = table.parent().subscription_count + growth
+        if count > _COUNT_ON_A_FULL_DISK:
+            self._context.gate.check_messages(growth * _DISK_BYTES)
+        if count > limit:
             raise TooManySubscriptionsError(
                 f"limits.lite_subscriptions_max = {limit} is reached below topic {change.topic}"
             )

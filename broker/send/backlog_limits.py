@@ -32,6 +32,7 @@ from broker.send import unacknowledged
 from broker.send.unacknowledged import Unacknowledged
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
+from broker.topics.lite_positions import owed_position_bytes
 from dledger import retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
@@ -201,7 +202,7 @@ class BacklogLimits:
             self._unmeasured_count += count
             if self._unmeasured_count >= _LITE_MESSAGES_PER_MEASUREMENT:
                 self._unmeasured_count = 0
-                gate.measure()
+                gate.position_bytes[topic.name] = owed_position_bytes(self._context, topic)
         if policy.keep_until_consumed and not gate.accepts_kept_topic(
             topic.name, is_output=is_output
         ):

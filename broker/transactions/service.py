@@ -96,6 +96,10 @@ class Producers(Protocol):
         ...
 
 
+class DamagedHalfMessageError(RepairPendingError):
+    """The copy of a half message in this replica's state is damaged. Other replicas have theirs."""
+
+
 @dataclass(frozen=True, slots=True)
 class EndRequest:
     """A producer's request to commit or roll back a transaction.
@@ -248,7 +252,7 @@ class TransactionService:
                 raise LeadershipLostError(
                     "the transaction is already being ended; the outcome is unknown"
                 )
-        message = self._read(end.half_offset, half)
+        message = self._read(end.half_offset, half, needs_body=end.is_commit)
         if message is None:
             raise TransactionStateError(
                 f"cannot end the transaction: half message {end.half_offset} is no longer stored"
@@ -268,11 +272,11 @@ class TransactionService:
         gate.opened_bytes = max(0, gate.opened_bytes - COPY_AMPLIFICATION * half.size_bytes)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
-        """Return the half message of the open transaction at these offsets, or None."""
+        """Return the open transaction's half message, or None. Its body may be unverified."""
         half = transaction_table.open_half(self._context.store.rows, half_offset)
         if half is None or half.physical_offset != physical_offset:
             return None
-        return self._read(half_offset, half)
+        return self._read(half_offset, half, needs_body=False)
 
     def _check_ended(self, end: EndRequest, wanted: Outcome) -> None:
         row = transaction_table.ended_half(self._context.store.rows, end.half_offset)
@@ -359,23 +363,25 @@ class TransactionService:
         if error is not None:
             raise error
 
-    def _read(self, half_offset: int, half: HalfRow) -> ReceivedMessage | None:
+    def _read(
+        self, half_offset: int, half: HalfRow, *, needs_body: bool = True
+    ) -> ReceivedMessage | None:
         try:
             stored = self._context.log.read(half.physical_offset, half.size_bytes)
         except OffsetOutOfRangeError:
             kept = transaction_table.kept_message(self._context.store.rows, half_offset)
             if kept is None:
                 return None  # deleted by an earlier dledger version
-            return self._verified_copy(half_offset, kept)
+            return self._decode_copy(half_offset, kept, needs_body=needs_body)
         return half_messages.decode_half(stored)
 
-    def _verified_copy(self, half_offset: int, kept: bytes) -> ReceivedMessage:
+    def _decode_copy(self, half_offset: int, kept: bytes, *, needs_body: bool) -> ReceivedMessage:
         """Decode a copy from the state, which an earlier release may have left damaged."""
         try:
-            return decode_stored(kept, decompress=False, verify_crc=True)
+            return decode_stored(kept, decompress=False, verify_crc=needs_body)
         except RemoteProtocolError as error:
             self._context.timer_bodies.has_found_damage = True  # hands over to another replica
-            raise RepairPendingError(
+            raise DamagedHalfMessageError(
                 f"half message {half_offset} is damaged in this replica's state: {error}"
             ) from error
 
@@ -441,7 +447,9 @@ class TransactionService:
         """Ask a producer for a transaction's outcome. Return whether this counts to `check_max`."""
         try:
             return await self._send_check_back(half_offset, half)
-        except RepairPendingError:
+        except RepairPendingError as error:
+            if isinstance(error, DamagedHalfMessageError):
+                self._context.tasks.health.record_failure(_TASK, error)
             return False  # the producer was not asked, and can be after the repair
         except FATAL_ERRORS:
             raise
@@ -500,7 +508,12 @@ class TransactionService:
         return True
 
     async def _store_given_up(self, half_offset: int, half: HalfRow, topic: TopicConfig) -> None:
-        message = self._read(half_offset, half)
+        try:
+            message = self._read(half_offset, half)
+        except DamagedHalfMessageError:
+            if len(self._context.raft.configuration.members) > 1:
+                raise
+            message = None  # no intact copy exists
         logger.warning(
             (
                 "giving up a transaction that its producer never committed or rolled back; "

@@ -109,14 +109,18 @@ async def test_a_damaged_copy_of_a_half_message_is_not_committed(tmp_path, monke
     timing = {"retention_check_s": 0.05, "drain_s": 0.3}
     async with single_broker(tmp_path, store=store, timing=timing) as (broker, client):
         await client.create_topic("t", queues=2)
-        opened, read = await half(client, b"pay 100"), transaction_table.kept_message
-        while broker.log.offset_min <= opened["commitLogOffset"]:
+        opened, refused, abandoned = [await half(client, b"pay 100") for _ in range(3)]
+        read, service = transaction_table.kept_message, broker._services.transactions
+        while broker.log.offset_min <= abandoned["commitLogOffset"]:
             assert (await client.send("t", bytes(30_000))).code == 0
         with monkeypatch.context() as damaged:
             damaged.setattr(
                 transaction_table, "kept_message", lambda *at: read(*at).replace(b"y 100", b"y 900")
             )
             assert "is damaged in this replica's state" in (await end(client, opened, 8)).remark
+            assert (await end(client, refused, 12)).code == 0
+            assert await service._give_up(int(abandoned["tranStateTableOffset"]))
+        assert "given up already" in (await end(client, abandoned, 8)).remark
         assert (await end(client, opened, 8)).code == 0
         assert [each.body for each in messages(await client.pull("t", queue_id=1))] == [b"pay 100"]
 

@@ -13,7 +13,7 @@ from cli.main import run
 from dledger import Admin, ConsumeFrom, LiteConsumer, Message, Producer, SimpleConsumer
 from dledger.codes import TASK_PROPERTY
 from dledger.codes import RequestCode as Code
-from dledger.errors import PartlyDoneError, StoreError
+from dledger.errors import DLedgerError, PartlyDoneError, StoreError
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.testing import LocalCluster, server_loader
@@ -427,7 +427,7 @@ def test_a_group_that_reads_all_lite_topics_lets_none_expire_for_another(scene):
 
 def test_future_positions_limit_only_the_sends_to_their_kept_parent(scene, monkeypatch):
     async def measure():
-        gate.measure()
+        await scene.broker()._retention.run_once()
         return gate.position_bytes["inboxes"], budget.measure().reserves.owed_bytes
 
     run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
@@ -452,6 +452,18 @@ def test_future_positions_limit_only_the_sends_to_their_kept_parent(scene, monke
     assert run_on_broker(accepts("inboxes", "jobs")) == [False, True]
     assert len(scene.read_lite("one", "inboxes", "*")) == 8
     assert run_on_broker(measure())[0] == 8 * 642
+
+
+def test_a_full_disk_refuses_many_subscriptions_but_not_a_few(scene, monkeypatch):
+    subscriptions = sys.modules[f"{server_loader.__name__}.broker.lite.subscriptions"]
+    scene.cluster.create_topic("feeds", lite=True)
+    place = {"nameserver": scene.cluster.nameserver}
+    with LiteConsumer("feeder", "feeds", lite_topics="a", **place) as consumer:
+        monkeypatch.setattr(subscriptions, "_COUNT_ON_A_FULL_DISK", 2)
+        monkeypatch.setattr(subscriptions, "_DISK_BYTES", 1 << 62)
+        consumer.subscribe("b")
+        with pytest.raises(DLedgerError, match="disk full"):
+            consumer.subscribe("c")
 
 
 def test_a_reset_stops_the_removal_of_an_expired_lite_topic(scene, monkeypatch):
