@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, TypeVar
 from cli.errors import ExitCode
 from cli.options import nameservers
 from cli.output import print_notice
-from dledger.errors import DLedgerError
+from dledger.codes import RETRY_PREFIX
+from dledger.errors import DLedgerError, InvalidParameterError, PermissionDeniedError
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -122,3 +123,21 @@ async def require_group(admin: AsyncAdmin, name: str) -> GroupConfig:
         GroupNotFoundError: The consumer group does not exist on any broker.
     """
     return await admin.inspector().group(name)
+
+
+async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
+    """Check that a consumer group's online consumers would get a message from its retry topic.
+
+    Raises:
+        InvalidParameterError: They do not subscribe to it, as with ordered consumers.
+    """
+    try:
+        online = await admin.consumer_connections(group)
+    except PermissionDeniedError:  # the action itself needs no such permission
+        return
+    is_push = online is not None and online.consume_type == "CONSUME_PASSIVELY"
+    if online is not None and is_push and RETRY_PREFIX + group not in online.subscriptions:
+        raise InvalidParameterError(
+            f"the consumers of {group} do not read its retry topic, because they are ordered, "
+            f"broadcast or retry locally; {remedy}"
+        )

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cli.web.formatting import link
-from dledger.codes import RETRY_PREFIX
 from dledger.errors import InvalidParameterError
 
 if TYPE_CHECKING:
@@ -117,21 +116,6 @@ class Action:
 def to_group(values: Values) -> str:
     """Return the URL of the consumer group's page."""
     return link("/group", name=values["group"])
-
-
-async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
-    """Check that a consumer group's online consumers would get a message from its retry topic.
-
-    Raises:
-        InvalidParameterError: They do not subscribe to it, as with ordered consumers.
-    """
-    online = await admin.consumer_connections(group)
-    is_push = online is not None and online.consume_type == "CONSUME_PASSIVELY"
-    if online is not None and is_push and RETRY_PREFIX + group not in online.subscriptions:
-        raise InvalidParameterError(
-            f"the consumers of {group} do not read its retry topic, because they are ordered, "
-            f"broadcast or retry locally; {remedy}"
-        )
 
 
 def parse_count(text: str, name: str) -> int:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.commands.dlq import ReplayJob, replay_letters
 from cli.diagnosis.causes import plural
+from cli.runner import check_retry_topic
 from cli.shell_quoting import command_line
-from cli.web.actions.base import Action, Field, Preview, Values, check_retry_topic, to_group
+from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import moment_ms
 from dledger.errors import InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue

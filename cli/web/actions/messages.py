@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from cli.diagnosis.causes import moment, plural
 from cli.diagnosis.pending_messages import PendingMessages
+from cli.runner import check_retry_topic
 from cli.shell_quoting import command_line
-from cli.web.actions.base import Action, Field, Preview, Values, check_retry_topic, to_group
+from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import link
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import InvalidParameterError

@@ -13,6 +13,7 @@ from cli.main import run
 from dledger import ConsumeFrom, Message, Producer, PushConsumer
 from dledger.message import ReceivedMessage
 from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -86,3 +87,18 @@ def test_a_partial_second_replay_does_not_rewind_the_replay_offset(
     assert replayed() == 50
     assert replayed("--all", "--count", "45") == 45
     assert replayed() == 0
+
+
+def test_a_replay_to_a_running_ordered_group_is_refused(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster.create_topic("sorted", queue_count=1)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(Message("sorted", b"payment"))
+    options = {"consume_from": ConsumeFrom.EARLIEST, "nameserver": cluster.nameserver}
+    with PushConsumer("sorter", subscriptions={"sorted": "*"}, ordered=True, **options) as consumer:
+        (message := consumer.poll(30)).nack(dead_letter=True)
+        assert run(["message", "retry", message.offset_message_id, "--group", "sorter"]) != 0
+        wait_until(lambda: run(["dlq", "replay", "sorter", "--to", "topic", "--dry-run"]) == 0)
+        assert run(["dlq", "replay", "sorter"]) != 0
+    assert "replay with --to topic" in " ".join(capsys.readouterr().err.split())
