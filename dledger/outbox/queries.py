@@ -102,12 +102,6 @@ def has_exact_collation(connection: Connection) -> bool:
     return collations <= {_MARIADB_COLLATION, _MYSQL_COLLATION}
 
 
-def has_innodb(connection: Connection) -> bool:
-    """Return whether a MySQL table has the storage engine InnoDB."""
-    [[_, definition]] = connection.execute(f"SHOW CREATE TABLE {connection.table}", {})
-    return "ENGINE=InnoDB" in definition
-
-
 def exact_collation_sql(table: str, *, is_mariadb: bool) -> str:
     """Return the statement after which MySQL minds case, accents and trailing spaces.
 

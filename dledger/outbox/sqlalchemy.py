@@ -127,7 +127,7 @@ class Outbox:
         """
         adapter = _Connection(self.table, connection)
         if adapter.vendor == MYSQL and not (
-            queries.has_exact_collation(adapter) and queries.has_innodb(adapter)
+            queries.has_exact_collation(adapter) and adapter.has_innodb()
         ):
             _set_collation(self.table, connection)
         existing = adapter.indexes()
@@ -226,6 +226,15 @@ class _Connection:
             tuple(map(str, index["column_names"])): self._quote(index["name"] or "")
             for index in found
         }
+
+    def has_innodb(self) -> bool:
+        """Return whether a MySQL table has the storage engine InnoDB."""
+        sql = (
+            "SELECT engine FROM information_schema.tables "
+            "WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name"
+        )
+        rows = self.execute(sql, {"schema": self._schema, "name": self._name})
+        return [row[0] for row in rows] == ["InnoDB"]
 
     def _quote(self, name: str) -> str:
         return self._connection.dialect.identifier_preparer.quote(name)
