@@ -142,8 +142,11 @@ class WriteGate:
 
     def check_kept_data(self, holder: str, *, is_output: bool = False) -> None:
         """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow."""
-        added_bytes = self.opened_bytes if holder == TRANSACTIONS else 0
-        if not self.kept.accepts(holder, is_output=is_output, added_bytes=added_bytes):
+        kept, added_bytes = self.kept, 0
+        if holder == TRANSACTIONS:  # their reserve also shrinks the space that is shared
+            added_bytes = self.opened_bytes
+            kept = replace(kept, usable_bytes=kept.usable_bytes - added_bytes)
+        if not kept.accepts(holder, is_output=is_output, added_bytes=added_bytes):
             raise DiskFullError(
                 f"further {holder} are refused: the disk is nearly full of messages that must stay"
             )

@@ -757,11 +757,11 @@ async def test_a_short_disk_does_not_copy_many_open_transactions_into_the_state(
 async def test_open_transactions_count_toward_the_kept_share_between_two_passes(running):
     async with running() as group:
         await group.client.create_topic("t", queues=2)
-        group.context.gate.kept = KeptShare(usable_bytes=60 * BODY)  # the share of 10 transactions
+        group.context.gate.kept = KeptShare(usable_bytes=60 * BODY)  # 6 take 24, and leave 36
         for _ in range(20):
             assert (await end(group.client, await half(group.client, bytes(BODY)), 12)).code == 0
         properties = {"TRAN_MSG": "true", "PGROUP": "p"}
-        assert await group.fill("t", BODY, properties=properties, sys_flag=4) == 10
+        assert await group.fill("t", BODY, properties=properties, sys_flag=4) == 6
 
 
 async def test_the_size_limit_does_not_copy_many_open_transactions_into_the_state(running):
