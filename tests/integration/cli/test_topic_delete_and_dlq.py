@@ -102,3 +102,13 @@ def test_a_replay_to_a_running_ordered_group_is_refused(
         wait_until(lambda: run(["dlq", "replay", "sorter", "--to", "topic", "--dry-run"]) == 0)
         assert run(["dlq", "replay", "sorter"]) != 0
     assert "replay with --to topic" in " ".join(capsys.readouterr().err.split())
+
+
+def test_the_waiting_copy_of_a_delayed_message_is_not_retried(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster.create_topic("later", queue_count=1)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        sent = producer.send(Message("later", b"payment"), delay=3600)
+    assert run(["message", "retry", sent.offset_message_id, "--group", "any"]) != 0
+    assert f"its unique key {sent.message_id}" in " ".join(capsys.readouterr().err.split())
