@@ -201,9 +201,10 @@ class BrokerRedelivery:
             max_reconsume_times=0 if rejection.dead_letter else self._reconsume_max,
         )
         code = RequestCode.SEND_MESSAGE_V2
+        body = message.body if message.original_body is None else message.original_body
         try:
             await self._session.call_leader(
-                broker_name, code, header, message.body, timeout_s=self._timeout_s
+                broker_name, code, header, body, timeout_s=self._timeout_s
             )
         except DLedgerError as error:
             logger.warning(
