@@ -8,13 +8,15 @@ import os
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from broker.monitoring import runtime_info
 from broker.replicated.commands import encode_trim_log
 from broker.replicated.feature_levels import Level
 from dledger import Admin, LiteConsumer, Message, Producer, PullConsumer, SimpleConsumer
-from dledger.errors import CorruptRecordError, DLedgerError, RepairPendingError
+from dledger.errors import Corruption, CorruptRecordError, DLedgerError, RepairPendingError
 from dledger.model import GroupConfig
 from dledger.testing import LocalCluster, server_loader
 from store.log.commit_log import CommitLog
@@ -347,6 +349,12 @@ def test_the_status_does_not_need_the_oldest_record(group: Group) -> None:
     group.flip(leader, 0)
     assert group.info(leader, "earliestMessageTimeStamp") == -1
     assert (group.info(leader, "logDamagedRecords"), group.info(leader, "logRepairs")) == (0, 0)
+
+
+def test_the_status_of_a_replica_without_peers_survives_a_damaged_oldest_record() -> None:
+    damage = CorruptRecordError("log", 0, next(iter(Corruption)))
+    context = Mock(**{"log.peek_entries.side_effect": damage})
+    assert runtime_info._earliest_ms(context) == -1
 
 
 def release_without_deleting(group: Group, victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
