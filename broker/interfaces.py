@@ -138,5 +138,5 @@ class LogView(Protocol):
         ...
 
     def peek_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
-        """Do as `read_entries`, but damage does not stop the replica even if no peer has a copy."""
+        """Return entries like `read_entries`, but do not request the repair of damaged ones."""
         ...

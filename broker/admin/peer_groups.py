@@ -193,7 +193,7 @@ class PeerGroups:
     ) -> dict[str, list[BindingRule] | None]:
         """Return the last known rules of a task queue in the silent broker groups that have some.
 
-        None stands for the rules of a broker group that has never told them.
+        None stands for the rules of a broker group that has not reported its rules.
         """
         rules: dict[str, list[BindingRule] | None] = {}
         for name in sorted((await self.ask()).silent):

@@ -167,7 +167,7 @@ def _timer(timer: Timer, stored: bytes) -> TimerInfo:
     message = decode_stored(stored, decompress=False)
     named = message.properties
     queue_id = named.get(Property.REAL_QUEUE_ID, "")
-    letter_topic, _, letter_id = dead_letter_id(named).partition(" ")
+    letter = dead_letter_id(named)
     return TimerInfo(
         topic=named.get(Property.REAL_TOPIC, ""),
         queue_id=int(queue_id) if queue_id.isascii() and queue_id.isdigit() else 0,
@@ -179,8 +179,8 @@ def _timer(timer: Timer, stored: bytes) -> TimerInfo:
         size_bytes=len(message.body),
         stored_ms=message.store_timestamp_ms,
         reconsume_times=message.reconsume_times,
-        origin_id=letter_id or named.get(Property.ORIGIN_MESSAGE_ID, ""),
-        origin_topic=letter_topic or named.get(Property.RETRY_TOPIC, ""),
+        origin_id=letter.offset_message_id or named.get(Property.ORIGIN_MESSAGE_ID, ""),
+        origin_topic=letter.topic or named.get(Property.RETRY_TOPIC, ""),
         reason=named.get(RETRY_REASON, ""),
     )
 

@@ -11,16 +11,24 @@ applies again after a replay.
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
+from typing import NamedTuple
 
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.message.properties import Property
 from dledger.message.records import ReceivedMessage
 
 
+class DeadLetterId(NamedTuple):
+    """The location of a dead letter's first copy."""
+
+    topic: str
+    offset_message_id: str
+
+
 def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
     """Return the properties for a copy of a message, with its ID if it is a dead letter."""
     properties, topic = dict(message.properties), message.topic
-    if topic.startswith(DEAD_LETTER_PREFIX) and dead_letter_topic_of(properties) != topic:
+    if topic.startswith(DEAD_LETTER_PREFIX) and dead_letter_id(properties).topic != topic:
         ids = f"{topic} {message.offset_message_id}", properties.get(Property.DEAD_LETTER_ID)
         properties[Property.DEAD_LETTER_ID] = ";".join(filter(None, ids))
     return properties
@@ -28,23 +36,20 @@ def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
 
 def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:
     """Remove the ID of a dead letter of `topic`, from a message that is no copy of it."""
-    if dead_letter_topic_of(properties) == topic:
+    if dead_letter_id(properties).topic == topic:
         earlier = properties.pop(Property.DEAD_LETTER_ID).partition(";")[2]
         if earlier:
             properties[Property.DEAD_LETTER_ID] = earlier
 
 
-def dead_letter_id(properties: Mapping[str, str]) -> str:
-    """Return the ID of the dead letter of which a message is a copy, or "" if it is none."""
-    return properties.get(Property.DEAD_LETTER_ID, "").partition(";")[0]
-
-
-def dead_letter_topic_of(properties: Mapping[str, str]) -> str:
-    """Return the topic of the dead letter of which a message is a copy, or "" if it is none."""
-    return dead_letter_id(properties).partition(" ")[0]
+def dead_letter_id(properties: Mapping[str, str]) -> DeadLetterId:
+    """Return the ID of the dead letter of which a message is a copy, with empty fields if none."""
+    newest = properties.get(Property.DEAD_LETTER_ID, "").partition(";")[0]
+    topic, _, offset_message_id = newest.partition(" ")
+    return DeadLetterId(topic, offset_message_id)
 
 
 def restore_dead_letter_topic(message: ReceivedMessage, subscribed: Container[str]) -> None:
     """Give a retried dead letter the topic from which its consumer first got it."""
-    if (topic := dead_letter_topic_of(message.properties)) in subscribed:
+    if (topic := dead_letter_id(message.properties).topic) in subscribed:
         message.topic = topic

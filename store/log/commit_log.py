@@ -923,7 +923,7 @@ class CommitLog:
             raise self._read_error(error) from None
 
     def peek_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
-        """Do as `read_entries`, for a caller that can do without. `on_damage` is not called."""
+        """Return entries like `read_entries`, but do not report damage to `on_damage`."""
         return self._reader.read_entries(first, count_max, bytes_max)
 
     def read_records(self, first: int, bytes_max: int) -> tuple[list[bytes | memoryview], int]:

@@ -777,11 +777,9 @@ class AsyncAdmin(AsyncLifetime):
         """Record that an attempt at a change had an unknown outcome. A hook for subclasses."""
 
     async def _broker_groups(self, names: Sequence[str] | None) -> list[str]:
-        known = await self._session.broker_names()
         if names is None:
-            if not known:
-                raise RouteNotFoundError("no broker is registered with any nameserver")
-            return known
+            return await self._session.require_broker_names()
+        known = await self._session.broker_names()
         unknown = sorted(set(names) - set(known))
         if unknown:
             raise InvalidParameterError(

@@ -248,5 +248,5 @@ class Interventions:
 def _origin_id(message: ReceivedMessage) -> str:
     """Return the `TimerInfo.origin_id` of a message's retries."""
     named = with_dead_letter_id(message)
-    letter_id = dead_letter_id(named).partition(" ")[2]
+    letter_id = dead_letter_id(named).offset_message_id
     return letter_id or named.get(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)

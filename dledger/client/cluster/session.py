@@ -270,6 +270,12 @@ class ClientSession:
         """Return the sorted names of the broker groups known to a nameserver."""
         return sorted((await self.cluster_info()).brokers)
 
+    async def require_broker_names(self) -> list[str]:
+        """Return `broker_names`, or raise `RouteNotFoundError` if there are none."""
+        if not (names := await self.broker_names()):
+            raise RouteNotFoundError("no broker is registered with any nameserver")
+        return names
+
     async def missing_groups(self, present: Collection[str]) -> dict[str, str]:
         """Return the cluster's broker groups besides `present`, each with the reason it is missing.
 
@@ -294,9 +300,7 @@ class ClientSession:
             RouteNotFoundError: No broker is registered. Nothing took effect.
             PartlyDoneError, DLedgerError: As for `fan_out`.
         """
-        running = await self.broker_names()
-        if not running:
-            raise RouteNotFoundError("no broker is registered with any nameserver")
+        running = await self.require_broker_names()
         skipped = await self._skipped_groups(running)
         return await fan_out(running if names is None else names, change, skipped=skipped)
 

@@ -91,13 +91,14 @@ class _Placed(NamedTuple):
 
 def input_id(message: ReceivedMessage) -> str:
     """Return an id that a stored message shares with its retries, and with no other message."""
-    named = with_dead_letter_id(message)
-    is_retry = named.get(Property.RETRY_TOPIC) == message.topic
+    named, topic = message.properties, message.topic
+    is_retry = named.get(Property.RETRY_TOPIC) == topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
-    first_copy = f"{message.topic} {origin or message.offset_message_id}"
-    if is_retry or message.topic.startswith(DEAD_LETTER_PREFIX):
-        first_copy = dead_letter_id(named) or first_copy
-    text = f"{first_copy} {message.unique_key}"
+    if is_retry or topic.startswith(DEAD_LETTER_PREFIX):
+        letter = dead_letter_id(with_dead_letter_id(message))
+        if letter.topic:
+            topic, origin = letter
+    text = f"{topic} {origin or message.offset_message_id} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 
 
