@@ -7,14 +7,19 @@ A pass does three things for each parent topic:
 * It advances each consumer group's offset in the parent to its oldest unconsumed message, and
   corrects the group's lag. Retention, backlog limits and monitoring use these two figures.
 
-In a parent that is kept until consumed, a message is unconsumed until every group that the parent
-waits for has acknowledged it: any of them may subscribe to its lite topic later. In other parents,
-only the groups that follow the lite topic count, or all if none does.
+A lite topic expires only after every group that the parent waits for has acknowledged its messages:
+any of them may subscribe to it later. There is one exception, so that groups with different lite
+topics cannot stop the sends. If a parent is not kept until consumed and is close to its limit of
+lite topics, only the groups that follow a lite topic count.
+
+In a parent that is not kept, a group's offset and lag cover the lite topics that it follows, and
+those that no group follows.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Sequence
 from typing import Final, cast
 
@@ -34,12 +39,15 @@ from broker.topics.consumption import awaited_groups, has_group_table, waits_for
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 
+logger = logging.getLogger(__name__)
+
 TASK: Final = "lite-sweeper"
 INTERVAL_S: Final = 1.0
 IDLE_INTERVAL_S: Final = 30.0  # between passes while nothing is written
 # A pass takes a few percent of a core, however many lite topics there are.
 PAGE: Final = 200
 PAUSE_S: Final = 0.1  # per page and consumer group
+_CROWDED_SHARE: Final = 0.75  # of `limits.lite_topics_max`; the rest takes the sends during a pass
 
 
 class _Pass:
@@ -58,6 +66,10 @@ class _Pass:
         }
         self._selective = [name for name, row in self.groups.items() if not row.follows_all]
         self._name = topic.name
+        crowded_count = _CROWDED_SHARE * context.config.limits.lite_topics_max
+        # How many lite topics may expire before the groups that do not follow them have read them.
+        self._surplus = self.table.parent().topic_count - crowded_count
+        self.expired_unread = 0
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)
 
@@ -105,9 +117,18 @@ class _Pass:
         # The time in the row is the replicated clock, which lags while the group is idle.
         idle_ms = context.group_clock.now_ms() - topic.stored_ms - EXTRAPOLATION_MAX_MS
         if is_consumed and 0 < self._expiration_ms < idle_ms:
-            return topic.end
+            others = (group for group in self.groups if group not in followers)
+            if all(self._has_consumed(group, name, low) for group in others):
+                return topic.end
+            if self.expired_unread < self._surplus:
+                self.expired_unread += 1
+                return topic.end
         first = table.messages(name, 0, 1) if low else []
         return low if topic.end <= low or (first and first[0][0] < low) else 0
+
+    def _has_consumed(self, group: str, name: str, low: int) -> bool:
+        progress = self.table.progress(name, group, self.groups[group], low)
+        return not progress.in_flight and not self.table.messages(name, progress.cursor, 1)
 
     def progress(self) -> list[GroupProgress]:
         """Return the findings about those consumer groups whose state they would change."""
@@ -221,6 +242,13 @@ class LiteSweeper:
             await asyncio.sleep(PAUSE_S * max(1, len(sweep.groups)))
             if raft.term != term:
                 return
+        if sweep.expired_unread:
+            logger.warning(
+                "lite topics expired before all consumer groups had read them, because the parent "
+                "is close to limits.lite_topics_max: topic=%s count=%d",
+                topic.name,
+                sweep.expired_unread,
+            )
         if changes := sweep.progress():
             await self._submit(SweepLite(topic.topic_id, groups=changes))
         if sweep.is_kept and sweep.is_covered():

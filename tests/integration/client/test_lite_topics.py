@@ -395,6 +395,18 @@ def test_only_consumed_lite_topics_expire_and_free_the_limit(own_parent):
     ]
 
 
+def test_groups_with_different_lite_topics_do_not_exhaust_the_limit(own_parent, caplog):
+    parent = own_parent(lite_topics_max=4)
+    parent.set_topic({"lite.topic.expiration": "10"})
+    for name in "abcd":
+        parent.send(name, 1)
+        assert drain(parent.consumer(name, group=f"reads-{name}")) == [f"{name}:1"]
+    parent.cluster.advance(minutes=13)
+    parent.send("e", 1)
+    assert sorted(drain(parent.consumer("*"))) == ["b:1", "c:1", "d:1", "e:1"]
+    assert "close to limits.lite_topics_max" in caplog.text
+
+
 def test_retention_removes_lite_topics_and_unblocks_them(own_parent):
     parent = own_parent(lite_topics_max=2)
     parent.set_topic({"retention.ms": "3600000"})

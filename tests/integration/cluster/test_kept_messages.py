@@ -413,16 +413,19 @@ def test_a_lite_topic_does_not_expire_after_a_reset_to_its_messages(scene, is_ke
     assert scene.read_lite("replaying", parent, "alice") == [b"hello"]
 
 
-def test_a_group_that_reads_all_lite_topics_lets_none_expire_for_another(scene):
+@pytest.mark.parametrize("peeked", ["*", "alice"])
+def test_a_lite_topic_expires_only_after_every_group_has_read_it(scene, peeked):
+    parent = f"chats-{len(peeked)}"
     options = ["--lite", "--lite-expiration", "30m", "--nameserver", scene.cluster.nameserver]
-    assert run(["topic", "create", "chats", *options]) == 0
+    assert run(["topic", "create", parent, *options]) == 0
     for name in ("alice", "bob"):
-        scene.producer.send(Message("chats", name.encode()).with_lite_topic(name))
-    assert scene.read_lite("gateway", "chats", "bob") == [b"bob"]
-    assert sorted(scene.read_lite("archive", "chats", "*")) == [b"alice", b"bob"]
+        scene.producer.send(Message(parent, name.encode()).with_lite_topic(name))
+    assert scene.read_lite("gateway", parent, "bob") == [b"bob"]
+    assert b"alice" in scene.read_lite("support", parent, peeked)
     scene.cluster.advance(hours=1)
-    assert scene.read_lite("late", "chats", "bob") == []
-    assert scene.read_lite("gateway", "chats", "alice") == [b"alice"]
+    assert scene.read_lite("gateway", parent, "alice") == [b"alice"]
+    scene.cluster.advance(hours=1)
+    assert scene.read_lite("late", parent, "alice") == []
 
 
 def test_future_positions_limit_only_the_sends_to_their_kept_parent(scene, monkeypatch):
