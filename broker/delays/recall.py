@@ -12,7 +12,7 @@ from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.recalls import was_recalled
 from broker.runtime.message_reader import MessageReader
-from dledger.codes import LANGUAGE, Permission
+from dledger.codes import LANGUAGE, RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -71,10 +71,10 @@ class RecallProcessor:
         handle = self._checked(header)
         name = handle.topic, handle.unique_key
         is_rocketmq_client = language_of(command) != LANGUAGE
-        if not await self._cancel_timers(name):
+        if not await self._cancel_timers(handle):
             # A deposed leader might not know of the timer.
             await self._context.raft.read_barrier()
-            if not await self._cancel_timers(name):
+            if not await self._cancel_timers(handle):
                 await self._check_gone(handle, is_rocketmq_client=is_rocketmq_client)
         response = {"msgId": handle.unique_key}
         if is_rocketmq_client:
@@ -97,16 +97,19 @@ class RecallProcessor:
             raise InvalidParameterError(f"recall failed, not for {config.broker_name}")
         return handle
 
-    async def _cancel_timers(self, name: _Name) -> bool:
+    async def _cancel_timers(self, handle: RecallHandle) -> bool:
         """Cancel the pending timers of a message. Return whether there were any.
 
         Raises:
             TimerInFlightError: The message is being delivered.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
         """
+        name = handle.topic, handle.unique_key
         topic, unique_key = (part.encode() for part in name)
         candidates = self._context.store.timers.find(unique_key)
         found = [timer for timer in candidates if timer.names() == (topic, unique_key)]
+        if handle.topic.startswith(RETRY_PREFIX):  # a later failure needs its own retry
+            found = [timer for timer in found if timer.deliver_ms == handle.deliver_ms]
         if not found:
             self._in_flight.pop(name, None)
             return False

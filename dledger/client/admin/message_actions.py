@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 _SENDER = "TOOLS_PRODUCER"
 _DEAD = -1  # the delay level that requests dead-lettering
+_NO_LIMIT = 2**31 - 1  # as the retry limit; a negative one selects the consumer group's
 
 
 class Interventions:
@@ -59,6 +60,8 @@ class Interventions:
 
     async def retry(self, group: str, message: ReceivedMessage) -> None:
         """Redeliver a message to a consumer group now, and cancel its scheduled redelivery.
+
+        If the retry of another message with the same unique key is scheduled too, both stay.
 
         Raises:
             InvalidParameterError: The group consumes lite topics, or the message is the copy that
@@ -77,23 +80,32 @@ class Interventions:
                 f"consumer group {group} consumes lite topics, which have no retry topic: wait "
                 "for the lease to end, or send the message again"
             )
-        await self._send_back(Operation.RETRY, group, message, delay_ms=0)
-        timers = await self._admin.waiting().timers(
-            RETRY_PREFIX + group, unique_key=message.unique_key
-        )
-        # Other messages may have the unique key too, such as the dead letters of this one.
-        own = message.unique_key, _origin_id(message)
-        for broker_name, waiting in timers.found.items():
-            for timer in waiting.timers:
-                if timer.unique_key and (timer.unique_key, timer.origin_id) == own:
-                    handle = RecallHandle(
-                        timer.topic, broker_name, timer.deliver_ms, timer.unique_key
-                    )
-                    try:
-                        await self._recall(handle)
-                    except (NotFoundError, BrokerResponseError) as error:
-                        if not error.definite:
-                            raise  # the message may be delivered twice, so report the error
+        # Look first: the redelivery may fail at once, and its own retry must stay.
+        scheduled = await self._scheduled_retries(group, message)
+        await self._send_back(Operation.RETRY, group, message, delay_ms=0, reconsume_max=_NO_LIMIT)
+        for handle in scheduled:
+            try:
+                await self._recall(handle)
+            except (NotFoundError, BrokerResponseError) as error:
+                if not error.definite:
+                    raise  # the message may be delivered twice, so report the error
+
+    async def _scheduled_retries(self, group: str, message: ReceivedMessage) -> list[RecallHandle]:
+        """Return the handles of a message's scheduled retries that can be cancelled safely.
+
+        Other messages may have its unique key, such as its dead letters. Brokers of earlier
+        releases would cancel their retries too, so nothing is cancelled then.
+        """
+        if not message.unique_key:
+            return []
+        waiting = self._admin.waiting()
+        timers = await waiting.timers(RETRY_PREFIX + group, unique_key=message.unique_key)
+        return [
+            RecallHandle(timer.topic, broker_name, timer.deliver_ms, timer.unique_key)
+            for broker_name, found in timers.found.items()
+            if {timer.origin_id for timer in found.timers} == {_origin_id(message)}
+            for timer in found.timers
+        ]
 
     async def skip(self, group: str, message: ReceivedMessage) -> None:
         """Move a consumer group past a message. Do nothing if the group is already past it.
@@ -221,6 +233,7 @@ class Interventions:
         *,
         delay_ms: int | None = None,
         delay_level: int = 0,
+        reconsume_max: int | None = None,
         reason: str = "",
     ) -> None:
         header = ConsumerSendBackHeader(
@@ -229,6 +242,7 @@ class Interventions:
             delay_level=delay_level,
             origin_message_id=message.offset_message_id,
             origin_topic=message.topic,
+            max_reconsume_times=reconsume_max,
             delay_ms=delay_ms,
             reason=reason,
         )

@@ -12,6 +12,7 @@ from dledger import (
     Admin,
     AsyncAdmin,
     AsyncPushConsumer,
+    GroupConfig,
     Message,
     Producer,
     PushConsumer,
@@ -342,9 +343,10 @@ def test_an_operator_retries_one_dead_letter_of_two_with_the_same_unique_key(sta
             original.nack(dead_letter=True)
     subscriptions = {f"%DLQ%{group}": "*" for group in groups}
     with PushConsumer(reader, subscriptions=subscriptions, **options) as consumer:
-        letters = [consumer.poll(30), consumer.poll(30)]
-        for letter in letters:
-            letter.nack(3600)
+        letters = []
+        for _ in groups:  # each poll acknowledges the previous message, unless it was rejected
+            letters.append(consumer.poll(30))
+            letters[-1].nack(3600)
     own, other = sorted(letters, key=lambda letter: letter.topic)
 
     async def retry():
@@ -354,9 +356,40 @@ def test_an_operator_retries_one_dead_letter_of_two_with_the_same_unique_key(sta
             found = (await admin.waiting().timers(f"%RETRY%{reader}")).found
         return [(t.origin_topic, t.origin_id) for each in found.values() for t in each.timers]
 
-    assert asyncio.run(retry()) == [(other.topic, other.offset_message_id)]
+    assert sorted(asyncio.run(retry())) == [(m.topic, m.offset_message_id) for m in (own, other)]
     with stage.push() as consumer:
         assert input_id(consumer.poll(30)) == input_id(original)
+
+
+async def test_an_operator_retries_a_message_that_has_no_retries_left(stage):
+    stage.put(b"in")
+    async with AsyncAdmin(**stage.place) as admin:
+        await admin.create_group(GroupConfig(name=stage.name, retry_max=0))
+        with stage.push() as consumer:
+            (message := consumer.poll(30)).nack()
+        await admin.interventions().retry(stage.name, message)
+        assert [queue.count for queue in await admin.dead_letters().queues(stage.name)] == [1]
+    with stage.push() as consumer:
+        assert consumer.poll(30).body == b"in"
+
+
+async def test_an_operators_retry_does_not_cancel_the_next_one(stage, monkeypatch):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        (message := consumer.poll(30)).nack(3600)
+    async with AsyncAdmin(**stage.place) as admin:
+        interventions = admin.interventions()
+        send_back = interventions._send_back
+
+        async def fail_again(*args, **options):
+            await send_back(*args, **options)
+            with stage.push() as consumer:
+                consumer.poll(30).nack(7200)
+
+        monkeypatch.setattr(interventions, "_send_back", fail_again)
+        await interventions.retry(stage.name, message)
+        found = (await admin.waiting().timers(f"%RETRY%{stage.name}")).found
+    assert [timer.reconsume_times for each in found.values() for timer in each.timers] == [2]
 
 
 async def test_a_requeued_dead_letter_is_the_same_input(stage):
