@@ -129,7 +129,7 @@ async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
     """Check that a consumer group's online consumers would get a message from its retry topic.
 
     Raises:
-        InvalidParameterError: They do not subscribe to it, as with ordered consumers.
+        InvalidParameterError: They do not subscribe to it.
     """
     try:
         online = await admin.consumer_connections(group)
@@ -138,6 +138,6 @@ async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
     is_push = online is not None and online.consume_type == "CONSUME_PASSIVELY"
     if online is not None and is_push and RETRY_PREFIX + group not in online.subscriptions:
         raise InvalidParameterError(
-            f"the consumers of {group} do not read its retry topic, because they are ordered, "
-            f"broadcast or retry locally; {remedy}"
+            f"the consumers of {group} do not read its retry topic, because they broadcast, or are "
+            f"of an earlier release and ordered or retry locally; {remedy}"
         )

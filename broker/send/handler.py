@@ -434,8 +434,9 @@ class SendProcessor:
         """Change a send's retry topic to the dead-letter topic if no retries are left.
 
         Ordered consumers, which hold queue locks, send a message back only when they abandon it, so
-        their messages are always dead-lettered.
+        their messages are always dead-lettered. A replay has neither a retry count nor a limit.
         """
+        is_sent_back = header.reconsume_times > 0 or header.max_reconsume_times is not None
         group = self._context.store.group(header.topic[len(RETRY_PREFIX) :])
         if group is not None and (
             dead_letters.is_beyond_retries(
@@ -443,7 +444,7 @@ class SendProcessor:
                 reconsume_times=header.reconsume_times,
                 reconsume_max=header.max_reconsume_times,
             )
-            or self._lock_clock.any_held(group.name)
+            or (is_sent_back and self._lock_clock.any_held(group.name))
         ):
             header.topic = system_topics.dead_letter_topic(group.name)
             header.queue_id = 0

@@ -70,7 +70,8 @@ class ConsumerCoordinator:
         self._ignored = IgnoredOptions(group)
         _warn_unused(self._ignored, config, consume_from, message_model)
         is_local = message_model is MessageModel.BROADCASTING or config.failed_messages == "local"
-        if not is_local and not ordered:  # the retry topic would break the order
+        # Consumers that retry locally read it too: replayed dead letters arrive there.
+        if message_model is MessageModel.CLUSTERING:
             self._retry_topic = RETRY_PREFIX + group
             version = max(entry.version for entry in subscriptions.values())
             self._subscriptions[self._retry_topic] = subscribe(self._retry_topic, "*", version)

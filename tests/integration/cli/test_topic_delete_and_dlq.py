@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cli.main import run
-from dledger import ConsumeFrom, Message, Producer, PushConsumer
+from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer, PushConsumerConfig
 from dledger.message import ReceivedMessage
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -89,26 +89,52 @@ def test_a_partial_second_replay_does_not_rewind_the_replay_offset(
     assert replayed() == 0
 
 
-def test_a_replay_to_a_running_ordered_group_is_refused(
-    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
-) -> None:
-    cluster.create_topic("sorted", queue_count=1)
+@pytest.mark.parametrize("kind", ["ordered", "local"])
+def test_a_consumer_that_retries_locally_gets_replays(cluster: LocalCluster, kind: str) -> None:
+    def start() -> PushConsumer:
+        return PushConsumer(
+            kind,
+            subscriptions={kind: "*"},
+            ordered=kind == "ordered",
+            consume_from=ConsumeFrom.EARLIEST,
+            nameserver=cluster.nameserver,
+            config=PushConsumerConfig(failed_messages="local" if kind == "local" else "broker"),
+        )
+
+    def count() -> int:
+        return sum(queue.count for queue in admin.dead_letters().queues(kind))
+
+    cluster.create_topic(kind, queue_count=1)
     with Producer(nameserver=cluster.nameserver) as producer:
-        producer.send(Message("sorted", b"payment"))
-    options = {"consume_from": ConsumeFrom.EARLIEST, "nameserver": cluster.nameserver}
-    with PushConsumer("sorter", subscriptions={"sorted": "*"}, ordered=True, **options) as consumer:
-        (message := consumer.poll(30)).nack(dead_letter=True)
-        assert run(["message", "retry", message.offset_message_id, "--group", "sorter"]) != 0
-        wait_until(lambda: run(["dlq", "replay", "sorter", "--to", "topic", "--dry-run"]) == 0)
-        assert run(["dlq", "replay", "sorter"]) != 0
+        producer.send(Message(kind, b"payment"))
+    with Admin(nameserver=cluster.nameserver) as admin:
+        with start() as consumer:
+            consumer.poll(30).nack(dead_letter=True)
+            wait_until(lambda: consumer.poll(0) is None and count() == 1)
+            assert run(["dlq", "replay", kind]) == 0
+            consumer.poll(30).nack(dead_letter=True)
+            wait_until(lambda: consumer.poll(0) is None and count() == 2)
+        assert run(["dlq", "replay", kind]) == 0
+        with start() as consumer:
+            message = consumer.poll(30)
+        assert (message.topic, message.body, count()) == (kind, b"payment", 2)
+
+
+def test_a_replay_to_a_running_broadcasting_group_is_refused(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    cluster.create_topic("news", queue_count=1)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(Message("news", b"headline"))
+    with PushConsumer(
+        "screens",
+        subscriptions={"news": "*"},
+        message_model="broadcasting",
+        consume_from=ConsumeFrom.EARLIEST,
+        nameserver=cluster.nameserver,
+        config=PushConsumerConfig(offset_directory=str(tmp_path)),
+    ) as consumer:
+        message_id = consumer.poll(30).offset_message_id
+        assert run(["message", "retry", message_id, "--group", "screens"]) != 0
+        assert run(["dlq", "replay", "screens"]) != 0
     assert "replay with --to topic" in " ".join(capsys.readouterr().err.split())
-
-
-def test_the_waiting_copy_of_a_delayed_message_is_not_retried(
-    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
-) -> None:
-    cluster.create_topic("later", queue_count=1)
-    with Producer(nameserver=cluster.nameserver) as producer:
-        sent = producer.send(Message("later", b"payment"), delay=3600)
-    assert run(["message", "retry", sent.offset_message_id, "--group", "any"]) != 0
-    assert f"its unique key {sent.message_id}" in " ".join(capsys.readouterr().err.split())

@@ -597,8 +597,9 @@ def test_long_polls_are_not_reissued_while_the_leader_is_healthy() -> None:
         async with FakeCluster() as cluster:
             replica = cluster.group.replicas[0]
             cluster.create_topic("t", 8)
-            async with push(cluster, suspend_s=60.0, failed_messages="local") as consumer:
-                await until(lambda: replica.requests.count(RequestCode.PULL_MESSAGE) == 8)
+            cluster.create_topic("%RETRY%cg", 1)
+            async with push(cluster, suspend_s=60.0) as consumer:
+                await until(lambda: replica.requests.count(RequestCode.PULL_MESSAGE) == 9)
                 before = len(replica.requests)
                 began = time.monotonic()
                 await until(lambda: len(replica.requests) >= before + 3)

@@ -216,7 +216,7 @@ async def test_a_producer_id_is_detected_even_if_its_name_is_escaped() -> None:
 
 
 async def test_a_retry_of_an_ordered_consumer_group_is_dead_lettered_on_both_paths() -> None:
-    fields = {"a": "g", "b": "%RETRY%g", "e": "0", "g": "5", "i": _KEY}
+    fields = {"a": "g", "b": "%RETRY%g", "e": "0", "g": "5", "i": _KEY, "j": "1"}
     header = {"code": 310, "extFields": fields, "opaque": 3}
     frame = encode_frame(json.dumps(header, separators=(",", ":")).encode(), b"one")
     for short in (False, True):

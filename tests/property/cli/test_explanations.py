@@ -130,8 +130,7 @@ class History:
 
     async def replay(self):
         letters = self.admin.dead_letters()
-        # Ordered consumers do not read the retry topic.
-        for queue in [] if self.kind == "ordered" else await letters.queues(self.name):
+        for queue in await letters.queues(self.name):
             async for letter in letters.read(queue, queue.offset_max - 1):
                 self.facts[letter.message.body].append("replayed")
                 await letters.replay(letter, ReplayTarget.GROUP)
