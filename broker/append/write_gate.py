@@ -17,8 +17,7 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -70,9 +69,21 @@ class WriteGate:
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
         self.copied_bytes = self.opened_bytes = 0
-        self.position_bytes = Counter[str]()
+        self.position_bytes: Mapping[str, int] = {}
+        self._all_position_bytes = 0
         self.held_topics: Collection[str] = ()
         self.owed_half_bytes = 0
+
+    @property
+    def kept_and_owed(self) -> KeptShare:
+        """`kept` with `position_bytes`, which is what admission goes by."""
+        if not self._all_position_bytes:
+            return self.kept
+        return replace(
+            self.kept,
+            usable_bytes=min(self.kept.usable_bytes, self.usable_bytes),  # the state grows fast
+            total_bytes=self.kept.total_bytes + self._all_position_bytes,
+        )
 
     @property
     def is_disk_full(self) -> bool:
@@ -142,7 +153,7 @@ class WriteGate:
 
     def check_kept_data(self, holder: str, *, is_output: bool = False) -> None:
         """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow."""
-        kept, added_bytes = self.kept, 0
+        kept, added_bytes = self.kept_and_owed, 0
         if holder == TRANSACTIONS:  # their reserve also shrinks the space that is shared
             added_bytes = self.opened_bytes
             kept = replace(kept, usable_bytes=kept.usable_bytes - added_bytes)
@@ -153,13 +164,9 @@ class WriteGate:
 
     def accepts_kept_topic(self, topic: str, *, is_output: bool) -> bool:
         """Return whether a topic that is kept until consumed may grow."""
-        kept, own_bytes = self.kept, self.position_bytes[topic]
-        if own_bytes:
-            kept = replace(
-                kept,
-                usable_bytes=min(kept.usable_bytes, self.usable_bytes),  # the state grows fast
-                total_bytes=kept.total_bytes + self.position_bytes.total() - own_bytes,
-            )
+        kept = self.kept_and_owed
+        if own_bytes := self.position_bytes.get(topic, 0):  # they count toward its allowance too
+            kept = replace(kept, total_bytes=kept.total_bytes - own_bytes)
         return kept.accepts(topic, is_output=is_output, added_bytes=own_bytes)
 
     def check_messages(self, size_bytes: int, is_owed: bool = False) -> None:
@@ -189,12 +196,16 @@ class WriteGate:
 
         Copies are made so fast that they could fill a small disk between two measurements.
         """
-        if not self.kept.accepts_copies(holders, self.copied_bytes):
+        if not self.kept_and_owed.accepts_copies(holders, self.copied_bytes):
             raise DiskFullError(
                 f"copies for {holders[0]} wait: the disk is nearly full of messages that must "
                 "stay; start the slowest consumer group, or delete dead letters"
             )
         self.copied_bytes += size_bytes
+
+    def observe_positions(self, position_bytes: Mapping[str, int]) -> None:
+        """Replace `position_bytes`."""
+        self.position_bytes, self._all_position_bytes = position_bytes, sum(position_bytes.values())
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""

@@ -124,7 +124,7 @@ class Retention:
         raft = self._context.raft
         if not raft.is_serving:
             return False
-        if self._context.gate.kept.is_full:
+        if self._context.gate.kept_and_owed.is_full:
             return True  # only a pass finds that consumers have made room
         space, (term, offset_end) = self._budget.measure(), self._checked
         if term != raft.term:
@@ -177,7 +177,7 @@ class Retention:
         sizes = await self._sizes(unconsumed | self._held_queues())
         kept_bytes = self._unqueued_bytes() + sizes.total()
         await self._reserve(kept_bytes, policies)
-        context.gate.position_bytes = await owed_by_all_parents(context)
+        context.gate.observe_positions(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
         try:
             await self._expire(policies, unconsumed, kept_bytes)

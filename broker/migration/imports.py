@@ -99,7 +99,7 @@ class ImportProcessor:
 
     def _check_room(self, stored_bytes: int, delayed_bytes: int) -> None:
         needed_bytes = stored_bytes + delayed_room_bytes(delayed_bytes)
-        if needed_bytes > (left_bytes := room_bytes(self._context.gate.kept)):
+        if needed_bytes > (left_bytes := room_bytes(self._context.gate.kept_and_owed)):
             raise RequestError(
                 f"the messages need {needed_bytes} bytes of the kept share, but {left_bytes} are "
                 "left: consume its backlog or enlarge its disks"

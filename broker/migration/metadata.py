@@ -83,7 +83,7 @@ class MetadataProcessor:
             settings=settings,
             live_settings=stored_settings(store.rows),
             users=users,
-            kept_room_bytes=room_bytes(self._context.gate.kept),
+            kept_room_bytes=room_bytes(self._context.gate.kept_and_owed),
             id_count=id_count(store.rows),
             id_room=expected_import_room(self._context),
         )

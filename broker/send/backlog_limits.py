@@ -202,7 +202,8 @@ class BacklogLimits:
             self._unmeasured_count += count
             if self._unmeasured_count >= _LITE_MESSAGES_PER_MEASUREMENT:
                 self._unmeasured_count = 0
-                gate.position_bytes[topic.name] = owed_position_bytes(self._context, topic)
+                owed_bytes = owed_position_bytes(self._context, topic)
+                gate.observe_positions({**gate.position_bytes, topic.name: owed_bytes})
         if policy.keep_until_consumed and not gate.accepts_kept_topic(
             topic.name, is_output=is_output
         ):
@@ -210,7 +211,7 @@ class BacklogLimits:
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause))
-        if gate.kept.is_full:
+        if gate.kept_and_owed.is_full:
             self._check_bound_queues(topic, stored, is_output=is_output)
         if not policy.has_backlog_limit:
             self._refusals.pop(topic.name, None)
@@ -230,7 +231,7 @@ class BacklogLimits:
 
         Routing empties an exchange's topic, so its own backlog says nothing.
         """
-        store, kept = self._context.store, self._context.gate.kept
+        store, kept = self._context.store, self._context.gate.kept_and_owed
         full = [
             (topic, rules)
             for queue in bindings.queues_of(store.rows, exchange.topic_id)

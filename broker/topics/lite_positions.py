@@ -1,8 +1,8 @@
 """The space that consuming the lite topics of kept parents will take.
 
 A consumer group stores its position in each lite topic that it reads. The messages of a kept parent
-go only after every group has read them, so the room for those rows must exist by then. It limits
-only the sends to such parents. As a reserve, it would let a group that joins make the disk short.
+go only after every group has read them, so the room for those rows must exist by then. It counts
+toward the kept share. As a reserve, it would let a group that joins make the disk short.
 """
 
 from __future__ import annotations

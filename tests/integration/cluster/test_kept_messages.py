@@ -428,7 +428,7 @@ def test_a_lite_topic_expires_only_after_every_group_has_read_it(scene, peeked):
     assert scene.read_lite("late", parent, "alice") == []
 
 
-def test_future_positions_limit_only_the_sends_to_their_kept_parent(scene, monkeypatch):
+def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, monkeypatch):
     async def measure():
         await scene.broker()._retention.run_once()
         return gate.position_bytes["inboxes"], budget.measure().reserves.owed_bytes
@@ -449,10 +449,10 @@ def test_future_positions_limit_only_the_sends_to_their_kept_parent(scene, monke
 
     async def accepts(*topics):
         with monkeypatch.context() as small:
-            small.setattr(gate, "kept", type(gate.kept)(usable_bytes=12_000))
+            small.setattr(gate, "kept", type(gate.kept)(20_000, 4000, {"jobs": 4000}))
             return [gate.accepts_kept_topic(topic, is_output=False) for topic in topics]
 
-    assert run_on_broker(accepts("inboxes", "jobs")) == [False, True]
+    assert run_on_broker(accepts("inboxes", "jobs", "empty")) == [False, False, True]
     assert len(scene.read_lite("one", "inboxes", "*")) == 8
     assert run_on_broker(measure())[0] == 8 * 642
 
