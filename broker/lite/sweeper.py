@@ -47,6 +47,8 @@ IDLE_INTERVAL_S: Final = 30.0  # between passes while nothing is written
 # A pass takes a few percent of a core, however many lite topics there are.
 PAGE: Final = 200
 PAUSE_S: Final = 0.1  # per page and consumer group
+URGENT_PAUSE_S: Final = 0.003  # while retention waits: about half a core
+URGENT_WAIT_S: Final = 2.0
 _CROWDED_SHARE: Final = 0.75  # of `limits.lite_topics_max`; the rest takes the sends during a pass
 
 
@@ -167,6 +169,7 @@ class LiteSweeper:
         self._sweeping = asyncio.Lock()  # two passes would both correct the lag
         # By topic ID of a kept parent: the term in which a pass found its offsets to be safe.
         self._kept_terms: dict[int, int] = {}
+        self._urgent: set[int] = set()  # the parents for whose sweep retention waits
 
     async def run(self) -> None:
         """Sweep periodically while this replica leads, until cancelled."""
@@ -185,17 +188,29 @@ class LiteSweeper:
                         swept_index, swept_s = index, now_s
 
     async def ensure_kept(self, topic: TopicConfig) -> bool:
-        """Return whether the offsets in a kept parent cover all its lite topics; sweep if needed.
+        """Return whether the offsets in a kept parent are known to cover all its lite topics.
 
-        They may not, if they advanced before the parent was kept.
-
-        Raises:
-            DLedgerError: As for `RaftNode.submit`.
+        They may not, if they advanced before the parent was kept. If that is unknown, this starts a
+        sweep. It waits only briefly, because the retention of all other topics waits too.
         """
-        if self._kept_terms.get(topic.topic_id) != self._context.raft.term:
+        if not self._is_covered(topic.topic_id) and topic.topic_id not in self._urgent:
+            self._urgent.add(topic.topic_id)
+            task = self._context.tasks.spawn(self._sweep_urgently(topic.topic_id), TASK)
+            if len(self._urgent) == 1:
+                await asyncio.wait([task], timeout=URGENT_WAIT_S)
+        return self._is_covered(topic.topic_id)
+
+    def _is_covered(self, topic_id: int) -> bool:
+        return self._kept_terms.get(topic_id) == self._context.raft.term
+
+    async def _sweep_urgently(self, topic_id: int) -> None:
+        try:
             async with self._sweeping:
-                await self._sweep_parent(topic)
-        return self._kept_terms.get(topic.topic_id) == self._context.raft.term
+                topic = self._context.store.topic_by_id(topic_id)
+                if topic and self._context.raft.is_serving and not self._is_covered(topic_id):
+                    await self._reporting(self._sweep_parent(topic))
+        finally:
+            self._urgent.remove(topic_id)
 
     async def sweep(self) -> None:
         """Make one pass. A failure is reported, and does not hold up the other parents."""
@@ -239,7 +254,8 @@ class LiteSweeper:
             if len(page) < PAGE:
                 break
             after = page[-1][0]
-            await asyncio.sleep(PAUSE_S * max(1, len(sweep.groups)))
+            pause_s = URGENT_PAUSE_S if self._urgent else PAUSE_S
+            await asyncio.sleep(pause_s * max(1, len(sweep.groups)))
             if raft.term != term:
                 return
         if sweep.expired_unread:

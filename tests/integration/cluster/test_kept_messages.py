@@ -457,6 +457,24 @@ def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, 
     assert run_on_broker(measure())[0] == 8 * 642
 
 
+def test_retention_does_not_wait_for_the_sweep_of_a_kept_parent(scene, monkeypatch):
+    sweeper = scene.broker()._services.lite_sweeper
+    monkeypatch.setattr(sys.modules[type(sweeper).__module__], "URGENT_WAIT_S", 0.01)
+    scene.cluster.create_topic("large", lite=True)
+    scene.admin.retention().set("large", keep_until_consumed=True)
+    scene.producer.send(Message("large", b"").with_lite_topic("first"))
+    parent = scene.broker().store.topic("large")
+
+    async def ask_during_a_long_sweep():
+        async with sweeper._sweeping:
+            sweeper._kept_terms.clear()
+            return await asyncio.wait_for(sweeper.ensure_kept(parent), 30)
+
+    run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
+    assert not run_on_broker(ask_during_a_long_sweep())
+    wait_until(lambda: run_on_broker(sweeper.ensure_kept(parent)))
+
+
 def test_a_full_disk_refuses_many_subscriptions_but_not_a_few(scene, monkeypatch):
     subscriptions = sys.modules[f"{server_loader.__name__}.broker.lite.subscriptions"]
     scene.cluster.create_topic("feeds", lite=True)
