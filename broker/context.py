@@ -97,14 +97,14 @@ class BrokerContext:
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
 
-    def require(self, command: Command, *required: RequiredPermission) -> None:
+    def require(self, command: Command, *required: RequiredPermission, named: str = "") -> None:
         """Check permissions that the handler could determine only from the request's contents.
 
         Raises:
             PermissionDeniedError: The request's principal lacks one of the permissions.
         """
         if self.authorizer is not None:
-            self.authorizer.require(command, *required)
+            self.authorizer.require(command, *required, named=named)
 
     def check_room_for_outputs(self, size_bytes: int, *, is_forwarded: bool = False) -> None:
         """Raise `DiskFullError` if a consumer's outputs would take the room that consumers need.

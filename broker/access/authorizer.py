@@ -370,14 +370,16 @@ class Authorizer:
         if changes and not is_handed_on:  # the replica that forwarded it has audited it
             self.audit.allowed(principal.name, principal.source, what, required, operation)
 
-    def require(self, command: Command, *required: RequiredPermission) -> None:
+    def require(self, command: Command, *required: RequiredPermission, named: str = "") -> None:
         """Check further permissions that a handler determined from a request's contents.
+
+        An error reveals only the names in the request's header, and `named`, which is in its body.
 
         Raises:
             PermissionDeniedError: The principal lacks one of the permissions.
         """
         principal, what = _checked(command), name_of(command.code)
-        self._decide(principal, what, required, names=command.ext.values())
+        self._decide(principal, what, required, names=(*command.ext.values(), named))
 
     def may(self, command: Command, need: RequiredPermission) -> bool:
         """Return whether a request's principal has a permission, without auditing a denial."""

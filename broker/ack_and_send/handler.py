@@ -115,7 +115,7 @@ class AckAndSendProcessor:
         validate_group(group)
         for output in request.outputs:
             validate_topic(output.topic)
-            self._context.require(command, *needs_to_send(output.topic))
+            self._context.require(command, *needs_to_send(output.topic), named=output.topic)
         topic = self._context.store.topic(name)
         if topic is None:
             raise TopicNotFoundError(f"topic {name} does not exist")

@@ -517,6 +517,6 @@ def test_outputs_need_the_permission_to_send():
                 producer.send(Message("out", b""), dedup_id="x")
             producer.send(Message("in", b""), dedup_id="x")
             [message] = reader.receive()
-            with pytest.raises(NotPermittedError, match="needs Pub"):
+            with pytest.raises(NotPermittedError, match="needs Pub on Topic:out"):
                 reader.ack_and_send(message, Message("out", b""))
             assert reader.ack_and_send(message, Message("in", b""))
