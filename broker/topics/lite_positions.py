@@ -30,10 +30,11 @@ def owed_position_bytes(context: BrokerContext, parent: TopicConfig) -> int:
     table = LiteTable(store.rows, parent.topic_id)
     states, topic_count = table.groups(), table.parent().topic_count
     low, high = store.queue_bounds(parent.topic_id, QUEUE_ID)
+    delayed_count = store.timers.count_of(parent.name.encode())  # each may start a lite topic
     for group in awaited_groups(context, parent.name):
         offset = max(low, store.consumer_offset(group, parent.name, QUEUE_ID) or 0)
         lag = high - (states[group].settled if group in states else offset)
-        size_bytes += max(0, min(lag, topic_count)) * (_ROW_BYTES + len(group))
+        size_bytes += (max(0, min(lag, topic_count)) + delayed_count) * (_ROW_BYTES + len(group))
     return _AMPLIFICATION * size_bytes
 
 

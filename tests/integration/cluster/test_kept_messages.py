@@ -455,6 +455,8 @@ def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, 
     assert run_on_broker(accepts("inboxes", "jobs", "empty")) == [False, False, True]
     assert len(scene.read_lite("one", "inboxes", "*")) == 8
     assert run_on_broker(measure())[0] == 8 * 642
+    scene.producer.send(Message("inboxes", b"").with_lite_topic("later").with_delay(3600))
+    assert run_on_broker(measure())[0] == (8 + 2) * 642
 
 
 def test_retention_does_not_wait_for_the_sweep_of_a_kept_parent(scene, monkeypatch):
