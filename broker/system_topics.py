@@ -17,6 +17,7 @@ from dledger.codes import (
     RETRY_PREFIX,
     Permission,
 )
+from dledger.message.send_rules import CARRIER_TOPICS as CARRIER_TOPICS
 from dledger.message.send_rules import FORBIDDEN_SEND_TOPICS as FORBIDDEN_SEND_TOPICS
 from dledger.message.send_rules import OFFSET_MOVED_TOPIC as OFFSET_MOVED_TOPIC
 from dledger.message.send_rules import SCHEDULE_TOPIC as SCHEDULE_TOPIC
@@ -29,11 +30,6 @@ BENCHMARK_TOPIC = "BenchmarkTest"
 DELAY_LEVELS = 18  # queues of the schedule topic
 SYSTEM_TOPIC_PREFIX = "rmq_sys_"
 SYSTEM_GROUP_PREFIX = "CID_RMQ_SYS_"
-
-# Topics that store messages on behalf of other topics.
-CARRIER_TOPICS = frozenset(
-    {SCHEDULE_TOPIC, TIMER_TOPIC, "RMQ_SYS_TRANS_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
-)
 
 _RESERVED_TOPICS = FORBIDDEN_SEND_TOPICS | {
     AUTO_CREATE_TOPIC,

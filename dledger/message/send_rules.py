@@ -19,18 +19,16 @@ SCHEDULE_TOPIC: Final = "SCHEDULE_TOPIC_XXXX"
 TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
 SELF_TEST_TOPIC: Final = "SELF_TEST_TOPIC"
 OFFSET_MOVED_TOPIC: Final = "OFFSET_MOVED_EVENT"
-# Internal topics to which clients may not send.
-FORBIDDEN_SEND_TOPICS: Final = frozenset(
-    {
-        SCHEDULE_TOPIC,
-        TIMER_TOPIC,
-        "RMQ_SYS_TRANS_HALF_TOPIC",
-        "RMQ_SYS_TRANS_OP_HALF_TOPIC",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-        SELF_TEST_TOPIC,
-        OFFSET_MOVED_TOPIC,
-    }
+# Topics that store messages on behalf of other topics.
+CARRIER_TOPICS: Final = frozenset(
+    {SCHEDULE_TOPIC, TIMER_TOPIC, "RMQ_SYS_TRANS_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
+# Internal topics to which clients may not send.
+FORBIDDEN_SEND_TOPICS: Final = CARRIER_TOPICS | {
+    "RMQ_SYS_TRANS_OP_HALF_TOPIC",
+    SELF_TEST_TOPIC,
+    OFFSET_MOVED_TOPIC,
+}
 
 _DIGITS_MAX: Final = 18
 _NUMBER: Final = re.compile(rf"-?[0-9]{{1,{_DIGITS_MAX}}}")

@@ -28,7 +28,7 @@ from dledger.message import (
     validate_topic,
 )
 from dledger.message.dead_letter_ids import dead_letter_id, with_dead_letter_id
-from dledger.message.send_rules import SCHEDULE_TOPIC, TIMER_TOPIC
+from dledger.message.send_rules import CARRIER_TOPICS
 from dledger.model import MessageQueue
 from dledger.remoting.headers import (
     ConsumerSendBackHeader,
@@ -65,15 +65,15 @@ class Interventions:
 
         Raises:
             InvalidParameterError: The group consumes lite topics, or the message is the copy that
-                waited for its delay. Nothing took effect.
+                waited for its delay or its transaction. Nothing took effect.
 
         Durability:
             On return, a majority has committed the message to the group's retry topic.
         """
-        if message.topic in (SCHEDULE_TOPIC, TIMER_TOPIC):
+        if message.topic in CARRIER_TOPICS:
             raise InvalidParameterError(
-                "this is the copy that waited for its delay: name the delivered message by its "
-                f"topic and its unique key {message.unique_key}"
+                "this is the copy that waited for its delay or its transaction: name the delivered "
+                f"message by its topic and its unique key {message.unique_key}"
             )
         if await self._lite_progress(group, message) is not None:
             raise InvalidParameterError(

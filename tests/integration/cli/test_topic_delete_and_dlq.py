@@ -10,7 +10,16 @@ from pathlib import Path
 import pytest
 
 from cli.main import run
-from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer, PushConsumerConfig
+from dledger import (
+    Admin,
+    ConsumeFrom,
+    Message,
+    Producer,
+    PushConsumer,
+    PushConsumerConfig,
+    TransactionProducer,
+    TransactionState,
+)
 from dledger.message import ReceivedMessage
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -138,3 +147,20 @@ def test_a_replay_to_a_running_broadcasting_group_is_refused(
         assert run(["message", "retry", message_id, "--group", "screens"]) != 0
         assert run(["dlq", "replay", "screens"]) != 0
     assert "replay with --to topic" in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize("kind", ["delayed", "transactional"])
+def test_the_waiting_copy_of_a_message_is_not_retried(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str], kind: str
+) -> None:
+    cluster.create_topic(kind, queue_count=1)
+    message = Message(kind, b"payment")
+    if kind == "delayed":
+        with Producer(nameserver=cluster.nameserver) as producer:
+            sent = producer.send(message, delay=3600)
+    else:
+        commit, place = TransactionState.COMMIT, {"nameserver": cluster.nameserver}
+        with TransactionProducer("shop", checker=lambda _: commit, **place) as sender:
+            sent = sender.send(message, lambda *_: commit).half
+    assert run(["message", "retry", sent.offset_message_id, "--group", "any"]) != 0
+    assert f"its unique key {sent.message_id}" in " ".join(capsys.readouterr().err.split())
