@@ -727,6 +727,7 @@ class Broker:
             budget,
             PeerStatusClient(services.client, services.context.address_of).wall_clocks,
             review=guard.review,
+            can_review=guard.is_ready,
             held_topics=guard.held_topics,
         )
         self._retention = RetentionSchedule(retention, task_queues)

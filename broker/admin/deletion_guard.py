@@ -22,6 +22,7 @@ from broker.context import BrokerContext
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
 from broker.replicated.feature_levels import Level
+from broker.replicated.lite_table import QUEUE_ID
 from broker.topics.automatic_attributes import is_undecided
 from broker.topics.consumption import Consumption
 from broker.topics.task_queues import TaskQueues, skip_topic_on_error
@@ -74,6 +75,21 @@ class DeletionGuard:
         lowered = ((queue, min(minimum, limits.get(queue, minimum))) for queue, minimum in minimums)
         return [(queue, at) for queue, at in lowered if at > store.queue_bounds(*queue)[0]]
 
+    async def is_ready(self) -> bool:
+        """Return False while a sweep has yet to show whether consumed lite messages may go.
+
+        Freeing space must wait for it, or it would delete other topics' messages in their place.
+        """
+        store, consumption = self._context.store, await Consumption.load(self._context)
+        for topic in [each for each in store.topics.values() if each.is_lite]:
+            if store.topic_by_id(topic.topic_id) and policy_of(topic).keep_until_consumed:
+                low, _ = store.queue_bounds(topic.topic_id, QUEUE_ID)
+                has_consumed = consumption.first_unconsumed(topic, QUEUE_ID).offset > low
+                if has_consumed and await self._sweeper.is_covered(topic.topic_id) is None:
+                    return False
+            await asyncio.sleep(0)
+        return True
+
     def held_topics(self) -> Collection[str]:
         """Return the topics that lose no messages until another broker group responds."""
         return self._peers.unknown
@@ -116,7 +132,7 @@ class DeletionGuard:
         self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
     ) -> dict[Queue, int]:
         """Return the offsets up to which every known group has consumed a kept topic."""
-        if topic.is_lite and not await self._sweeper.ensure_kept(topic):
+        if topic.is_lite and not await self._sweeper.is_covered(topic.topic_id):
             return {}
         limits = {}
         for queue_id, expired in queues.items():

@@ -98,13 +98,16 @@ class Retention:
         wall_clocks: Callable[[Iterable[str]], Awaitable[list[int]]],
         *,
         review: Review | None = None,
+        can_review: Callable[[], Awaitable[bool]] | None = None,
         held_topics: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """`wall_clocks` fetches the wall clock times of other replicas.
 
         `review` may lower the new minimum offsets, and `held_topics` returns the topics in which it
-        currently allows no deletion; see `broker.admin.deletion_guard`.
+        currently allows no deletion; see `broker.admin.deletion_guard`. No message is deleted early
+        while `can_review` returns False.
         """
+        self._can_review = can_review
         self._held_topics = held_topics
         self._review = review
         self._context = context
@@ -220,7 +223,7 @@ class Retention:
         """Free what the size limit and the disks still require: dead bytes, then old messages."""
         if self._budget.measure().bytes_short():
             await self._budget.poll_peers()  # never delete on an outdated report
-        if self._excess(kept_bytes)[0] <= 0:
+        if self._excess(kept_bytes)[0] <= 0 or (self._can_review and not await self._can_review()):
             return
         policies = self._policies()
         unconsumed = await self._unconsumed(policies)

@@ -167,8 +167,8 @@ class LiteSweeper:
         self._subscriptions = subscriptions
         self._delivery = delivery
         self._sweeping = asyncio.Lock()  # two passes would both correct the lag
-        # By topic ID of a kept parent: the term in which a pass found its offsets to be safe.
-        self._kept_terms: dict[int, int] = {}
+        # By topic ID of a kept parent: a term, and whether a pass in it found safe offsets.
+        self._coverage: dict[int, tuple[int, bool]] = {}
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
 
     async def run(self) -> None:
@@ -187,28 +187,32 @@ class LiteSweeper:
                     if context.tasks.health.failure_counts[TASK] == failures:
                         swept_index, swept_s = index, now_s
 
-    async def ensure_kept(self, topic: TopicConfig) -> bool:
-        """Return whether the offsets in a kept parent are known to cover all its lite topics.
+    async def is_covered(self, topic_id: int) -> bool | None:
+        """Return whether the offsets in a kept parent cover all its lite topics; None if unknown.
 
         They may not, if they advanced before the parent was kept. If that is unknown, this starts a
         sweep. It waits only briefly, because the retention of all other topics waits too.
         """
-        if not self._is_covered(topic.topic_id) and topic.topic_id not in self._urgent:
-            self._urgent.add(topic.topic_id)
-            task = self._context.tasks.spawn(self._sweep_urgently(topic.topic_id), TASK)
+        if self._known_coverage(topic_id) is None and topic_id not in self._urgent:
+            self._urgent.add(topic_id)
+            task = self._context.tasks.spawn(self._sweep_urgently(topic_id), TASK)
             if len(self._urgent) == 1:
                 await asyncio.wait([task], timeout=URGENT_WAIT_S)
-        return self._is_covered(topic.topic_id)
+        return self._known_coverage(topic_id)
 
-    def _is_covered(self, topic_id: int) -> bool:
-        return self._kept_terms.get(topic_id) == self._context.raft.term
+    def _known_coverage(self, topic_id: int) -> bool | None:
+        term, is_covered = self._coverage.get(topic_id, (None, False))
+        return is_covered if term == self._context.raft.term else None
 
     async def _sweep_urgently(self, topic_id: int) -> None:
+        raft = self._context.raft
         try:
             async with self._sweeping:
-                topic = self._context.store.topic_by_id(topic_id)
-                if topic and self._context.raft.is_serving and not self._is_covered(topic_id):
+                topic, term = self._context.store.topic_by_id(topic_id), raft.term
+                if topic and raft.is_serving and self._known_coverage(topic_id) is None:
                     await self._reporting(self._sweep_parent(topic))
+                    if self._known_coverage(topic_id) is None:  # retention goes on without it
+                        self._coverage[topic_id] = term, False
         finally:
             self._urgent.remove(topic_id)
 
@@ -241,14 +245,14 @@ class LiteSweeper:
     async def _remove_if_deleted(self, topic_id: int) -> None:
         store = self._context.store
         while store.topic_by_id(topic_id) is None and topic_id in parent_ids(store.rows):
-            self._kept_terms.pop(topic_id, None)
+            self._coverage.pop(topic_id, None)
             await self._submit(SweepLite(topic_id))
 
     async def _sweep_parent(self, topic: TopicConfig) -> None:
         raft, sweep = self._context.raft, _Pass(self._context, topic)
         term, after = raft.term, ""
         if not sweep.is_kept:
-            self._kept_terms.pop(topic.topic_id, None)
+            self._coverage.pop(topic.topic_id, None)
         while page := sweep.table.topics(after=after, limit=PAGE):
             await self._remove(sweep, sweep.visit_page(page))
             if len(page) < PAGE:
@@ -267,8 +271,8 @@ class LiteSweeper:
             )
         if changes := sweep.progress():
             await self._submit(SweepLite(topic.topic_id, groups=changes))
-        if sweep.is_kept and sweep.is_covered():
-            self._kept_terms[topic.topic_id] = term
+        if sweep.is_kept and not self._known_coverage(topic.topic_id):
+            self._coverage[topic.topic_id] = term, sweep.is_covered()
 
     async def _remove(self, sweep: _Pass, removals: list[tuple[str, int]]) -> None:
         topic_id = sweep.table.topic_id

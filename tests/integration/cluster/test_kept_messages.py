@@ -459,22 +459,35 @@ def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, 
     assert run_on_broker(measure())[0] == (8 + 2) * 642
 
 
-def test_retention_does_not_wait_for_the_sweep_of_a_kept_parent(scene, monkeypatch):
+def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_parent(
+    scene, monkeypatch
+):
     sweeper = scene.broker()._services.lite_sweeper
     monkeypatch.setattr(sys.modules[type(sweeper).__module__], "URGENT_WAIT_S", 0.01)
     scene.cluster.create_topic("large", lite=True)
     scene.admin.retention().set("large", keep_until_consumed=True)
     scene.producer.send(Message("large", b"").with_lite_topic("first"))
-    parent = scene.broker().store.topic("large")
+    assert scene.read_lite("reader", "large", "*") == [b""]
+    scene.cluster.advance(minutes=1)
+    parent, retention = scene.broker().store.topic("large"), scene.broker()._retention._retention
+    evictions = []
+
+    async def evict(*_):
+        evictions.append(await sweeper.is_covered(parent.topic_id))
+        return True
+
+    monkeypatch.setattr(retention, "_excess", lambda _: (1, "retention"))
+    monkeypatch.setattr(retention, "_evict", evict)
 
     async def ask_during_a_long_sweep():
         async with sweeper._sweeping:
-            sweeper._kept_terms.clear()
-            return await asyncio.wait_for(sweeper.ensure_kept(parent), 30)
+            sweeper._coverage.clear()
+            await asyncio.wait_for(retention._shrink(0), 30)
 
     run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
-    assert not run_on_broker(ask_during_a_long_sweep())
-    wait_until(lambda: run_on_broker(sweeper.ensure_kept(parent)))
+    run_on_broker(ask_during_a_long_sweep())
+    wait_until(lambda: run_on_broker(retention._shrink(0)) or evictions)
+    assert set(evictions) == {True}
 
 
 def test_a_full_disk_refuses_many_subscriptions_but_not_a_few(scene, monkeypatch):
