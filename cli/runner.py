@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from dledger.model import GroupConfig
 
 T = TypeVar("T")
+
+_ORDERED_REPLAY_LEVEL = 4
 
 
 @dataclass
@@ -129,15 +132,36 @@ async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
     """Check that a consumer group's online consumers would get a message from its retry topic.
 
     Raises:
-        InvalidParameterError: They do not subscribe to it.
+        InvalidParameterError: They do not subscribe to it, or their broker would dead-letter it.
     """
-    try:
+    with suppress(PermissionDeniedError):  # the action itself needs no such permission
         online = await admin.consumer_connections(group)
-    except PermissionDeniedError:  # the action itself needs no such permission
-        return
-    is_push = online is not None and online.consume_type == "CONSUME_PASSIVELY"
-    if online is not None and is_push and RETRY_PREFIX + group not in online.subscriptions:
-        raise InvalidParameterError(
-            f"the consumers of {group} do not read its retry topic, because they broadcast, or are "
-            f"of an earlier release and ordered or retry locally; {remedy}"
-        )
+        if online is None or online.consume_type != "CONSUME_PASSIVELY":
+            return
+        if RETRY_PREFIX + group not in online.subscriptions:
+            raise InvalidParameterError(
+                f"the consumers of {group} do not read its retry topic, because they broadcast, or "
+                f"are of an earlier release and ordered or retry locally; {remedy}"
+            )
+        if await _has_older_leader(admin) and await _is_ordered(admin, group):
+            raise InvalidParameterError(
+                f"a broker of an earlier release cannot do this while the ordered consumers of "
+                f"{group} run; stop them, upgrade the brokers, or {remedy}"
+            )
+
+
+async def _has_older_leader(admin: AsyncAdmin) -> bool:
+    """Return whether a responding leader dead-letters all retries of ordered consumers."""
+    for broker in (await admin.cluster()).brokers.values():
+        with suppress(DLedgerError, KeyError):
+            info = await admin.broker_runtime_info(broker.addresses[0])
+            if int(info.get("programLevel", 0)) < _ORDERED_REPLAY_LEVEL:
+                return True
+    return False
+
+
+async def _is_ordered(admin: AsyncAdmin, group: str) -> bool:
+    from dledger.remoting.bodies.admin import PROP_ORDERED
+
+    members = (await admin.waiting().standing(group)).held.values()
+    return any(member and member.properties.get(PROP_ORDERED) == "true" for member in members)

@@ -98,6 +98,7 @@ class Delivery:
 
 
 _COMPRESSED = int(MessageFlag.COMPRESSED)
+_RETURN_AGAIN_S = 5.0  # after a broker has not taken back a message of another member
 
 
 class DeliveryQueue:
@@ -240,8 +241,20 @@ class DeliveryQueue:
         self._something_ready.set()
 
     def fail_undelivered(self, window: ProcessQueue, message: ReceivedMessage, reason: str) -> None:
-        """Fail a pulled message without delivering it. Call on the event loop."""
-        self._reject(Delivery(window, message), Rejection(reason=reason))
+        """Return a pulled message to its broker, and never deliver it. Call on the event loop."""
+        if window.dropped or self._stopping or not window.is_unfinished(message):
+            return
+        self.last_error = reason
+        self._broker.spawn(
+            message,
+            window.queue.broker_name,
+            Rejection(reason=reason),
+            taken=lambda: self._finished.append(Delivery(window, message)),
+            kept=lambda: self._call_later(
+                _RETURN_AGAIN_S, self.fail_undelivered, window, message, reason
+            ),
+            may_stay=False,
+        )
 
     def waiting(self) -> list[Delivery]:
         """Return the deliveries that the application has not taken yet."""

@@ -91,20 +91,23 @@ class BrokerRedelivery:
         *,
         taken: Callable[[], None],
         kept: Callable[[], None],
+        may_stay: bool = True,
     ) -> None:
         """Return a failed message to its broker in the background. Call on the event loop.
 
         Afterwards, call `taken` if the broker has accepted the message, and `kept` otherwise.
+        Unless it `may_stay`, it is returned even by a consumer that retries locally.
         """
+        dead_letters_only = self._dead_letters_only and may_stay
 
         async def work() -> None:
             is_taken = False
             try:
                 verdict = rejection
-                if self._dead_letters_only and not rejection.dead_letter:
+                if dead_letters_only and not rejection.dead_letter:
                     is_dead = await self._retries_exhausted(message, broker_name)
                     verdict = msgspec.structs.replace(rejection, dead_letter=is_dead)
-                if verdict.dead_letter or not self._dead_letters_only:
+                if verdict.dead_letter or not dead_letters_only:
                     is_taken = await self.send_back(message, broker_name, verdict)
             finally:
                 (taken if is_taken else kept)()

@@ -12,6 +12,7 @@ import pytest
 from cli.main import run
 from dledger import (
     Admin,
+    AsyncAdmin,
     ConsumeFrom,
     Message,
     Producer,
@@ -20,6 +21,7 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.message import ReceivedMessage
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -127,6 +129,47 @@ def test_a_consumer_that_retries_locally_gets_replays(cluster: LocalCluster, kin
         with start() as consumer:
             message = consumer.poll(30)
         assert (message.topic, message.body, count()) == (kind, b"payment", 2)
+
+
+@pytest.mark.parametrize("kind", ["ordered", "local", "refused"])
+def test_a_consumer_never_gets_the_retry_of_another_members_topic(cluster, monkeypatch, kind):
+    async def refuse_once(self, *args):
+        monkeypatch.undo()
+        return False
+
+    name, place = f"split-{kind}", {"nameserver": cluster.nameserver}
+    for topic in ("own", "other"):
+        cluster.create_topic(f"{name}-{topic}", queue_count=1)
+    with Producer(**place) as producer:
+        producer.send(Message(f"{name}-other", b"refund"))
+    options = {"consume_from": ConsumeFrom.EARLIEST, "ordered": kind == "ordered", **place}
+    config = PushConsumerConfig(failed_messages="local" if kind == "local" else "broker")
+    with PushConsumer(name, subscriptions={f"{name}-other": "*"}, **options) as consumer:
+        consumer.poll(30).nack(dead_letter=True)
+    assert run(["dlq", "replay", name]) == 0
+    if kind == "refused":
+        monkeypatch.setattr(BrokerRedelivery, "send_back", refuse_once)
+    with (
+        PushConsumer(name, subscriptions={f"{name}-own": "*"}, config=config, **options) as other,
+        Admin(**place) as admin,
+    ):
+        [queue] = admin.queues(f"%RETRY%{name}")
+        wait_until(lambda: other.poll(0.1) or admin.committed(name, queue))
+        assert admin.committed(name, queue) == 1
+    with PushConsumer(name, subscriptions={f"{name}-other": "*"}, **options) as consumer:
+        assert consumer.poll(60).body == b"refund"
+
+
+def test_a_replay_to_running_ordered_consumers_needs_upgraded_brokers(cluster, monkeypatch, capsys):
+    async def released(self, address):
+        return {"programLevel": "3"}
+
+    monkeypatch.setattr(AsyncAdmin, "broker_runtime_info", released)
+    cluster.create_topic("early", queue_count=1)
+    options = {"subscriptions": {"early": "*"}, "nameserver": cluster.nameserver}
+    with PushConsumer("early", ordered=True, **options):
+        assert run(["dlq", "replay", "early"]) != 0
+    assert "upgrade the brokers" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_replay_to_a_running_broadcasting_group_is_refused(
