@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
-from dledger.codes import ResponseCode
+from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.errors import FlowControlError, InvalidParameterError, RequestError
 from dledger.message import trim
 
@@ -423,7 +423,8 @@ class ClientRegistry:
 
     def _compare(self, entry: ConsumerGroup) -> None:
         """Record whether the members' subscriptions differ, and log when that changes."""
-        kinds = {member.wanted for member in entry.members.values() if member.wanted is not None}
+        members = entry.members.values()
+        kinds = {_chosen(member.wanted) for member in members if member.wanted is not None}
         differs = len(kinds) > 1
         if differs and not entry.differs:
             self.guard_counts.detected += 1
@@ -450,7 +451,7 @@ class ClientRegistry:
             for member in entry.members.values()
             if member.wanted is not None and member.identity.client_id != identity.client_id
         ]
-        if others and wanted not in others:
+        if others and _chosen(wanted) not in map(_chosen, others):
             self.guard_counts.refused += 1
             raise SubscriptionDiffersError(
                 f"consumer group {entry.name} rejects a member whose subscriptions "
@@ -525,6 +526,11 @@ def _filter_of(subscription: Subscription) -> tuple[str, str]:
         return language, text
     tags = sorted({tag for part in text.split("||") if (tag := trim(part))})
     return language, "*" if not tags or "*" in tags else " || ".join(tags)
+
+
+def _chosen(wanted: SubscriptionSet) -> SubscriptionSet:
+    """Return the subscriptions without the retry topic, which only some clients add."""
+    return tuple(each for each in wanted if not each[0].startswith(RETRY_PREFIX))
 
 
 def _describe(wanted: SubscriptionSet) -> str:

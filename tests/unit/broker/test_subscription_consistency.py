@@ -46,6 +46,13 @@ def test_equivalent_expressions_are_not_a_difference():
     assert group.differing == {}
 
 
+def test_the_retry_topic_is_not_a_difference():
+    group = Group()
+    group.join(1, ("a", "x"))
+    group.join(2, ("a", "x"), ("%RETRY%g", "*"), refuse=True)
+    assert group.differing == {}
+
+
 def test_a_difference_is_logged_once_and_ends_when_the_member_leaves(caplog):
     caplog.set_level(logging.INFO, "broker.runtime.client_registry")
     group = Group()
