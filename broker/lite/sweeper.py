@@ -32,7 +32,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
 from broker.replicated.lite_commands import GroupProgress, SweepLite
-from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow, parent_ids
+from broker.replicated.lite_table import QUEUE_ID, GroupRow, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import awaited_groups, has_group_table, waits_for
@@ -61,13 +61,9 @@ class _Pass:
         self._expiration_ms = expiration_ms(topic.attributes)
         _, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
         self.is_kept = policy_of(topic).keep_until_consumed
-        self.groups = {
-            name: row
-            for name, row in self.table.groups().items()
-            if waits_for(context.store, topic.name, name)
-        }
+        self._name, self._attributes = topic.name, topic.attributes
+        self.groups = self._lite_groups()
         self._selective = [name for name, row in self.groups.items() if not row.follows_all]
-        self._name = topic.name
         crowded_count = _CROWDED_SHARE * context.config.limits.lite_topics_max
         # How many lite topics may expire before the groups that do not follow them have read them.
         self._surplus = self.table.parent().topic_count - crowded_count
@@ -87,18 +83,29 @@ class _Pass:
         stop_max = max(low, self._needed_offset())
         return [(name, stop) for name, stop in removals if stop <= stop_max]
 
+    def _lite_groups(self) -> dict[str, GroupRow]:
+        """Return the groups with lite consumers that the parent waits for now."""
+        store, groups = self._context.store, self.table.groups()
+        return {name: row for name, row in groups.items() if waits_for(store, self._name, name)}
+
     def _needed_offset(self) -> int:
         """Return the lowest offset that a group needs, whatever this pass finds of its progress.
 
-        The offsets of such a group were reset. In a kept parent, it may also read the parent as a
-        whole, or have yet to subscribe to a lite topic.
+        Such a group has joined, or its offsets were reset. In a kept parent, it may also read the
+        parent as a whole, or have yet to subscribe to a lite topic. Nothing expires in a pass
+        during which the parent's attributes change.
         """
         store, offsets = self._context.store, [self._high]
-        for group in awaited_groups(self._context, self._name) if self.is_kept else self.groups:
+        topic = store.topic_by_id(self.table.topic_id)
+        if topic is None or topic.attributes != self._attributes:
+            return 0
+        for group in (
+            awaited_groups(self._context, self._name) if self.is_kept else self._lite_groups()
+        ):
             offset = store.consumer_offset(group, self._name, QUEUE_ID)
             seen, now = self.groups.get(group), self.table.current_group(group, offset)
             if not (seen and now and seen.generation == now.generation):
-                offsets.append(offset or 0)
+                offsets.append(now.start if now else offset or 0)
         return min(offsets)
 
     def _visit(self, name: str, topic: TopicRow, needed_offset: int) -> int:

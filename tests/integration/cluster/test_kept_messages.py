@@ -428,6 +428,31 @@ def test_a_lite_topic_expires_only_after_every_group_has_read_it(scene, peeked):
     assert scene.read_lite("late", parent, "alice") == []
 
 
+@pytest.mark.parametrize("change", ["joined", "configured"])
+def test_a_sweep_notices_a_change_since_its_start(scene, change):
+    async def begin():
+        return module._Pass(sweeper._context, scene.broker().store.topic(parent))
+
+    async def removals():
+        return sweep.visit_page(sweep.table.topics(limit=9))
+
+    parent, sweeper = f"visits-{change}", scene.broker()._services.lite_sweeper
+    module = sys.modules[type(sweeper).__module__]
+    run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
+    scene.cluster.create_topic(parent, lite=True, groups=["broker-a"])
+    scene.producer.send(Message(parent, b"hello").with_lite_topic("alice"))
+    assert scene.read_lite("gateway", parent, "alice") == [b"hello"]
+    scene.cluster.advance(minutes=10)
+    sweep = run_on_broker(begin())
+    sweep._expiration_ms = 1
+    assert run_on_broker(removals()) == [("alice", 1)]
+    if change == "joined":
+        assert scene.read_lite("archive", parent, "bob") == []
+    else:
+        scene.admin.retention().set(parent, keep_until_consumed=True)
+    assert run_on_broker(removals()) == []
+
+
 def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, monkeypatch):
     async def measure():
         await scene.broker()._retention.run_once()
@@ -464,7 +489,7 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
 ):
     sweeper = scene.broker()._services.lite_sweeper
     monkeypatch.setattr(sys.modules[type(sweeper).__module__], "URGENT_WAIT_S", 0.01)
-    scene.cluster.create_topic("large", lite=True)
+    scene.cluster.create_topic("large", lite=True, groups=["broker-a"])
     scene.admin.retention().set("large", keep_until_consumed=True)
     scene.producer.send(Message("large", b"").with_lite_topic("first"))
     assert scene.read_lite("reader", "large", "*") == [b""]
