@@ -324,8 +324,8 @@ class AsyncSimpleConsumer(LeasingConsumer):
                     forbidden = error
                 continue
             responded = True
-            for message in popped if source.topic == self._retry.topic else ():
-                restore_dead_letter_topic(message, self._subscriptions)
+            if source.topic == self._retry.topic:
+                popped = self._own_retries(popped)
             self._leaderless.discard(source.broker_name)
             found = [message for message in popped if self._is_wanted(message, subscription)]
             if found:
@@ -345,6 +345,15 @@ class AsyncSimpleConsumer(LeasingConsumer):
         for name in down:
             self._session.seek_leader(name)
         return [source for source in sources if source.broker_name not in down] or sources
+
+    def _own_retries(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Return the retries of subscribed topics. The others reappear for another member."""
+        for message in messages:
+            restore_dead_letter_topic(message, self._subscriptions)
+        if self._retry.topic in self._subscriptions:
+            return messages
+        topics = {*self._subscriptions, self._retry.topic}
+        return [message for message in messages if message.topic in topics]
 
     def _is_wanted(self, message: ReceivedMessage, subscription: Subscription) -> bool:
         """Return whether the tag matches; acknowledge a message that matched only by hash."""

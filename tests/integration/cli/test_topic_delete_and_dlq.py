@@ -18,6 +18,7 @@ from dledger import (
     Producer,
     PushConsumer,
     PushConsumerConfig,
+    SimpleConsumer,
     TransactionProducer,
     TransactionState,
 )
@@ -158,6 +159,25 @@ def test_a_consumer_never_gets_the_retry_of_another_members_topic(cluster, monke
         assert admin.committed(name, queue) == 1
     with PushConsumer(name, subscriptions={f"{name}-other": "*"}, **options) as consumer:
         assert consumer.poll(60).body == b"refund"
+
+
+def test_a_simple_consumer_leaves_the_retry_of_another_members_topic(cluster):
+    place = {"nameserver": cluster.nameserver}
+    for topic in ("debits", "credits"):
+        cluster.create_topic(topic, queue_count=1)
+    with Producer(**place) as producer:
+        for topic in ("debits", "credits"):
+            producer.send(Message(topic, topic.encode()))
+            options = {"subscriptions": {topic: "*"}, "consume_from": "earliest", **place}
+            with PushConsumer("books", **options) as consumer:
+                consumer.poll(30).nack(dead_letter=True)
+    assert run(["dlq", "replay", "books"]) == 0
+    for topic in ("credits", "debits"):
+        with SimpleConsumer("books", subscriptions={topic: "*"}, **place) as consumer:
+            [message] = consumer.receive(16, wait_s=30, invisible_s=60)
+            assert message.body == topic.encode()
+            consumer.ack(message)
+        cluster.advance(seconds=61)
 
 
 def test_a_replay_to_running_ordered_consumers_needs_upgraded_brokers(cluster, monkeypatch, capsys):
