@@ -150,6 +150,22 @@ async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
             )
 
 
+async def check_retry(admin: AsyncAdmin, group: str) -> None:
+    """Check that an operator's retry can take the place of a consumer group's own.
+
+    Raises:
+        InvalidParameterError: Its online consumers are ordered, or would not get the message.
+    """
+    remedy = "send the message again instead"
+    with suppress(PermissionDeniedError):
+        if await _is_ordered(admin, group):
+            raise InvalidParameterError(
+                f"the consumers of {group} are ordered, and retry a message by themselves; "
+                f"restart them to retry now, or {remedy}"
+            )
+    await check_retry_topic(admin, group, remedy)
+
+
 async def _has_older_leader(admin: AsyncAdmin) -> bool:
     """Return whether a responding leader dead-letters all retries of ordered consumers."""
     for broker in (await admin.cluster()).brokers.values():

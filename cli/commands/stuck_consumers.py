@@ -10,7 +10,7 @@ import typer
 from cli.diagnosis.reasons import Reasons, moment
 from cli.options import JsonOption, NameserverOption
 from cli.output import duration, print_json, print_line, print_notice, print_table
-from cli.runner import check_retry_topic, require_group, run_admin
+from cli.runner import check_retry, require_group, run_admin
 from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def retry(
     """Redeliver a message to a consumer group now."""
 
     async def operation(admin: AsyncAdmin) -> None:
-        await check_retry_topic(admin, group, "send the message again instead")
+        await check_retry(admin, group)
         await admin.interventions().retry(group, await admin.message(message_id, topic))
 
     run_admin(nameserver, operation, changes=True, needs=())

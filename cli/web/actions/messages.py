@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from cli.diagnosis.causes import moment, plural
 from cli.diagnosis.pending_messages import PendingMessages
-from cli.runner import check_retry_topic
+from cli.runner import check_retry
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import link
@@ -39,7 +39,7 @@ async def _preview_retry(admin: AsyncAdmin, values: Values) -> Preview:
         "{group} gets {message} now, and a scheduled retry of it is cancelled.",
         "Other groups and other messages are not affected.",
     )
-    await check_retry_topic(admin, values["group"], "send the message again instead")
+    await check_retry(admin, values["group"])
     timers = await admin.waiting().timers(
         RETRY_PREFIX + values["group"], unique_key=message.unique_key
     )

@@ -192,6 +192,17 @@ def test_a_replay_to_running_ordered_consumers_needs_upgraded_brokers(cluster, m
     assert "upgrade the brokers" in " ".join(capsys.readouterr().err.split())
 
 
+def test_a_retry_for_running_ordered_consumers_is_refused(cluster, capsys):
+    cluster.create_topic("sorted", queue_count=1)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(Message("sorted", b"payment"))
+    options = {"consume_from": "earliest", "nameserver": cluster.nameserver}
+    with PushConsumer("sorter", subscriptions={"sorted": "*"}, ordered=True, **options) as consumer:
+        message_id = consumer.poll(30).offset_message_id
+        assert run(["message", "retry", message_id, "--group", "sorter"]) != 0
+    assert "are ordered" in capsys.readouterr().err
+
+
 def test_a_replay_to_a_running_broadcasting_group_is_refused(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
