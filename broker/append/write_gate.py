@@ -43,7 +43,7 @@ class WriteGate:
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
         opened_bytes: How much the space for open transactions has grown since then.
-        position_bytes: The space that consuming each kept parent of lite topics will take.
+        position_bytes: The space that the future rows of each parent of lite topics will take.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
@@ -151,9 +151,12 @@ class WriteGate:
         if (error := self._new_data_error()) is not None:
             raise DiskFullError(error)
 
-    def check_kept_data(self, holder: str, *, is_output: bool = False) -> None:
-        """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow."""
-        kept, added_bytes = self.kept_and_owed, 0
+    def check_kept_data(self, holder: str, topic: str = "", *, is_output: bool = False) -> None:
+        """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow.
+
+        `topic` is the destination of a delayed message.
+        """
+        kept, added_bytes = self._without_rows_of(topic)
         if holder == TRANSACTIONS:  # their reserve also shrinks the space that is shared
             added_bytes = self.opened_bytes
             kept = replace(kept, usable_bytes=kept.usable_bytes - added_bytes)
@@ -164,10 +167,15 @@ class WriteGate:
 
     def accepts_kept_topic(self, topic: str, *, is_output: bool) -> bool:
         """Return whether a topic that is kept until consumed may grow."""
-        kept = self.kept_and_owed
-        if own_bytes := self.position_bytes.get(topic, 0):  # they count toward its allowance too
-            kept = replace(kept, total_bytes=kept.total_bytes - own_bytes)
+        kept, own_bytes = self._without_rows_of(topic)
         return kept.accepts(topic, is_output=is_output, added_bytes=own_bytes)
+
+    def _without_rows_of(self, topic: str) -> tuple[KeptShare, int]:
+        """Split a parent's future rows off `kept_and_owed`: they count toward an allowance too."""
+        kept = self.kept_and_owed
+        if own_bytes := self.position_bytes.get(topic, 0):
+            kept = replace(kept, total_bytes=kept.total_bytes - own_bytes)
+        return kept, own_bytes
 
     def check_messages(self, size_bytes: int, is_owed: bool = False) -> None:
         """Raise `DiskFullError` if messages would take space that is reserved for other work."""

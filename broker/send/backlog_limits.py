@@ -198,7 +198,7 @@ class BacklogLimits:
         if topic.name.startswith(_EXEMPT):
             return None
         gate = self._context.gate
-        if policy.keep_until_consumed and topic.is_lite:
+        if topic.is_lite:
             self._unmeasured_count += count
             if self._unmeasured_count >= _LITE_MESSAGES_PER_MEASUREMENT:
                 self._unmeasured_count = 0

@@ -366,7 +366,9 @@ class DeduplicatedSends:
         by_topic: dict[int, list[_Prepared]] = defaultdict(list)
         for each in prepared:
             if each.target is not each.send.topic and not each.send.is_accepted:
-                self._context.gate.check_kept_data(DELAYED, is_output=is_output)
+                self._context.gate.check_kept_data(
+                    DELAYED, each.send.topic.name, is_output=is_output
+                )
             if each.send.topic.attributes:
                 by_topic[each.send.topic.topic_id].append(each)
         backlogs, costs = [], []

@@ -289,7 +289,7 @@ class SendProcessor:
         target, target_queue = topic, queue_id
         if parking is not None:
             if not topic.name.startswith(RETRY_PREFIX):
-                self._context.gate.check_kept_data(DELAYED, is_output=header.output)
+                self._context.gate.check_kept_data(DELAYED, topic.name, is_output=header.output)
             target, target_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:

@@ -1,8 +1,10 @@
-"""The space that consuming the lite topics of kept parents will take.
+"""The space that the future rows of lite topics will take.
 
 A consumer group stores its position in each lite topic that it reads. The messages of a kept parent
 go only after every group has read them, so the room for those rows must exist by then. It counts
 toward the kept share. As a reserve, it would let a group that joins make the disk short.
+
+In any parent, a delayed message gets its index rows when it is delivered.
 """
 
 from __future__ import annotations
@@ -22,29 +24,31 @@ _PARENTS_PER_ITERATION: Final = 50
 _ROW_BYTES: Final = NAME_LENGTH_MAX + 40  # without the group's name
 # Half-full pages in the state, in its snapshot, and in the reserve for the next snapshot.
 _AMPLIFICATION: Final = 2 * 3
+_DELIVERY_BYTES: Final = 2400  # the rows of a message and its lite topic, with that amplification
 
 
 def owed_position_bytes(context: BrokerContext, parent: TopicConfig) -> int:
-    """Return an upper bound for one kept parent. Cost: a few reads per consumer group."""
+    """Return an upper bound for one parent. Cost: a few reads per consumer group."""
     store, size_bytes = context.store, 0
+    delayed_count = store.timers.count_of(parent.name.encode())  # each may start a lite topic
+    if not policy_of(parent).keep_until_consumed:
+        return _DELIVERY_BYTES * delayed_count
     table = LiteTable(store.rows, parent.topic_id)
     states, topic_count = table.groups(), table.parent().topic_count
     low, high = store.queue_bounds(parent.topic_id, QUEUE_ID)
-    delayed_count = store.timers.count_of(parent.name.encode())  # each may start a lite topic
     for group in awaited_groups(context, parent.name):
         offset = max(low, store.consumer_offset(group, parent.name, QUEUE_ID) or 0)
         lag = high - (states[group].settled if group in states else offset)
         size_bytes += (max(0, min(lag, topic_count)) + delayed_count) * (_ROW_BYTES + len(group))
-    return _AMPLIFICATION * size_bytes
+    return _AMPLIFICATION * size_bytes + _DELIVERY_BYTES * delayed_count
 
 
 async def owed_by_all_parents(context: BrokerContext) -> Counter[str]:
-    """Return `owed_position_bytes` of each kept parent, by name."""
+    """Return `owed_position_bytes` of each parent, by name."""
     owed = Counter[str]()
     parents = [topic for topic in context.store.topics.values() if topic.is_lite]
     for number, topic in enumerate(parents, 1):
-        if policy_of(topic).keep_until_consumed:
-            owed[topic.name] = owed_position_bytes(context, topic)
+        owed[topic.name] = owed_position_bytes(context, topic)
         if number % _PARENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)
     return +owed

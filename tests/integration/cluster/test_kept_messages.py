@@ -481,7 +481,18 @@ def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, 
     assert len(scene.read_lite("one", "inboxes", "*")) == 8
     assert run_on_broker(measure())[0] == 8 * 642
     scene.producer.send(Message("inboxes", b"").with_lite_topic("later").with_delay(3600))
-    assert run_on_broker(measure())[0] == (8 + 2) * 642
+    assert run_on_broker(measure())[0] == (8 + 2) * 642 + 2400
+    scene.admin.retention().set("inboxes", keep_until_consumed=False)
+    assert run_on_broker(measure())[0] == 2400
+
+    async def delay(topic):
+        with monkeypatch.context() as small:
+            small.setattr(gate, "kept", type(gate.kept)(3000))
+            gate.check_kept_data("delayed messages", topic)
+
+    run_on_broker(delay("jobs"))
+    with pytest.raises(DLedgerError, match="further delayed messages"):
+        run_on_broker(delay("inboxes"))
 
 
 def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_parent(
