@@ -19,9 +19,8 @@ from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader, real_topic
 from broker.send.lite_admission import check_retry
-from broker.system_topics import is_dead_letter_topic
 from broker.topics.catalog import Catalog, definite_failure
-from broker.topics.consumption import awaited_groups, check_room_for_copy
+from broker.topics.consumption import check_room_for_copy
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -35,7 +34,6 @@ from dledger.message import (
     decode_stored,
     encode_properties,
 )
-from dledger.message.dead_letter_ids import drop_dead_letter_id
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import ConsumerSendBackHeader
@@ -108,10 +106,6 @@ class SendBackProcessor:
             reason=header.reason,
             now_ms=self._context.clock.wall_ms(),
         )
-        if is_dead_letter_topic(message.topic) and group.name not in awaited_groups(
-            self._context, message.topic
-        ):  # an operator's retry, which delivers the message that failed
-            drop_dead_letter_id(back.properties, message.topic)
         if not back.is_dead:
             check_retry(self._context, message.topic, group.name)
         queue = GroupQueue(group.name, message.topic, message.queue_id)

@@ -94,10 +94,8 @@ def input_id(message: ReceivedMessage) -> str:
     named, topic = message.properties, message.topic
     is_retry = named.get(Property.RETRY_TOPIC) == topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
-    if is_retry or topic.startswith(DEAD_LETTER_PREFIX):
-        letter = dead_letter_id(with_dead_letter_id(message))
-        if letter.topic:
-            topic, origin = letter
+    if topic.startswith(DEAD_LETTER_PREFIX):  # under its first topic, it is the message that failed
+        topic, origin = dead_letter_id(with_dead_letter_id(message))
     text = f"{topic} {origin or message.offset_message_id} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 

@@ -361,6 +361,19 @@ def test_an_operator_retries_one_dead_letter_of_two_with_the_same_unique_key(sta
         assert input_id(consumer.poll(30)) == input_id(original)
 
 
+async def test_a_dead_letter_under_its_first_topic_is_the_input_that_failed(stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        (original := consumer.poll(30)).nack(dead_letter=True)
+    options = {"subscriptions": {f"%DLQ%{stage.name}": "*"}, "consume_from": "earliest"}
+    with PushConsumer(stage.name, **options, **stage.place) as consumer:
+        letter = consumer.poll(30)
+    async with AsyncAdmin(**stage.place) as admin:
+        await admin.interventions().retry(stage.name, letter)
+    with stage.push() as consumer:
+        assert input_id(consumer.poll(30)) == input_id(original)
+
+
 async def test_an_operator_retries_a_message_that_has_no_retries_left(stage):
     stage.put(b"in")
     async with AsyncAdmin(**stage.place) as admin:

@@ -7,7 +7,11 @@ from msgspec.structs import replace
 from broker.messages.dead_letters import send_back
 from dledger.client.consumer.ack_and_send import input_id
 from dledger.message import Property, decode_stored, encode_properties, encode_stored, pack_host
-from dledger.message.dead_letter_ids import drop_dead_letter_id, with_dead_letter_id
+from dledger.message.dead_letter_ids import (
+    drop_dead_letter_id,
+    restore_dead_letter_topic,
+    with_dead_letter_id,
+)
 from dledger.model import GroupConfig
 
 _offsets = count(step=1000)
@@ -37,8 +41,10 @@ def failed(message, group, *, level):
     return stored(back.topic, back.properties)
 
 
-def as_delivered(retry):
-    return replace(retry, topic=retry.properties[Property.RETRY_TOPIC])
+def as_delivered(retry, subscribed):
+    message = replace(retry, topic=retry.properties[Property.RETRY_TOPIC])
+    restore_dead_letter_topic(message, [subscribed])
+    return message
 
 
 def test_a_message_and_each_of_its_dead_letters_are_inputs_that_their_retries_share():
@@ -50,8 +56,9 @@ def test_a_message_and_each_of_its_dead_letters_are_inputs_that_their_retries_sh
     assert len(set(map(input_id, inputs))) == len(inputs)
     for message in inputs:
         retry = failed(message, "other", level=1)
-        assert input_id(as_delivered(retry)) == input_id(message)
-        assert input_id(as_delivered(failed(retry, "other", level=1))) == input_id(message)
+        for copy in (retry, failed(retry, "other", level=1)):
+            assert input_id(as_delivered(copy, message.topic)) == input_id(message)
+            assert input_id(as_delivered(copy, "payments")) == input_id(payment)
 
 
 def test_copies_of_a_dead_letter_of_a_dead_letter_keep_both_identities():
@@ -62,4 +69,4 @@ def test_copies_of_a_dead_letter_of_a_dead_letter_keep_both_identities():
     for letter in (second, moved):
         drop_dead_letter_id(letter.properties, letter.topic)  # as a replay does
         replayed = stored("%RETRY%reader", letter.properties)
-        assert input_id(as_delivered(replayed)) == input_id(first)
+        assert input_id(as_delivered(replayed, first.topic)) == input_id(first)
