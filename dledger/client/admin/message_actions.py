@@ -94,16 +94,18 @@ class Interventions:
         """Return the handles of a message's scheduled retries that can be cancelled safely.
 
         Other messages may have its unique key, such as its dead letters. Brokers of earlier
-        releases would cancel their retries too, so nothing is cancelled then.
+        releases would cancel their retries too, so nothing is cancelled then. Nor is a retry in
+        another broker group: it was moved there, because the message's own is being retired.
         """
         if not message.unique_key:
             return []
         waiting = self._admin.waiting()
         timers = await waiting.timers(RETRY_PREFIX + group, unique_key=message.unique_key)
+        found = timers.found.get(message.broker_name)
+        if found is None or {timer.origin_id for timer in found.timers} != {_origin_id(message)}:
+            return []
         return [
-            RecallHandle(timer.topic, broker_name, timer.deliver_ms, timer.unique_key)
-            for broker_name, found in timers.found.items()
-            if {timer.origin_id for timer in found.timers} == {_origin_id(message)}
+            RecallHandle(timer.topic, message.broker_name, timer.deliver_ms, timer.unique_key)
             for timer in found.timers
         ]
 
