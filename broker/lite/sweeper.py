@@ -47,7 +47,7 @@ IDLE_INTERVAL_S: Final = 30.0  # between passes while nothing is written
 # A pass takes a few percent of a core, however many lite topics there are.
 PAGE: Final = 200
 PAUSE_S: Final = 0.1  # per page and consumer group
-URGENT_PAUSE_S: Final = 0.003  # while retention waits: about half a core
+URGENT_PAUSE_S: Final = 0.003  # while space waits for a sweep: about half a core
 URGENT_WAIT_S: Final = 2.0
 _CROWDED_SHARE: Final = 0.75  # of `limits.lite_topics_max`; the rest takes the sends during a pass
 
@@ -63,7 +63,6 @@ class _Pass:
         self.is_kept = policy_of(topic).keep_until_consumed
         self._name, self._attributes = topic.name, topic.attributes
         self.groups = self._lite_groups()
-        self._selective = [name for name, row in self.groups.items() if not row.follows_all]
         crowded_count = _CROWDED_SHARE * context.config.limits.lite_topics_max
         # How many lite topics may expire before the groups that do not follow them have read them.
         self._surplus = self.table.parent().topic_count - crowded_count
@@ -113,9 +112,7 @@ class _Pass:
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
         followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
-        # A group that reads everything says nothing about one that may yet ask for this name.
-        is_followed = any(group in followers for group in self._selective or followers)
-        is_consumed = is_followed and topic.end <= needed_offset
+        is_consumed = bool(followers) and topic.end <= needed_offset
         for group in followers or self.groups:
             progress = table.progress(name, group, self.groups[group], low)
             found = table.messages(name, progress.cursor, 1) if progress.cursor < topic.end else []
@@ -265,7 +262,9 @@ class LiteSweeper:
             if len(page) < PAGE:
                 break
             after = page[-1][0]
-            pause_s = URGENT_PAUSE_S if self._urgent else PAUSE_S
+            # Consumed messages leave the kept share only when a sweep advances the offsets.
+            is_urgent = self._urgent or self._context.gate.kept_and_owed.is_full
+            pause_s = URGENT_PAUSE_S if is_urgent else PAUSE_S
             await asyncio.sleep(pause_s * max(1, len(sweep.groups)))
             if raft.term != term:
                 return

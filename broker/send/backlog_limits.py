@@ -170,7 +170,7 @@ class BacklogLimits:
         self._consumption: Consumption | None = None
         self._backlogs: dict[int, Backlog] = {}  # by topic ID
         self._refusals: dict[str, tuple[float, str]] = {}  # by topic: the last time and text
-        self._unmeasured_count = 0  # of the messages for kept parents of lite topics
+        self._unmeasured_counts = Counter[str]()  # of the messages for each parent of lite topics
         self._is_refreshing = False
         self._quiet_until_s = 0.0
 
@@ -199,9 +199,9 @@ class BacklogLimits:
             return None
         gate = self._context.gate
         if topic.is_lite:
-            self._unmeasured_count += count
-            if self._unmeasured_count >= _LITE_MESSAGES_PER_MEASUREMENT:
-                self._unmeasured_count = 0
+            self._unmeasured_counts[topic.name] += count
+            if self._unmeasured_counts[topic.name] >= _LITE_MESSAGES_PER_MEASUREMENT:
+                del self._unmeasured_counts[topic.name]
                 owed_bytes = owed_position_bytes(self._context, topic)
                 gate.observe_positions({**gate.position_bytes, topic.name: owed_bytes})
         if policy.keep_until_consumed and not gate.accepts_kept_topic(
@@ -284,6 +284,8 @@ class BacklogLimits:
         context = self._context
         since_s = context.clock.monotonic() - REPORTED_S
         self._refusals = {name: last for name, last in self._refusals.items() if last[0] >= since_s}
+        for name in [each for each in self._unmeasured_counts if not context.store.topic(each)]:
+            del self._unmeasured_counts[name]
         self._consumption = await Consumption.load(context)
         for topic_id, backlog in list(self._backlogs.items()):
             is_exact = False

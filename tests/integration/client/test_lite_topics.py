@@ -407,6 +407,17 @@ def test_groups_with_different_lite_topics_do_not_exhaust_the_limit(own_parent, 
     assert "close to limits.lite_topics_max" in caplog.text
 
 
+def test_a_crowded_parent_expires_what_only_a_wildcard_group_has_read(own_parent):
+    parent = own_parent(lite_topics_max=4)
+    parent.set_topic({"lite.topic.expiration": "10"})
+    for name in "abcd":
+        parent.send(name, 1)
+    assert len(drain(parent.consumer("*"))) == 4
+    assert drain(parent.consumer("other", group="gateway")) == []
+    parent.cluster.advance(minutes=13)
+    parent.send("e", 1)
+
+
 def test_retention_removes_lite_topics_and_unblocks_them(own_parent):
     parent = own_parent(lite_topics_max=2)
     parent.set_topic({"retention.ms": "3600000"})

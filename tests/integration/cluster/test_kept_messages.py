@@ -526,6 +526,22 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
     assert set(evictions) == {True}
 
 
+def test_parents_that_get_sends_in_turn_are_both_measured(scene, monkeypatch):
+    async def unmeasured(_):
+        return dict(gate.position_bytes)
+
+    gate, parents = scene.broker()._services.context.gate, ("left", "right")
+    retention = sys.modules[f"{server_loader.__name__}.broker.disk.retention"]
+    monkeypatch.setattr(retention, "owed_by_all_parents", unmeasured)
+    for parent in parents:
+        scene.cluster.create_topic(parent, lite=True, groups=["broker-a"])
+        scene.admin.retention().set(parent, keep_until_consumed=True)
+        assert scene.read_lite("reader", parent, "*") == []
+    for parent in parents * 2:
+        scene.producer.send_batch([Message(parent, b"").with_lite_topic("one")] * 128)
+    assert all(gate.position_bytes.get(parent) for parent in parents)
+
+
 def test_a_full_disk_refuses_many_subscriptions_but_not_a_few(scene, monkeypatch):
     subscriptions = sys.modules[f"{server_loader.__name__}.broker.lite.subscriptions"]
     scene.cluster.create_topic("feeds", lite=True)
