@@ -45,7 +45,7 @@ from dledger.message import (
     validate_group,
     validate_topic,
 )
-from dledger.message.dead_letter_ids import dead_letter_id
+from dledger.message.dead_letter_ids import input_topics
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import (
     AckAndSend,
@@ -233,7 +233,8 @@ class AckAndSendProcessor:
             return topic
         stored = self._reader.stored(topic.topic_id, request.queue_id, request.queue_offset)
         named = {} if stored is None else decode_properties(stored_properties(stored))
-        name = dead_letter_id(named).topic or named.get(Property.RETRY_TOPIC)
+        is_stated = request.input_topic in input_topics(named)
+        name = request.input_topic if is_stated else named.get(Property.RETRY_TOPIC)
         return (self._context.store.topic(name) if name else None) or topic
 
 

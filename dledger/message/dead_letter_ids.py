@@ -49,7 +49,17 @@ def dead_letter_id(properties: Mapping[str, str]) -> DeadLetterId:
     return DeadLetterId(topic, offset_message_id)
 
 
+def input_topics(properties: Mapping[str, str]) -> list[str]:
+    """Return the topics under which a retry can be delivered: its dead letters', then its first."""
+    ids = properties.get(Property.DEAD_LETTER_ID, "").split(";")
+    topics = [*(each.partition(" ")[0] for each in ids), properties.get(Property.RETRY_TOPIC, "")]
+    return [topic for topic in topics if topic]
+
+
 def restore_dead_letter_topic(message: ReceivedMessage, subscribed: Container[str]) -> None:
-    """Give a retried dead letter the topic from which its consumer first got it."""
-    if (topic := dead_letter_id(message.properties).topic) in subscribed:
-        message.topic = topic
+    """Give a retry the topic and ID of the newest of its dead letters that the consumer reads."""
+    ids = message.properties.get(Property.DEAD_LETTER_ID, "").split(";")
+    for at, each in enumerate(ids):
+        if (topic := each.partition(" ")[0]) in subscribed:
+            message.topic, message.properties[Property.DEAD_LETTER_ID] = topic, ";".join(ids[at:])
+            return

@@ -87,6 +87,7 @@ class AckAndSend(Struct, frozen=True, kw_only=True):
     Attributes:
         queue_id, queue_offset: The position of the input.
         input_id: Identifies the input within the consumer group, also in its retries.
+        input_topic: The topic under which a retry was delivered. Older clients omit it.
         outputs: The messages to store.
         is_complete: Whether an empty `outputs` means that the input has none. Otherwise the broker
             only checks the ownership.
@@ -101,6 +102,7 @@ class AckAndSend(Struct, frozen=True, kw_only=True):
     queue_id: _QueueId
     queue_offset: _Offset
     input_id: str
+    input_topic: str = ""
     born_timestamp_ms: _Offset = 0
     outputs: Annotated[list[Output], Meta(max_length=OUTPUTS_MAX)] = []
     is_complete: bool = False

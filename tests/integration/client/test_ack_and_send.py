@@ -370,8 +370,12 @@ async def test_a_dead_letter_under_its_first_topic_is_the_input_that_failed(stag
         letter = consumer.poll(30)
     async with AsyncAdmin(**stage.place) as admin:
         await admin.interventions().retry(stage.name, letter)
+        with stage.push() as consumer:
+            consumer.ack_and_send(consumer.poll(30), Message(stage.near, b"posted"))
+        await admin.delete_topic(letter.topic)  # frees the marks of its own inputs
+        await admin.interventions().retry(stage.name, original)
     with stage.push() as consumer:
-        assert input_id(consumer.poll(30)) == input_id(original)
+        assert consumer.ack_and_send(consumer.poll(30), Message(stage.second, b"declined")) == []
 
 
 async def test_an_operator_retries_a_message_that_has_no_retries_left(stage):

@@ -42,7 +42,9 @@ def failed(message, group, *, level):
 
 
 def as_delivered(retry, subscribed):
-    message = replace(retry, topic=retry.properties[Property.RETRY_TOPIC])
+    message = replace(
+        retry, topic=retry.properties[Property.RETRY_TOPIC], properties=dict(retry.properties)
+    )
     restore_dead_letter_topic(message, [subscribed])
     return message
 
@@ -66,6 +68,8 @@ def test_copies_of_a_dead_letter_of_a_dead_letter_keep_both_identities():
     second = failed(first, "reader", level=-1)
     moved = stored(second.topic, with_dead_letter_id(second))
     assert input_id(moved) == input_id(second) != input_id(first)
+    retried = failed(second, "reader", level=1)  # by an operator
+    assert input_id(as_delivered(retried, first.topic)) == input_id(first)
     for letter in (second, moved):
         drop_dead_letter_id(letter.properties, letter.topic)  # as a replay does
         replayed = stored("%RETRY%reader", letter.properties)
