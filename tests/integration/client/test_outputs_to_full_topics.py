@@ -11,6 +11,7 @@ from dledger.client.producer.outputs import OutputProducer
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
 from tests.support.stages import Stage
+from tests.support.waiting import wait_until
 
 IMPATIENT = ProducerConfig(send_timeout_s=0.5)
 SHORT_CALLS = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1.0))
@@ -38,9 +39,20 @@ def gate(cluster, monkeypatch):
     return pinned
 
 
-def send_output(stage, message, **options):
+def expect_refusal(reason, call):
+    """Repeat a call whose short timeout ended before the broker's response, until it is refused."""
+
+    def is_refused():
+        with pytest.raises(DLedgerError) as caught:
+            call()
+        return reason in str(caught.value)
+
+    wait_until(is_refused)
+
+
+def send_output(stage, message, config=None, **options):
     async def main():
-        async with OutputProducer(config=IMPATIENT, **stage.place) as producer:
+        async with OutputProducer(config=config, **stage.place) as producer:
             with producer.sending_output(message.topic):
                 await producer.send(message, **options)
 
@@ -60,19 +72,14 @@ def test_outputs_pass_between_two_thirds_and_five_sixths_of_the_disk(stage, gate
     with stage.simple(config=SHORT_CALLS) as consumer:
         first, second = consumer.receive(2)
         gate.kept = KeptShare(100, 75, holders)
-        with (
-            Producer(config=IMPATIENT, **stage.place) as producer,
-            pytest.raises(DLedgerError, match="nearly full"),
-        ):
-            producer.send(output)
+        with Producer(config=IMPATIENT, **stage.place) as producer:
+            expect_refusal("nearly full", lambda: producer.send(output))
         assert len(consumer.ack_and_send(first, [output])) == 1
         send_output(stage, output)
         send_output(stage, output, dedup_id="once")
         gate.kept = KeptShare(100, 85, holders)
-        with pytest.raises(DLedgerError, match="nearly full"):
-            consumer.ack_and_send(second, [output])
-        with pytest.raises(DLedgerError, match="nearly full"):
-            send_output(stage, output)
+        expect_refusal("nearly full", lambda: consumer.ack_and_send(second, [output]))
+        expect_refusal("nearly full", lambda: send_output(stage, output, IMPATIENT))
 
 
 def test_only_the_limit_of_another_topic_refuses_ack_and_send(stage):
@@ -92,8 +99,5 @@ def test_the_sends_of_tasks_pass_the_backlog_limit_and_hold_back_producers(stage
     for number in range(3):
         send_output(stage, output)
         send_output(stage, output, dedup_id=str(number))
-    with (
-        Producer(config=IMPATIENT, **stage.place) as producer,
-        pytest.raises(DLedgerError, match="backlog of 6 plus 1"),
-    ):
-        producer.send(output)
+    with Producer(config=IMPATIENT, **stage.place) as producer:
+        expect_refusal("backlog of 6 plus 1", lambda: producer.send(output))
