@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Sequence
 from typing import Final, cast
 
@@ -46,6 +47,7 @@ INTERVAL_S: Final = 1.0
 IDLE_INTERVAL_S: Final = 30.0  # between passes while nothing is written
 # A pass takes a few percent of a core, however many lite topics there are.
 PAGE: Final = 200
+VISITS_PER_PAGE_MAX: Final = 1000  # lite topics times consumer groups, in one loop iteration
 PAUSE_S: Final = 0.1  # per page and consumer group
 URGENT_PAUSE_S: Final = 0.003  # while space waits for a sweep: about half a core
 URGENT_WAIT_S: Final = 2.0
@@ -170,7 +172,9 @@ class LiteSweeper:
         self._context = context
         self._subscriptions = subscriptions
         self._delivery = delivery
-        self._sweeping = asyncio.Lock()  # two passes would both correct the lag
+        self._sweeping = asyncio.Lock()
+        # By topic ID. Two sweeps of one parent would both correct the lag.
+        self._parent_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         # By topic ID of a kept parent: a term, and whether a pass in it found safe offsets.
         self._coverage: dict[int, tuple[int, bool]] = {}
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
@@ -211,7 +215,7 @@ class LiteSweeper:
     async def _sweep_urgently(self, topic_id: int) -> None:
         raft = self._context.raft
         try:
-            async with self._sweeping:
+            async with self._parent_locks[topic_id]:
                 topic, term = self._context.store.topic_by_id(topic_id), raft.term
                 if topic and raft.is_serving and self._known_coverage(topic_id) is None:
                     await self._reporting(self._sweep_parent(topic))
@@ -233,8 +237,9 @@ class LiteSweeper:
         await self._reporting(self._subscriptions.expire(existing))
         self._delivery.forget_idle(self._subscriptions.is_active)
         for topic_id in topic_ids:
-            if (topic := store.topic_by_id(topic_id)) is not None:
-                await self._reporting(self._sweep_parent(topic))
+            async with self._parent_locks[topic_id]:
+                if (topic := store.topic_by_id(topic_id)) is not None:
+                    await self._reporting(self._sweep_parent(topic))
             await self._reporting(self._remove_if_deleted(topic_id))
             await asyncio.sleep(0)
 
@@ -250,6 +255,7 @@ class LiteSweeper:
         store = self._context.store
         while store.topic_by_id(topic_id) is None and topic_id in parent_ids(store.rows):
             self._coverage.pop(topic_id, None)
+            self._parent_locks.pop(topic_id, None)
             await self._submit(SweepLite(topic_id))
 
     async def _sweep_parent(self, topic: TopicConfig) -> None:
@@ -257,15 +263,17 @@ class LiteSweeper:
         term, after = raft.term, ""
         if not sweep.is_kept:
             self._coverage.pop(topic.topic_id, None)
-        while page := sweep.table.topics(after=after, limit=PAGE):
+        group_count = max(1, len(sweep.groups))
+        size = max(1, min(PAGE, VISITS_PER_PAGE_MAX // group_count))
+        while page := sweep.table.topics(after=after, limit=size):
             await self._remove(sweep, sweep.visit_page(page))
-            if len(page) < PAGE:
+            if len(page) < size:
                 break
             after = page[-1][0]
             # Consumed messages leave the kept share only when a sweep advances the offsets.
             is_urgent = self._urgent or self._context.gate.kept_and_owed.is_full
             pause_s = URGENT_PAUSE_S if is_urgent else PAUSE_S
-            await asyncio.sleep(pause_s * max(1, len(sweep.groups)))
+            await asyncio.sleep(pause_s * group_count * size / PAGE)
             if raft.term != term:
                 return
         if sweep.expired_unread:

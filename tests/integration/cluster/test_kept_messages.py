@@ -516,14 +516,42 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
     monkeypatch.setattr(retention, "_evict", evict)
 
     async def ask_during_a_long_sweep():
-        async with sweeper._sweeping:
+        async with sweeper._parent_locks[parent.topic_id]:
             sweeper._coverage.clear()
             await asyncio.wait_for(retention._shrink(0), 30)
 
     run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
     run_on_broker(ask_during_a_long_sweep())
-    wait_until(lambda: run_on_broker(retention._shrink(0)) or evictions)
+
+    async def ask_during_the_sweep_of_another_parent():
+        async with sweeper._sweeping:
+            sweeper._coverage.clear()
+            async with asyncio.timeout(60):
+                while not evictions:
+                    await retention._shrink(0)
+                    await asyncio.sleep(0.01)
+
+    run_on_broker(ask_during_the_sweep_of_another_parent())
     assert set(evictions) == {True}
+
+
+def test_a_page_of_a_sweep_shrinks_with_the_number_of_groups(scene, monkeypatch):
+    module = sys.modules[type(scene.broker()._services.lite_sweeper).__module__]
+    sizes, visit_page = [], module._Pass.visit_page
+
+    def record(self, page):
+        if self._name == "shared":
+            sizes.append(len(page))
+        return visit_page(self, page)
+
+    scene.cluster.create_topic("shared", lite=True, groups=["broker-a"])
+    for group in ("one", "two"):
+        scene.read_lite(group, "shared", "other")
+    monkeypatch.setattr(module, "VISITS_PER_PAGE_MAX", 4)
+    monkeypatch.setattr(module._Pass, "visit_page", record)
+    scene.producer.send_batch([Message("shared", b"").with_lite_topic(name) for name in "abcde"])
+    wait_until(lambda: len(sizes) >= 3)
+    assert sizes[:3] == [2, 2, 1]
 
 
 def test_parents_that_get_sends_in_turn_are_both_measured(scene, monkeypatch):
