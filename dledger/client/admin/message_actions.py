@@ -64,8 +64,9 @@ class Interventions:
         If the retry of another message with the same unique key is scheduled too, both stay.
 
         Raises:
-            InvalidParameterError: The group consumes lite topics, or the message is the copy that
-                waited for its delay or its transaction. Nothing took effect.
+            InvalidParameterError: The group consumes lite topics, the message is the copy that
+                waited for its delay or its transaction, or its retry has moved to another broker
+                group. Nothing took effect.
 
         Durability:
             On return, a majority has committed the message to the group's retry topic.
@@ -94,13 +95,22 @@ class Interventions:
         """Return the handles of a message's scheduled retries that can be cancelled safely.
 
         Other messages may have its unique key, such as its dead letters. Brokers of earlier
-        releases would cancel their retries too, so nothing is cancelled then. Nor is a retry in
-        another broker group: it was moved there, because the message's own is being retired.
+        releases would cancel their retries too, so nothing is cancelled then.
+
+        Raises:
+            InvalidParameterError: The retirement of the message's broker group has moved its retry.
         """
         if not message.unique_key:
             return []
         waiting = self._admin.waiting()
         timers = await waiting.timers(RETRY_PREFIX + group, unique_key=message.unique_key)
+        for name, other in timers.found.items():
+            origins = {timer.origin_id for timer in other.timers}
+            if name != message.broker_name and _origin_id(message) in origins:
+                raise InvalidParameterError(
+                    f"the message's retry has moved from {message.broker_name} to {name}, where it "
+                    "is delivered when it is due"
+                )
         found = timers.found.get(message.broker_name)
         if found is None or {timer.origin_id for timer in found.timers} != {_origin_id(message)}:
             return []

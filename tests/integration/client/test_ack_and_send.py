@@ -390,6 +390,15 @@ async def test_an_operator_retries_a_message_that_has_no_retries_left(stage):
         assert consumer.poll(30).body == b"in"
 
 
+async def test_an_operator_cannot_retry_a_message_whose_retry_has_moved(stage):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        (message := consumer.poll(30)).nack(3600)
+    async with AsyncAdmin(**stage.place) as admin:
+        with pytest.raises(InvalidParameterError, match="moved from broker-b to broker-a"):
+            await admin.interventions().retry(stage.name, replace(message, broker_name="broker-b"))
+
+
 async def test_an_operators_retry_does_not_cancel_the_next_one(stage, monkeypatch):
     stage.put(b"in")
     with stage.push() as consumer:
