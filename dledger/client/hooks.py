@@ -179,6 +179,7 @@ def around(hooks: Sequence[HandleHook], work: Incoming) -> Iterator[None]:
     for message in work.messages:
         if message.original_body is None:
             message.original_body = message.body
+            message.original_properties = message.properties.copy()
     with ExitStack() as stack:
         for hook in hooks:
             stack.enter_context(_manager(hook(work)))
@@ -190,8 +191,8 @@ def run_receive_hooks(
 ) -> Iterator[tuple[ReceivedMessage, Exception | None]]:
     """Run hooks on the messages that `receive` or `pull` is about to return.
 
-    The hooks first run once on all messages. If that fails, the bodies are restored and the hooks
-    run on each message separately, as the caller iterates.
+    The hooks first run once on all messages. If that fails, their content is restored and the
+    hooks run on each message separately, as the caller iterates.
 
     Yields:
         Each message in order, with the exception that its hooks raised, or None.
@@ -205,13 +206,13 @@ def run_receive_hooks(
         except Exception as error:
             return error
 
-    bodies = [message.body for message in messages]
+    contents = [(message.body, message.properties.copy()) for message in messages]
     error = run(messages)
     if error is None or len(messages) == 1:
         yield from zip(messages, repeat(error))
         return
-    for message, body in zip(messages, bodies, strict=True):
-        message.body = body
+    for message, content in zip(messages, contents, strict=True):
+        message.body, message.properties = content
         yield message, run([message])
 
 

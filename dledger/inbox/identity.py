@@ -66,6 +66,8 @@ def _content(message: ReceivedMessage) -> list[str | bytes]:
     message = copy.copy(message)
     if message.original_body is not None:
         message.body = message.original_body
+    if message.original_properties is not None:
+        message.properties = message.original_properties
     if not isinstance(message.body, bytes | bytearray | memoryview):
         raise InvalidParameterError(
             f"the message's body was replaced by a {type(message.body).__name__}: record the "

@@ -253,6 +253,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         lease: For internal use: the state of a simple or lite consumer's delivery.
         source_topic: For internal use: the topic from which a push consumer pulled the message,
             which is the retry topic for a retry. Empty for other consumers.
+        original_properties: The properties before hooks could change them, or None.
     """
 
     topic: str
@@ -277,6 +278,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     original_body: bytes | None = None
     lease: Lease | None = None
     source_topic: str = ""
+    original_properties: dict[str, str] | None = None
 
     def nack(
         self,

@@ -50,7 +50,7 @@ class Delivery:
     ended: OutcomeCallback | None = None
     handed: DeliveryTrace | None = None
     is_open: bool = False  # delivered, and without an outcome yet
-    packed: tuple[bytes, int] | None = None  # the stored body and flags, if they may change
+    stored: tuple[bytes, int, dict[str, str]] | None = None  # body, flags and properties
     waits: int = 0
 
     @property
@@ -70,31 +70,31 @@ class Delivery:
         """Whether `ack_and_send` is unfinished or has failed, for the message or a copy of it."""
         return awaits_outputs(self.message) or self.message.queue_offset in self.window.unsent
 
-    def unpack(self) -> None:
-        """Decompress the body, keeping the stored form for a redelivery."""
-        self.keep_body()
-        decompress_body(self.message)
-
-    def keep_body(self) -> None:
-        """Save the body, so that later changes to it do not affect a redelivery."""
-        if self.packed is None:
-            self.packed = self.message.body, self.message.sys_flag
+    def open(self) -> None:
+        """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
+        message = self.message
+        self.is_open = True
+        self.stored = message.body, message.sys_flag, message.properties.copy()
+        if message.sys_flag & _COMPRESSED:
+            decompress_body(message)
 
     def as_sent(self) -> ReceivedMessage:
-        """Return the message with the body that the producer sent."""
-        if self.packed is None:
-            return self.message
-        message = self.again().message
-        decompress_body(message)
+        """Return the message with the content that the producer sent."""
+        message = self._restored()
+        if message.sys_flag & _COMPRESSED:
+            decompress_body(message)
         return message
 
     def again(self) -> Delivery:
         """Return a new `Delivery`, with a copy of the message that has no outcome yet."""
+        self.window.unsent.discard(self.message.queue_offset)
+        return Delivery(self.window, self._restored(), self.ended, waits=self.waits)
+
+    def _restored(self) -> ReceivedMessage:
         message = msgspec.structs.replace(self.message, rejection=None, output_state=None)
-        if self.packed is not None:
-            message.body, message.sys_flag = self.packed
-        self.window.unsent.discard(message.queue_offset)
-        return Delivery(self.window, message, self.ended, waits=self.waits)
+        if self.stored is not None:
+            message.body, message.sys_flag, message.properties = self.stored
+        return message
 
 
 _COMPRESSED = int(MessageFlag.COMPRESSED)
@@ -280,9 +280,7 @@ class DeliveryQueue:
             if self._ordered_buffer is None or self._ordered_buffer.take(delivery):
                 if self._tracer is not None:
                     delivery.handed = self._tracer.handed(delivery.message)
-                delivery.is_open = True
-                if delivery.message.sys_flag & _COMPRESSED:
-                    delivery.unpack()
+                delivery.open()
                 return delivery
             self.call_soon(self._lost, delivery.window)
         return None
@@ -297,9 +295,7 @@ class DeliveryQueue:
         for other in found:
             if self._tracer is not None:
                 other.handed = self._tracer.handed(other.message)
-            other.is_open = True
-            if other.message.sys_flag & _COMPRESSED:
-                other.unpack()
+            other.open()
         if delivery.window.calls is not None:
             delivery.window.calls.begin_batch([other.message for other in found])
         return found

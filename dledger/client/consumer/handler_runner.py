@@ -101,8 +101,6 @@ class HookRunner:
 
     def _incoming(self, work: Delivery | Batch, *, has_handler: bool) -> Incoming:
         deliveries = [work] if isinstance(work, Delivery) else work.deliveries
-        for delivery in deliveries:
-            delivery.keep_body()
         return Incoming(
             messages=[delivery.message for delivery in deliveries],
             group=self._group,

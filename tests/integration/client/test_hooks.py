@@ -18,7 +18,10 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.client.hooks import run_receive_hooks
 from dledger.errors import ClientClosedError, LocalProtocolError, MessageRejectedError
+from dledger.inbox.identity import row_id
+from dledger.message import ReceivedMessage
 from tests.support.consuming import committed, consumer, fill, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
 
@@ -87,6 +90,34 @@ def test_serializer_hooks_apply_to_every_send_and_consume_method():
 
             reader.run_batches(handle_all, count_max=2, wait_s=20)
         assert bodies == [order] * 5
+
+
+@pytest.mark.parametrize(
+    "hooks", [[], [lambda work: work.messages[0].properties.pop("fee") and None]]
+)
+async def test_a_local_redelivery_lacks_the_changes_of_the_first_one(hooks):
+    async def handle(message):
+        seen.append((message.body, row_id(message, "scope", None), "id" in message.properties))
+        message.body, message.properties["id"] = b"105", "changed"
+        if len(seen) == 1:
+            raise ValueError
+        reader.stop()
+
+    seen = []
+    async with FakeCluster() as cluster:
+        cluster.create_topic("t", 1)
+        async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+            await producer.send(Message("t", b"100", properties={"fee": "5"}))
+        async with consumer(cluster, hooks=hooks, failed_messages="local") as reader:
+            await asyncio.wait_for(reader.run(handle), 60)
+    assert seen[0] == seen[1] and seen[0][0] == b"100"
+
+
+def test_an_inbox_ignores_the_properties_that_a_hook_adds():
+    message = ReceivedMessage(topic="t", body=b"100", properties={"UNIQ_KEY": "K"})
+    before = row_id(message, "scope", None)
+    list(run_receive_hooks([lambda _: message.properties.update(request="1")], [message], "g", "c"))
+    assert message.properties["request"] and row_id(message, "scope", None) == before
 
 
 @pytest.mark.parametrize("where", ["local", "broker"])
