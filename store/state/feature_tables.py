@@ -44,6 +44,7 @@ ROW_DATABASES: Final = (
 )
 
 _ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page
+_NODE_BYTES: Final = 16
 
 
 class RowReader:
@@ -180,6 +181,15 @@ class RowChanges:
             _ROW_ESTIMATE_BYTES + 2 * len(value or b"")
             for changes in self._changes.values()
             for value in changes.values()
+        )
+
+    @property
+    def added_bytes(self) -> int:
+        """The size of the rows that are written, with LMDB's overhead for each."""
+        return sum(
+            _NODE_BYTES + len(key) + len(value or b"")
+            for changes in self._changes.values()
+            for key, value in changes.items()
         )
 
     def execute(self, transaction: WriteTransaction) -> None:

@@ -84,6 +84,7 @@ _ORPHANS_HEAD: Final = bytes(TIMER_KEY_BYTES)
 _UNIQUE_KEY_BYTES_MAX: Final = 64  # longer keys are hashed
 _FOUND_MAX: Final = 64  # maximum timers returned for one unique key
 _CHANGE_ESTIMATE_BYTES: Final = 16_384  # a timer may dirty a page in each table
+_INDEX_ROWS_BYTES_MAX: Final = 512  # of one timer
 
 
 @dataclass(slots=True)
@@ -187,6 +188,7 @@ class TimerChanges:
         self._removed: dict[bytes, StoredTimer] = {}
         self._rows: dict[bytes, _TopicRow] = {}
         self.bytes_estimate = 0
+        self.added_bytes = 0  # an upper bound of the rows that are written
 
     def add(
         self,
@@ -228,6 +230,7 @@ class TimerChanges:
         self._added[key] = timer
         # A row larger than half a page needs overflow pages.
         self.bytes_estimate += 2 * len(timer.row) + _CHANGE_ESTIMATE_BYTES
+        self.added_bytes += len(timer.row) + _INDEX_ROWS_BYTES_MAX
 
     def get(self, key: bytes, names: tuple[bytes, bytes] | None = None) -> StoredTimer | None:
         """Return a timer, which may be an orphan, or None. `names` are its names, if known.

@@ -45,6 +45,8 @@ DATABASE_NAMES: Final = (
 Buffer = bytes | bytearray | memoryview
 _encode = msgspec.msgpack.Encoder().encode
 _CHANGE_ESTIMATE_BYTES: Final = 4096  # estimate: each small change dirties one page
+_SMALL_ESTIMATE_BYTES: Final = 1 << 20
+_PAGE_AMPLIFICATION: Final = 3  # half-full leaf pages, and their branch pages
 
 
 class ConsumerOffset(NamedTuple):
@@ -456,7 +458,7 @@ class WriteBatch:
         # Producer ids are random, so each producer state row dirties its own page.
         pages = 8 + len(self._changed_topics) + len(self._changed_groups) + len(producers)
         estimate = _CHANGE_ESTIMATE_BYTES * pages + 256 * (len(self._offsets) + len(bounds))
-        estimate += self.timers.bytes_estimate + self.rows.bytes_estimate
+        estimate += self._row_pages_bytes()
 
         def operations(transaction: WriteTransaction) -> None:
             self._put_tables(transaction)
@@ -466,6 +468,15 @@ class WriteBatch:
             self._put_meta(transaction)
 
         self._environment.write(operations, bytes_estimate=estimate)
+
+    def _row_pages_bytes(self) -> int:
+        """Return the estimated size of the pages that the changed timers and rows will dirty."""
+        estimate = self.timers.bytes_estimate + self.rows.bytes_estimate
+        if estimate <= _SMALL_ESTIMATE_BYTES:
+            return estimate
+        # Many rows share pages: at most every page is copied, which the snapshot's reserve covers.
+        added_bytes = self.timers.added_bytes + self.rows.added_bytes
+        return min(estimate, self._environment.live_bytes() + _PAGE_AMPLIFICATION * added_bytes)
 
     def _put_tables(self, transaction: WriteTransaction) -> None:
         databases = self._environment.databases

@@ -419,6 +419,14 @@ def test_a_batch_is_run_again_when_the_map_must_grow(
     store.close()
 
 
+def test_many_small_rows_do_not_allocate_a_page_each(store: StateStore, tmp_path: Path) -> None:
+    with store.write() as batch:
+        for number in range(30_000):
+            batch.rows.put(LOCKS, b"%020d" % number, b"row")
+    assert pair_count(store, LOCKS) == 30_000
+    assert next(tmp_path.rglob("data.mdb")).stat().st_size <= 8 << 20
+
+
 def test_one_batch_at_a_time(store: StateStore) -> None:
     with store.write(), pytest.raises(InvariantError), store.write():
         pass
