@@ -299,6 +299,16 @@ def test_the_table_has_transactions_whatever_the_default_engine(new_shop, is_new
     assert not shop.rows()
 
 
+@pytest.mark.parametrize("database", ["mariadb"])
+def test_a_relay_that_cannot_read_a_shard_key_says_so(shop, caplog):
+    with shop.engine.begin() as connection:
+        connection.execute(shop.insert(b"row", shard_key="bob \N{GRINNING FACE}"))
+    engine = sa.create_engine(shop.url, connect_args={"charset": "utf8"})
+    shop.outbox.store(engine).claim(100, in_ms(), in_ms(60))
+    engine.dispose()
+    assert "charset=utf8mb4" in caplog.text
+
+
 def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
     class Logging(MariaDB):
         def _serve_command(self):
