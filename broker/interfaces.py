@@ -34,6 +34,8 @@ class RaftView(Protocol):
     @property
     def is_log_full(self) -> bool: ...  # noqa: D102
     @property
+    def is_apply_blocked(self) -> bool: ...  # noqa: D102
+    @property
     def pending_bytes(self) -> int: ...  # noqa: D102
 
     @property

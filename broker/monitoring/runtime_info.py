@@ -202,7 +202,7 @@ class InfoProcessor:
             "durableIndex": raft.durable_index,
             "logBytes": log.size_bytes,
             "retainedOffset": store.retained_offset,
-            "diskFull": context.gate.is_disk_full,
+            "diskFull": context.gate.is_disk_full or raft.is_apply_blocked,
             "roomToLead": context.gate.has_space_to_lead,
             "certificateDaysLeft": "" if certificate_days is None else certificate_days,
             "pid": context.pid,

@@ -480,6 +480,11 @@ class RaftNode(SnapshotHost):
         return self._log.is_nearly_full
 
     @property
+    def is_apply_blocked(self) -> bool:
+        """Whether committed entries wait because the state machine's disk is full."""
+        return self._apply_error is not None
+
+    @property
     def full_replicas(self) -> list[str]:
         """The replicas whose full disks prevent a quorum. Empty unless this is the leader."""
         return self._engine.full_replicas() if self._engine.role == LEADER else []

@@ -10,10 +10,18 @@ from celery import Celery
 
 from broker.admin import deletion_guard
 from cli.main import run
-from dledger import Admin, ConsumeFrom, LiteConsumer, Message, Producer, SimpleConsumer
+from dledger import (
+    Admin,
+    ConsumeFrom,
+    LiteConsumer,
+    Message,
+    Producer,
+    ProducerConfig,
+    SimpleConsumer,
+)
 from dledger.codes import TASK_PROPERTY
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError, PartlyDoneError, StoreError
+from dledger.errors import DiskFullError, DLedgerError, PartlyDoneError, StoreError
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.testing import LocalCluster, server_loader
@@ -533,6 +541,24 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
 
     run_on_broker(ask_during_the_sweep_of_another_parent())
     assert set(evictions) == {True}
+
+
+def test_a_replica_that_cannot_apply_reports_a_full_disk(scene, monkeypatch):
+    def full(_entries):
+        raise DiskFullError("no space")
+
+    def reported():
+        return scene.admin.broker_runtime_info(address)["diskFull"]
+
+    scene.create("blocked")
+    address, config = scene.broker()._services.context.address, ProducerConfig(send_timeout_s=0.2)
+    with (
+        monkeypatch.context() as blocked,
+        Producer(config=config, nameserver=scene.cluster.nameserver) as producer,
+    ):
+        blocked.setattr(scene.broker().raft._machine, "apply", full)
+        wait_until(lambda: producer.submit(Message("blocked", b"")) and reported() == "true")
+    wait_until(lambda: reported() == "false")
 
 
 def test_a_page_of_a_sweep_shrinks_with_the_number_of_groups(scene, monkeypatch):
