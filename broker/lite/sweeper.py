@@ -266,15 +266,17 @@ class LiteSweeper:
         group_count = max(1, len(sweep.groups))
         size = max(1, min(PAGE, VISITS_PER_PAGE_MAX // group_count))
         while page := sweep.table.topics(after=after, limit=size):
-            await self._remove(sweep, sweep.visit_page(page))
+            removals = sweep.visit_page(page)
+            await self._remove(sweep, removals)
             if len(page) < size:
                 break
             after = page[-1][0]
             # Consumed messages leave the kept share only when a sweep advances the offsets.
             is_urgent = self._urgent or self._context.gate.kept_and_owed.is_full
-            pause_s = URGENT_PAUSE_S if is_urgent else PAUSE_S
+            is_mostly_garbage = 2 * len(removals) > len(page)
+            pause_s = URGENT_PAUSE_S if is_urgent or is_mostly_garbage else PAUSE_S
             await asyncio.sleep(pause_s * group_count * size / PAGE)
-            if raft.term != term:
+            if raft.term != term or self._context.store.topic_by_id(topic.topic_id) is None:
                 return
         if sweep.expired_unread:
             logger.warning(
