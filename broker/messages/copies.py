@@ -81,14 +81,14 @@ _BROKER_PROPERTIES: Final = (
     Property.TRACE_ON,
     Property.REGION,
     Property.CLUSTER,
+    Property.ORIGIN_MESSAGE_ID,
+    Property.DEAD_LETTER_ID,
 )
 _DEAD_LETTER_PROPERTIES: Final = (
     Property.REAL_TOPIC,
     Property.REAL_QUEUE_ID,
     Property.RETRY_TOPIC,
     Property.DEAD_LETTER_ORIGIN_MESSAGE_ID,
-    Property.ORIGIN_MESSAGE_ID,  # a retry never loses these two: they identify its input
-    Property.DEAD_LETTER_ID,
     Property.DEAD_LETTER_ORIGIN_TOPIC,
 )
 

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from cli.main import app
 from dledger import Admin, AsyncAdmin, Message, Producer, PullConsumer, PushConsumer, SimpleConsumer
 from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -77,6 +78,8 @@ def test_an_online_group_that_never_commits_has_lag(cluster):
     fill(cluster, "reader", queues=2, count=6).close()
     with PullConsumer("reader", nameserver=cluster.nameserver) as consumer:
         assert consumer.pull(consumer.queues("reader")[0])
+        with Admin(nameserver=cluster.nameserver) as admin:  # its heartbeat may follow the pull
+            wait_until(lambda: admin.consumer_progress("reader"))
         assert lag_and_unacked(cluster, "reader")[0] == 6
 
 

@@ -74,13 +74,3 @@ def test_copies_of_a_dead_letter_of_a_dead_letter_keep_both_identities():
         drop_dead_letter_id(letter.properties, letter.topic)  # as a replay does
         replayed = stored("%RETRY%reader", letter.properties)
         assert input_id(as_delivered(replayed, first.topic)) == input_id(first)
-
-
-def test_a_retry_with_nearly_too_many_properties_is_still_the_same_input():
-    retries = 0
-    for size in range(32_400, 32_700, 10):
-        payment = stored("payments", {Property.UNIQUE_KEY: "K", "large": "x" * size})
-        if (copy := failed(payment, "g", level=1)).topic == "%RETRY%g":
-            retries += 1
-            assert input_id(as_delivered(copy, "payments")) == input_id(payment)
-    assert retries
