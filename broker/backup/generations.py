@@ -123,6 +123,8 @@ def prune(backup: Path, window_ms: int) -> None:
 def _has_expired(archived: Manifest, current: Manifest, window_ms: int) -> bool:
     """Return whether a generation ends before the window, on the wall clock and the group clock."""
     start_ms = window_start_ms(current.snapshots.values(), window_ms)
+    if not start_ms and any(facts.clock_ms for facts in current.snapshots.values()):
+        return False  # the broker group is younger than the window
     return archived.taken_ms < current.taken_ms - window_ms and all(
         facts.clock_ms <= start_ms for facts in archived.snapshots.values()
     )
