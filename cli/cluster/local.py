@@ -396,9 +396,8 @@ class LocalCluster:
 
         status, is_met = self._poll_until(serves, timeout_s, extends=True)
         if not is_met:
-            raise StartError(
-                f"the cluster is not ready after {timeout_s:g} s: {why_not_ready(status)}"
-            )
+            reasons = "\n".join([why_not_ready(status), *self.failures().values()])
+            raise StartError(f"the cluster is not ready after {timeout_s:g} s: {reasons}")
         return status
 
     def wait(

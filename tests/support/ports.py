@@ -6,8 +6,8 @@ from collections import deque
 from itertools import count as numbers
 
 HOST = "127.0.0.1"
-# Below Linux's ephemeral port range.
-FIRST, END = 10_000, 32_000
+# Below the range of `cli.cluster.free_port_base`, which does not hold the ports that it has chosen.
+FIRST, END = 10_000, 20_000
 _KEPT = 400  # maximum reservations per process; a test needs far fewer
 
 _held: deque[socket.socket] = deque()
