@@ -443,10 +443,11 @@ async def test_a_kept_backlog_leaves_room_for_the_next_stage(running):
         assert group.context.gate.kept.is_full
         assert not await is_stored(group, "jobs")
         assert (await group.client.send("next", b"x", properties={"DELAY": "3"})).code == 0
-        await group.send("next", 15)
+        for _ in range(3):  # only the last exceeds the allowance, whenever retention measures it
+            assert (await group.client.send("next", bytes(5 * BODY))).code == 0
         await group.run_retention(1)
-        assert not await is_stored(group, "next")  # it has used its allowance
-        await group.commit("next", 15)
+        assert not await is_stored(group, "next")
+        await group.commit("next", 3)
         await group.run_retention(1)
         assert await is_stored(group, "next")
 
