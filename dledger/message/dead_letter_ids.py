@@ -10,7 +10,7 @@ applies again after a replay.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from dledger.codes import DEAD_LETTER_PREFIX
@@ -29,37 +29,46 @@ def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
     """Return the properties for a copy of a message, with its ID if it is a dead letter."""
     properties, topic = dict(message.properties), message.topic
     if topic.startswith(DEAD_LETTER_PREFIX) and dead_letter_id(properties).topic != topic:
-        ids = f"{topic} {message.offset_message_id}", properties.get(Property.DEAD_LETTER_ID)
-        properties[Property.DEAD_LETTER_ID] = ";".join(filter(None, ids))
+        own = DeadLetterId(topic, message.offset_message_id)
+        _write_ids(properties, [own, *_read_ids(properties)])
     return properties
 
 
 def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:
     """Remove the ID of a dead letter of `topic`, from a message that is no copy of it."""
-    if dead_letter_id(properties).topic == topic:
-        earlier = properties.pop(Property.DEAD_LETTER_ID).partition(";")[2]
-        if earlier:
-            properties[Property.DEAD_LETTER_ID] = earlier
+    if (ids := _read_ids(properties)) and ids[0].topic == topic:
+        _write_ids(properties, ids[1:])
 
 
 def dead_letter_id(properties: Mapping[str, str]) -> DeadLetterId:
     """Return the ID of the dead letter of which a message is a copy, with empty fields if none."""
-    newest = properties.get(Property.DEAD_LETTER_ID, "").partition(";")[0]
-    topic, _, offset_message_id = newest.partition(" ")
-    return DeadLetterId(topic, offset_message_id)
+    return next(iter(_read_ids(properties)), DeadLetterId("", ""))
 
 
 def input_topics(properties: Mapping[str, str]) -> list[str]:
     """Return the topics under which a retry can be delivered: its dead letters', then its first."""
-    ids = properties.get(Property.DEAD_LETTER_ID, "").split(";")
-    topics = [*(each.partition(" ")[0] for each in ids), properties.get(Property.RETRY_TOPIC, "")]
+    topics = [*(each.topic for each in _read_ids(properties)), properties.get(Property.RETRY_TOPIC)]
     return [topic for topic in topics if topic]
 
 
 def restore_dead_letter_topic(message: ReceivedMessage, subscribed: Container[str]) -> None:
     """Give a retry the topic and ID of the newest of its dead letters that the consumer reads."""
-    ids = message.properties.get(Property.DEAD_LETTER_ID, "").split(";")
+    ids = _read_ids(message.properties)
     for at, each in enumerate(ids):
-        if (topic := each.partition(" ")[0]) in subscribed:
-            message.topic, message.properties[Property.DEAD_LETTER_ID] = topic, ";".join(ids[at:])
+        if each.topic in subscribed:
+            message.topic = each.topic
+            _write_ids(message.properties, ids[at:])
             return
+
+
+def _read_ids(properties: Mapping[str, str]) -> list[DeadLetterId]:
+    """Return a message's IDs, newest first."""
+    text = properties.get(Property.DEAD_LETTER_ID)
+    return [DeadLetterId(*each.partition(" ")[::2]) for each in text.split(";")] if text else []
+
+
+def _write_ids(properties: dict[str, str], ids: Sequence[DeadLetterId]) -> None:
+    if ids:
+        properties[Property.DEAD_LETTER_ID] = ";".join(map(" ".join, ids))
+    else:
+        del properties[Property.DEAD_LETTER_ID]
