@@ -80,9 +80,13 @@ class DeletionGuard:
 
         Freeing space must wait for it, or it would delete other topics' messages in their place.
         """
-        store, consumption = self._context.store, await Consumption.load(self._context)
-        for topic in [each for each in store.topics.values() if each.is_lite]:
-            if store.topic_by_id(topic.topic_id) and policy_of(topic).keep_until_consumed:
+        store = self._context.store
+        parents = [each for each in store.topics.values() if each.is_lite]
+        if not (kept := [each for each in parents if policy_of(each).keep_until_consumed]):
+            return True
+        consumption = await Consumption.load(self._context)
+        for topic in kept:
+            if store.topic_by_id(topic.topic_id):
                 low, _ = store.queue_bounds(topic.topic_id, QUEUE_ID)
                 has_consumed = consumption.first_unconsumed(topic, QUEUE_ID).offset > low
                 if has_consumed and await self._sweeper.is_covered(topic.topic_id) is None:

@@ -43,7 +43,7 @@ class WriteGate:
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
         opened_bytes: How much the space for open transactions has grown since then.
-        position_bytes: The space that the future rows of each parent of lite topics will take.
+        owed_row_bytes: The space that the future rows of each parent of lite topics will take.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
     """
@@ -69,20 +69,20 @@ class WriteGate:
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
         self.copied_bytes = self.opened_bytes = 0
-        self.position_bytes: Mapping[str, int] = {}
-        self._all_position_bytes = 0
+        self.owed_row_bytes: Mapping[str, int] = {}
+        self._all_owed_row_bytes = 0
         self.held_topics: Collection[str] = ()
         self.owed_half_bytes = 0
 
     @property
     def kept_and_owed(self) -> KeptShare:
-        """`kept` with `position_bytes`, which is what admission goes by."""
-        if not self._all_position_bytes:
+        """`kept` with `owed_row_bytes`, which is what admission goes by."""
+        if not self._all_owed_row_bytes:
             return self.kept
         return replace(
             self.kept,
             usable_bytes=min(self.kept.usable_bytes, self.usable_bytes),  # the state grows fast
-            total_bytes=self.kept.total_bytes + self._all_position_bytes,
+            total_bytes=self.kept.total_bytes + self._all_owed_row_bytes,
         )
 
     @property
@@ -173,7 +173,7 @@ class WriteGate:
     def _without_rows_of(self, topic: str) -> tuple[KeptShare, int]:
         """Split a parent's future rows off `kept_and_owed`: they count toward an allowance too."""
         kept = self.kept_and_owed
-        if own_bytes := self.position_bytes.get(topic, 0):
+        if own_bytes := self.owed_row_bytes.get(topic, 0):
             kept = replace(kept, total_bytes=kept.total_bytes - own_bytes)
         return kept, own_bytes
 
@@ -211,9 +211,9 @@ class WriteGate:
             )
         self.copied_bytes += size_bytes
 
-    def observe_positions(self, position_bytes: Mapping[str, int]) -> None:
-        """Replace `position_bytes`."""
-        self.position_bytes, self._all_position_bytes = position_bytes, sum(position_bytes.values())
+    def observe_owed_rows(self, owed_row_bytes: Mapping[str, int]) -> None:
+        """Replace `owed_row_bytes`."""
+        self.owed_row_bytes, self._all_owed_row_bytes = owed_row_bytes, sum(owed_row_bytes.values())
 
     def observe_disk(self, free_bytes: int) -> None:
         """Record the free space of the data directory's file system."""

@@ -43,7 +43,7 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
-from broker.topics.lite_positions import owed_by_all_parents
+from broker.topics.owed_rows import owed_by_all_parents
 from broker.transactions.half_message_preservation import (
     owed_half_bytes,
     preservable_end,
@@ -180,7 +180,7 @@ class Retention:
         sizes = await self._sizes(unconsumed | self._held_queues())
         kept_bytes = self._unqueued_bytes() + sizes.total()
         await self._reserve(kept_bytes, policies)
-        context.gate.observe_positions(await owed_by_all_parents(context))
+        context.gate.observe_owed_rows(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
         try:
             await self._expire(policies, unconsumed, kept_bytes)

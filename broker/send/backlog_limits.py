@@ -32,7 +32,7 @@ from broker.send import unacknowledged
 from broker.send.unacknowledged import Unacknowledged
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
-from broker.topics.lite_positions import owed_position_bytes
+from broker.topics.owed_rows import owed_row_bytes
 from dledger import retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
@@ -198,15 +198,12 @@ class BacklogLimits:
         if topic.name.startswith(_EXEMPT):
             return None
         gate = self._context.gate
-        if topic.is_lite:
-            self._unmeasured_counts[topic.name] += count
-            if self._unmeasured_counts[topic.name] >= _LITE_MESSAGES_PER_MEASUREMENT:
-                del self._unmeasured_counts[topic.name]
-                owed_bytes = owed_position_bytes(self._context, topic)
-                gate.observe_positions({**gate.position_bytes, topic.name: owed_bytes})
+        is_measured = topic.is_lite and self._count_lite_send(topic, count)
         if policy.keep_until_consumed and not gate.accepts_kept_topic(
             topic.name, is_output=is_output
         ):
+            if is_measured:
+                self._measure_owed_rows(topic, 0)  # a refused send owes nothing
             cause = _NO_ROOM
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
@@ -223,6 +220,19 @@ class BacklogLimits:
             raise BacklogFullError(self._refusal(topic, reason))
         self._refusals.pop(topic.name, None)
         return backlog
+
+    def _count_lite_send(self, parent: TopicConfig, count: int) -> bool:
+        """Count a send to a parent. Return whether its owed rows were measured, with this send."""
+        self._unmeasured_counts[parent.name] += count
+        if self._unmeasured_counts[parent.name] < _LITE_MESSAGES_PER_MEASUREMENT:
+            return False
+        del self._unmeasured_counts[parent.name]
+        self._measure_owed_rows(parent, count)
+        return True
+
+    def _measure_owed_rows(self, parent: TopicConfig, added_count: int) -> None:
+        gate, size_bytes = self._context.gate, owed_row_bytes(self._context, parent, added_count)
+        gate.observe_owed_rows({**gate.owed_row_bytes, parent.name: size_bytes})
 
     def _check_bound_queues(
         self, exchange: TopicConfig, stored: Iterable[bytes], *, is_output: bool

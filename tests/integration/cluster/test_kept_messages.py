@@ -464,7 +464,7 @@ def test_a_sweep_notices_a_change_since_its_start(scene, change):
 def test_future_positions_count_toward_the_kept_share_but_are_no_reserve(scene, monkeypatch):
     async def measure():
         await scene.broker()._retention.run_once()
-        return gate.position_bytes["inboxes"], budget.measure().reserves.owed_bytes
+        return gate.owed_row_bytes["inboxes"], budget.measure().reserves.owed_bytes
 
     run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
     gate, budget = (
@@ -582,7 +582,7 @@ def test_a_page_of_a_sweep_shrinks_with_the_number_of_groups(scene, monkeypatch)
 
 def test_parents_that_get_sends_in_turn_are_both_measured(scene, monkeypatch):
     async def unmeasured(_):
-        return dict(gate.position_bytes)
+        return dict(gate.owed_row_bytes)
 
     gate, parents = scene.broker()._services.context.gate, ("left", "right")
     retention = sys.modules[f"{server_loader.__name__}.broker.disk.retention"]
@@ -593,7 +593,23 @@ def test_parents_that_get_sends_in_turn_are_both_measured(scene, monkeypatch):
         assert scene.read_lite("reader", parent, "*") == []
     for parent in parents * 2:
         scene.producer.send_batch([Message(parent, b"").with_lite_topic("one")] * 128)
-    assert all(gate.position_bytes.get(parent) for parent in parents)
+    assert all(gate.owed_row_bytes.get(parent) for parent in parents)
+
+
+def test_the_future_positions_of_a_large_batch_count_before_it_is_stored(scene, monkeypatch):
+    gate, budget = (
+        scene.broker()._services.context.gate,
+        scene.broker()._retention._retention._budget,
+    )
+    scene.cluster.create_topic("burst", lite=True, groups=["broker-a"])
+    scene.admin.retention().set("burst", keep_until_consumed=True)
+    assert scene.read_lite("reader", "burst", "*") == []
+    batch = [Message("burst", b"").with_lite_topic(f"u{n}") for n in range(2000)]
+    monkeypatch.setattr(budget, "limit_kept", lambda *_: None)
+    monkeypatch.setattr(gate, "kept", type(gate.kept)(1_500_000))
+    with pytest.raises(DLedgerError, match="the disk is nearly full"):
+        scene.producer.send_batch(batch)
+    scene.producer.send_batch(batch[:10])
 
 
 def test_a_full_disk_refuses_many_subscriptions_but_not_a_few(scene, monkeypatch):

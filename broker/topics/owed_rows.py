@@ -27,8 +27,11 @@ _AMPLIFICATION: Final = 2 * 3
 _DELIVERY_BYTES: Final = 2400  # the rows of a message and its lite topic, with that amplification
 
 
-def owed_position_bytes(context: BrokerContext, parent: TopicConfig) -> int:
-    """Return an upper bound for one parent. Cost: a few reads per consumer group."""
+def owed_row_bytes(context: BrokerContext, parent: TopicConfig, added_count: int = 0) -> int:
+    """Return an upper bound for one parent, with `added_count` messages that are about to be sent.
+
+    Cost: a few reads per consumer group.
+    """
     store, size_bytes = context.store, 0
     delayed_count = store.timers.count_of(parent.name.encode())  # each may start a lite topic
     if not policy_of(parent).keep_until_consumed:
@@ -39,16 +42,17 @@ def owed_position_bytes(context: BrokerContext, parent: TopicConfig) -> int:
     for group in awaited_groups(context, parent.name):
         offset = max(low, store.consumer_offset(group, parent.name, QUEUE_ID) or 0)
         lag = high - (states[group].settled if group in states else offset)
-        size_bytes += (max(0, min(lag, topic_count)) + delayed_count) * (_ROW_BYTES + len(group))
+        row_count = max(0, min(lag, topic_count)) + delayed_count + added_count
+        size_bytes += row_count * (_ROW_BYTES + len(group))
     return _AMPLIFICATION * size_bytes + _DELIVERY_BYTES * delayed_count
 
 
 async def owed_by_all_parents(context: BrokerContext) -> Counter[str]:
-    """Return `owed_position_bytes` of each parent, by name."""
+    """Return `owed_row_bytes` of each parent, by name."""
     owed = Counter[str]()
     parents = [topic for topic in context.store.topics.values() if topic.is_lite]
     for number, topic in enumerate(parents, 1):
-        owed[topic.name] = owed_position_bytes(context, topic)
+        owed[topic.name] = owed_row_bytes(context, topic)
         if number % _PARENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)
     return +owed
