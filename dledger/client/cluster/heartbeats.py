@@ -1,9 +1,10 @@
 """Heartbeats that register a client and its subscriptions with brokers.
 
-Producers send heartbeats to leaders only. Consumers send them to every replica of their topics'
-broker groups, so that a new leader knows the membership immediately. While a subscribed topic does
-not exist, consumers send heartbeats to all broker groups; the broker group that creates the topic
-then sets their initial offset to the topic's first message.
+Producers send heartbeats to leaders only: to those of their topics, or to all if they answer checks
+of transactions. Consumers send them to every replica of their topics' broker groups, so that a new
+leader knows the membership immediately. While a subscribed topic does not exist, consumers send
+heartbeats to all broker groups; the broker group that creates the topic then sets their initial
+offset to the topic's first message.
 
 A replica forgets a client when it restarts or the connection breaks. The client therefore checks
 for lost connections every second, not only at each heartbeat interval.
@@ -63,6 +64,7 @@ class Heartbeats:
         self._interval_s = interval_s
         self._producer_group = producer_group
         self._denials = denials
+        self.checking_groups: Sequence[str] = ()  # broker groups that may check transactions
         self._members: dict[str, Member] = {}
         self._wake = asyncio.Event()
         self._registered: set[str] = set()  # replicas where this client is registered
@@ -156,7 +158,7 @@ class Heartbeats:
             for name in self._names(member):
                 addresses.update(dict.fromkeys(self._routes.leader_state(name).addresses))
         if self._producer_group:
-            for name in self._routes.broker_names():
+            for name in (*self._routes.broker_names(), *self.checking_groups):
                 leader = self._routes.leader_state(name).leader
                 if leader is not None:
                     addresses[leader] = None

@@ -331,6 +331,26 @@ class ClientSession:
             await self._refresh_groups()
             self._heartbeats.soon()
 
+    def register_for_checks(self) -> None:
+        """Keep this producer registered with all broker groups, whichever topics it sends to.
+
+        Any of them may hold a transaction that another member of its producer group has left open.
+        """
+        self._tasks.spawn(self._poll_checking_groups(), "broker group poll")
+
+    async def _poll_checking_groups(self) -> None:
+        while True:
+            names: list[str] = []
+            try:
+                names = sorted((await self._fetch_broker_groups()).brokers)
+            except DLedgerError as error:
+                logger.debug("cannot refresh the list of broker groups: error=%s", error)
+            if names:
+                self._heartbeats.checking_groups = names
+                await self._heartbeats.send_missing()
+            pause_s = self.config.route_poll_s
+            await asyncio.sleep(pause_s if names else min(pause_s, _GUESS_REFRESH_S))
+
     async def _fetch_broker_groups(self) -> ClusterInfo:
         """Fetch all broker groups from a nameserver and record their addresses."""
         response = await self.request_nameserver(RequestCode.GET_BROKER_CLUSTER_INFO)

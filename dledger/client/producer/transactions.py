@@ -138,6 +138,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         self._checks: set[asyncio.Task[None]] = set()
         self._waiting_checks = OrderedDict[tuple[str, str], tuple[ClientConnection, Command]]()
         self._waiting_bytes = 0
+        self._is_started = False
 
     def __repr__(self) -> str:
         return f"<AsyncTransactionProducer {self._producer!r}>"
@@ -155,6 +156,9 @@ class AsyncTransactionProducer(AsyncLifetime):
     async def start(self) -> None:
         """Start the producer, which then also answers brokers' checks of open transactions."""
         await self._producer.start()
+        if not self._is_started:
+            self._is_started = True
+            self._session.register_for_checks()
 
     async def close(self) -> None:
         """Wait briefly for running checker calls, then for sends in flight, and disconnect."""
