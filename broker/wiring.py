@@ -247,6 +247,11 @@ def make_context(
         statistics=Statistics(clock.monotonic(), clock.wall_ms()),
         authorizer=make_authorizer(config.access, stores.store.rows, clock),
     )
+    if context.authorizer is not None:
+        start_index = stores.log.last_index
+        context.authorizer.is_replaying = lambda: (
+            stores.store.applied_index < min(start_index, stores.log.last_index)
+        )
     return context
 
 

@@ -45,7 +45,7 @@ from dledger.access.signing import (
 from dledger.clock import Clock
 from dledger.codes import EXT_FORWARDED, EXT_PRINCIPAL, EXT_PRINCIPAL_HOST
 from dledger.codes import RequestCode as Code
-from dledger.errors import ConfigError, PermissionDeniedError
+from dledger.errors import ConfigError, FlowControlError, PermissionDeniedError
 from dledger.remoting.commands import Command, Frame
 from dledger.remoting.send_codec import signed_fields
 from dledger.remoting.server import Connection
@@ -166,6 +166,8 @@ class Authorizer:
         self.audit = Audit(clock)
         # Called with a consumer group and the permission that one of its consumers lacks.
         self.on_consumer_denied: Callable[[str, RequiredPermission], None] = lambda *_: None
+        # Whether the state still lacks entries that the log had at the start, such as new users.
+        self.is_replaying: Callable[[], bool] = lambda: False
         self._users: dict[str, CachedUser] = {}
         self._stored: dict[str, tuple[User, tuple[Rule, ...]]] = {}
         self.users_changed()
@@ -529,6 +531,11 @@ class Authorizer:
         self.audit.refused(name, source, what, why, passes=self._report_only)
         if self._report_only:
             return
+        if self.is_replaying():
+            raise FlowControlError(
+                f"{what} cannot be authorized yet, because this replica has not applied its log "
+                "since it started: try again when the broker group has a leader"
+            )
         kind = PermissionDeniedError if denied else UnknownUserError
         raise kind(text or f"{what} is refused for user {shown_name(name)}: {why}")
 

@@ -33,7 +33,7 @@ async def log_in(link: Link, credentials: Credentials, timeout_s: float) -> bool
 
     Raises:
         NotAdmittedError: The user is unknown or the secret is wrong.
-        ConnectFailedError: The server is at capacity.
+        ConnectFailedError: The server is at capacity, or has yet to apply its log.
         ConnectionLostError, RequestTimeoutError: The server did not respond.
     """
     response = await link.request(RequestCode.AUTHENTICATE, timeout_s=timeout_s)
