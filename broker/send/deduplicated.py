@@ -29,7 +29,7 @@ from broker.send.admission import topic_rejection
 from broker.send.backlog_limits import Backlog, BacklogLimits, was_stored
 from broker.send.lite_admission import admit_lite
 from broker.send.message_ttl import TtlTopics
-from dledger.codes import DEAD_LETTER_PREFIX, DEDUP_ID_PROPERTY, RETRY_PREFIX
+from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
 from dledger.message import (
@@ -39,6 +39,7 @@ from dledger.message import (
     encode_properties,
     iter_batch,
 )
+from dledger.message.send_rules import check_accepts_ids
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import StoredSend
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
@@ -72,11 +73,7 @@ class Send:
         Raises:
             MessageRejectedError: The topic or the kind of message does not allow ids.
         """
-        if topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
-            raise MessageRejectedError(
-                f"topic {topic.name} is a retry or dead-letter topic: send without a "
-                "deduplication id"
-            )
+        check_accepts_ids(topic.name)
         if is_half(header.sys_flag, header.properties):
             raise MessageRejectedError(
                 "a transactional message must not have a deduplication id: use the outbox instead"

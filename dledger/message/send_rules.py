@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from dledger.codes import TTL_PROPERTY
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.lite import check_lite_name
 from dledger.message.properties import get_property
@@ -66,6 +66,15 @@ def delay_number(named: Mapping[str, str], name: str) -> int | None:
     if not _NUMBER.fullmatch(value.strip()):
         raise MessageRejectedError(f"{name} = {value[:32]!r} is not a number")
     return int(value)
+
+
+def check_accepts_ids(topic: str) -> None:
+    """Raise `MessageRejectedError` if a topic takes no messages with deduplication ids."""
+    if topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+        raise MessageRejectedError(
+            f"topic {topic} is a retry or dead-letter topic: send without a deduplication id or "
+            "an outbox"
+        )
 
 
 def check_lite_message(lite_topic: str, properties: bytes) -> None:

@@ -39,6 +39,7 @@ from dledger.message.properties import property_text
 from dledger.message.records import DELAY_PROPERTIES
 from dledger.message.send_rules import (
     FORBIDDEN_SEND_TOPICS,
+    check_accepts_ids,
     check_lite_message,
     delay_number,
     has_ttl,
@@ -200,6 +201,7 @@ def _check_as_broker(envelope: Envelope) -> None:
     """Reject what every broker would reject, whatever its topics and settings."""
     if envelope.topic in FORBIDDEN_SEND_TOPICS:
         raise MessageRejectedError(f"topic {envelope.topic} is internal: choose another name")
+    check_accepts_ids(envelope.topic)
     named = message_properties(envelope)
     if len(named.get(Property.UNIQUE_KEY, "").encode()) > UNIQUE_KEY_BYTES_MAX:
         raise MessageRejectedError(

@@ -43,6 +43,7 @@ def having(name, value, topic="t"):
 REFUSED = {
     "topic": (Message("no such name!", b""), {}),
     "internal topic": (Message("SCHEDULE_TOPIC_XXXX", b""), {}),
+    "dead-letter topic": (Message("%DLQ%g", b""), {"dedup_id": "d"}),
     "text": (Message("t", "text"), {}),
     "size": (Message("t", bytes(5 << 20)), {}),
     "keys": (Message("t", b"", keys=["a b"]), {}),
