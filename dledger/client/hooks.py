@@ -16,7 +16,7 @@ Hooks are entered in the order given. If a hook suppresses a handler's exception
 as processed. A client without hooks has no overhead.
 
 If a hook raises for a batch of received messages, it runs again on each message separately, with
-the original body. Only the messages for which it raises again count as failed.
+the original content. Only the messages for which it raises again count as failed.
 
 Hooks added to `EVERYWHERE` apply to all clients created afterwards.
 """
@@ -36,6 +36,7 @@ from typing import Any, Final
 from dledger.client.results import SendResult
 from dledger.errors import LocalProtocolError, MessageRejectedError
 from dledger.message import Message, ReceivedMessage
+from dledger.message.records import Content
 
 logger = logging.getLogger(__name__)
 
@@ -66,8 +67,8 @@ class Incoming:
     """Argument of a consumer hook: a message or a batch that is about to be processed.
 
     Attributes:
-        messages: The received messages. A hook may change their bodies; a redelivered message has
-            its original body again.
+        messages: The received messages. A hook may change their bodies, properties and flags; a
+            redelivered message has its original content again.
         group: The consumer group.
         client_id: The client's identity on brokers.
         has_handler: True if a handler runs inside the hook. False if the application gets the
@@ -177,9 +178,8 @@ class SendHookRunner:
 def around(hooks: Sequence[HandleHook], work: Incoming) -> Iterator[None]:
     """Run the `with` block inside the given hooks."""
     for message in work.messages:
-        if message.original_body is None:
-            message.original_body = message.body
-            message.original_properties = message.properties.copy()
+        if message.original is None:
+            message.original = Content.of(message)
     with ExitStack() as stack:
         for hook in hooks:
             stack.enter_context(_manager(hook(work)))
@@ -206,13 +206,13 @@ def run_receive_hooks(
         except Exception as error:
             return error
 
-    contents = [(message.body, message.properties.copy()) for message in messages]
     error = run(messages)
     if error is None or len(messages) == 1:
         yield from zip(messages, repeat(error))
         return
-    for message, content in zip(messages, contents, strict=True):
-        message.body, message.properties = content
+    for message in messages:
+        if message.original is not None:
+            message.original.restore(message)
         yield message, run([message])
 
 

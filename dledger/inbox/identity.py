@@ -10,7 +10,6 @@ Inbox tables store these digests. A change to them makes every recorded message 
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import re
 from typing import Final
@@ -18,6 +17,7 @@ from typing import Final
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import InvalidParameterError
 from dledger.message import Property, ReceivedMessage, inflate
+from dledger.message.records import before_hooks
 
 ID_LENGTH: Final = 32
 # Instrumentation rewrites these each time that it sees a message being sent. They are the fields of
@@ -45,6 +45,7 @@ def row_id(message: ReceivedMessage, scope: str, key: str | None) -> str:
         raise InvalidParameterError(
             f"invalid scope {scope!r:.40}: pass the name of the consumer group or the handler"
         )
+    message = before_hooks(message)
     if key is None:
         return _digest(scope, _original_topic(message), "message", *_content(message))
     if not (isinstance(key, str) and key):
@@ -63,11 +64,6 @@ def _content(message: ReceivedMessage) -> list[str | bytes]:
         raise InvalidParameterError(
             f"the message from topic {message.topic} has no unique key: pass a key of your own"
         )
-    message = copy.copy(message)
-    if message.original_body is not None:
-        message.body = message.original_body
-    if message.original_properties is not None:
-        message.properties = message.original_properties
     if not isinstance(message.body, bytes | bytearray | memoryview):
         raise InvalidParameterError(
             f"the message's body was replaced by a {type(message.body).__name__}: record the "

@@ -224,6 +224,37 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
     dead_letter: bool = False
 
 
+class Content(msgspec.Struct, frozen=True, gc=False):
+    """A saved copy of the fields of a received message that a hook or a handler may change."""
+
+    topic: str
+    body: bytes
+    properties: dict[str, str]
+    flag: int
+    sys_flag: int
+
+    @classmethod
+    def of(cls, message: ReceivedMessage) -> Content:
+        """Return a message's present content."""
+        return cls(
+            message.topic, message.body, message.properties.copy(), message.flag, message.sys_flag
+        )
+
+    def restore(self, message: ReceivedMessage) -> None:
+        """Give a message this content."""
+        message.topic, message.body = self.topic, self.body
+        message.properties = self.properties.copy()
+        message.flag, message.sys_flag = self.flag, self.sys_flag
+
+
+def before_hooks(message: ReceivedMessage) -> ReceivedMessage:
+    """Return a copy of a message with the content that it had before any hook ran."""
+    message = msgspec.structs.replace(message)
+    if message.original is not None:
+        message.original.restore(message)
+    return message
+
+
 class ReceivedMessage(msgspec.Struct, gc=False):
     """A message as a consumer receives it.
 
@@ -249,11 +280,10 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         broker_name: The broker group that stores the message.
         rejection: The instructions given to `nack`, or None if it was not called.
         output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
-        original_body: The body before hooks could replace it, or None if no hook has run.
+        original: For internal use: the content before hooks could change it, or None.
         lease: For internal use: the state of a simple or lite consumer's delivery.
         source_topic: For internal use: the topic from which a push consumer pulled the message,
             which is the retry topic for a retry. Empty for other consumers.
-        original_properties: The properties before hooks could change them, or None.
     """
 
     topic: str
@@ -275,10 +305,9 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     broker_name: str = ""
     rejection: Rejection | None = None
     output_state: OutputState | None = None
-    original_body: bytes | None = None
+    original: Content | None = None
     lease: Lease | None = None
     source_topic: str = ""
-    original_properties: dict[str, str] | None = None
 
     def nack(
         self,

@@ -28,7 +28,7 @@ from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
-from dledger.message.records import OutputPhase
+from dledger.message.records import Content, OutputPhase
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class Delivery:
     ended: OutcomeCallback | None = None
     handed: DeliveryTrace | None = None
     is_open: bool = False  # delivered, and without an outcome yet
-    stored: tuple[bytes, int, dict[str, str]] | None = None  # body, flags and properties
+    stored: Content | None = None
     waits: int = 0
 
     @property
@@ -74,7 +74,7 @@ class Delivery:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
         message = self.message
         self.is_open = True
-        self.stored = message.body, message.sys_flag, message.properties.copy()
+        self.stored = Content.of(message)
         if message.sys_flag & _COMPRESSED:
             decompress_body(message)
 
@@ -93,7 +93,7 @@ class Delivery:
     def _restored(self) -> ReceivedMessage:
         message = msgspec.structs.replace(self.message, rejection=None, output_state=None)
         if self.stored is not None:
-            message.body, message.sys_flag, message.properties = self.stored
+            self.stored.restore(message)
         return message
 
 

@@ -27,6 +27,7 @@ from dledger.codes import DELAY_LEVELS_MS, RETRY_PREFIX, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.message import Property, ReceivedMessage, Rejection, encode_properties
 from dledger.message.dead_letter_ids import with_dead_letter_id
+from dledger.message.records import before_hooks
 from dledger.model import GroupConfig
 from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2
 
@@ -186,6 +187,7 @@ class BrokerRedelivery:
 
         The broker dead-letters the copy if it exceeds the retry limit.
         """
+        message = before_hooks(message)
         level = delay_level(rejection) or _FIRST_LEVEL + message.reconsume_times
         properties = {
             Property.RETRY_TOPIC: message.topic,
@@ -204,10 +206,9 @@ class BrokerRedelivery:
             max_reconsume_times=0 if rejection.dead_letter else self._reconsume_max,
         )
         code = RequestCode.SEND_MESSAGE_V2
-        body = message.body if message.original_body is None else message.original_body
         try:
             await self._session.call_leader(
-                broker_name, code, header, body, timeout_s=self._timeout_s
+                broker_name, code, header, message.body, timeout_s=self._timeout_s
             )
         except DLedgerError as error:
             logger.warning(

@@ -145,6 +145,40 @@ def test_a_redelivered_message_is_deserialized_from_the_original_body(where):
     asyncio.run(main())
 
 
+def unmark(work):
+    for message in work.messages:
+        if message.flag:
+            message.topic, message.body, message.flag = "renamed", json.loads(message.body), 0
+
+
+def test_a_hook_that_runs_again_and_the_inbox_see_the_original_flag_and_topic():
+    good, bad = (
+        ReceivedMessage(topic="t", body=body, flag=1, properties={"UNIQ_KEY": "k"})
+        for body in (b"7", b"{")
+    )
+    before = row_id(good, "scope", None)
+    errors = [error for _, error in run_receive_hooks([unmark], [good, bad], "g", "client")]
+    assert (good.body, errors[0]) == (7, None) and isinstance(errors[1], ValueError)
+    assert row_id(good, "scope", None) == before
+
+
+async def test_a_message_that_is_redelivered_locally_has_its_original_flag():
+    async def handle(message):
+        seen.append(message.body)
+        if len(seen) == 1:
+            raise ValueError
+        reader.stop()
+
+    seen = []
+    async with FakeCluster() as cluster:
+        cluster.create_topic("t", 1)
+        async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+            await producer.send(Message("t", b"7", flag=1))
+        async with consumer(cluster, hooks=[unmark], failed_messages="local") as reader:
+            await asyncio.wait_for(reader.run(handle), 20)
+    assert seen == [7, 7]
+
+
 def test_a_send_hook_stays_open_until_the_send_completes():
     async def main():
         async with FakeCluster() as cluster:
