@@ -47,6 +47,7 @@ def id_limit(context: BrokerContext) -> IdLimit:
         return IdLimit(configured)
     usable_bytes = max(context.gate.usable_bytes, context.config.store.disk_free_min_bytes)
     fitting = _fitting_count(usable_bytes, size_bytes / id_count)
+    fitting += dedup_table.counts(context.store.rows)[1]  # ids from before the upgrade only expire
     return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
 
 

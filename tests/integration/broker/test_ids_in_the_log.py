@@ -381,6 +381,18 @@ async def test_ids_of_the_previous_level_count_until_they_expire(tmp_path, older
         assert await send(group.client, [0, 0, 40]) == [80, 80, 40]
 
 
+async def test_ids_of_the_previous_level_leave_the_share_of_the_disk_to_new_ones(
+    tmp_path, older_release, monkeypatch
+):
+    async with running(tmp_path, older_release) as group:
+        await send(group.client, range(40))
+        await group.leader.raft.submit(encode_raise_level(NEWEST))
+        monkeypatch.setattr(limit, "_fitting_count", lambda *_: 10)
+        assert await send(group.client, range(40, 50)) == list(range(40, 50))
+        answer = await group.client.send("t", b"", properties={DEDUP_ID_PROPERTY: "new"})
+        assert "of the disk" in answer.remark
+
+
 async def test_a_deleted_topic_frees_its_ids_and_the_log(tmp_path):
     async with running(tmp_path, count=1) as group:
         await set_window(group, 40)
