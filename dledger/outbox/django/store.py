@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from django.db import Error, connections, transaction
 
+from dledger.outbox.queries import POSTGRESQL
 from dledger.outbox.rows import TABLE_NAME
 from dledger.outbox.sql_store import SqlStore
 
@@ -62,9 +63,14 @@ class _Connection:
             cursor.execute(_PARAMETER.sub("%s", sql), values)
             return cursor.fetchall() if cursor.description else ()
 
-    def transaction(self) -> AbstractContextManager[object]:
-        block: AbstractContextManager[object] = transaction.atomic(self._database.alias)
-        return block
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        is_outermost = self._database.get_autocommit()
+        with transaction.atomic(self._database.alias):
+            if is_outermost and self.vendor == POSTGRESQL:
+                # A serializable poll would abort the application's transactions.
+                self.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", {})
+            yield
 
     def indexes(self) -> dict[tuple[str, ...], str]:
         with self._database.cursor() as cursor:

@@ -197,8 +197,9 @@ def test_a_relay_leaves_a_connection_that_has_become_read_only(shop, database, h
     engine.dispose()
 
 
-def test_django_leaves_a_pooled_connection_that_has_become_read_only():
-    program = Path(__file__).with_name("django_pool_program.py")
+@pytest.mark.parametrize("name", ["django_pool_program.py", "django_serializable_program.py"])
+def test_the_django_store_copes_with_the_settings_of_postgresql(name):
+    program = Path(__file__).with_name(name)
     with database_server("postgresql") as server:
         command = [sys.executable, program, json.dumps(server.django_settings)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120)
