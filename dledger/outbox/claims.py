@@ -17,7 +17,6 @@ manual DELETE can bypass that, so each claim also sweeps a few blocked keys.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,8 +27,6 @@ from dledger.outbox import send_marks
 from dledger.outbox.budget import Budget, Room
 from dledger.outbox.queries import Entry, Queries
 from dledger.outbox.rows import BLOCKED, READY, Claim, is_held
-
-logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -242,14 +239,6 @@ def _fill(queries: Queries, turn: _Turn, share: int, now_ms: int, *, sees_all_to
     for key, front in queries.fronts(turn.topic, limits).items():
         if free := list(takewhile(lambda entry: not is_held(entry.held_until_ms, now_ms), front)):
             chains.append(_candidates(turn.topic, free))
-        elif not front and "?" in key:  # how MySQL sends a character that the connection lacks
-            logger.warning(
-                "cannot find the outbox rows of a shard key again; connect the relay with "
-                "charset=utf8mb4: topic=%s key=%r",
-                turn.topic,
-                key,
-            )
-            turn.blocked += ready[key]
         elif not (sees_all_topics and sees_all_keys and len(ready[key]) >= _LONG_KEY_ROWS):
             # A long key that is in nobody's way is cheaper to jump over than to mark.
             turn.blocked += ready[key]

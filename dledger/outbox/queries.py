@@ -4,7 +4,9 @@ Every query of a poll reads a bounded range of one of two indexes. An outbox swi
 and full, so the planner's statistics mislead, and each query leaves it no choice of index. Without
 the indexes, the same methods scan the table.
 
-Only integers and quoted identifiers are put into the text of a statement.
+Only integers, hexadecimal literals and quoted identifiers are put into the text of a statement.
+MySQL replaces each character that a connection's character set lacks with "?", so keys and ids
+travel to and from it in hexadecimal.
 """
 
 # ruff: noqa: S608
@@ -68,10 +70,12 @@ class Layout(NamedTuple):
     Attributes:
         indexes: The names of `BY_STATE` and `BY_KEY`. Empty if the table needs a migration.
         skips_locked: Whether the server has `SKIP LOCKED`.
+        invalid: The indexes that PostgreSQL has not finished building.
     """
 
     indexes: dict[tuple[str, ...], str]
     skips_locked: bool
+    invalid: Sequence[str] = ()
 
 
 class Entry(NamedTuple):
@@ -87,12 +91,26 @@ def inspect_table(connection: Connection) -> Layout:
     found = connection.indexes()
     is_migrated = BY_STATE in found and BY_KEY in found
     skips_locked = connection.vendor == POSTGRESQL
+    if connection.vendor == POSTGRESQL and is_migrated:
+        names = _invalid_indexes(connection)
+        if invalid := [
+            found[each] for each in (BY_STATE, BY_KEY) if found[each].strip('"') in names
+        ]:
+            return Layout({}, skips_locked, invalid)
     if connection.vendor == MYSQL:
         is_migrated = is_migrated and has_exact_collation(connection)
         [[text]] = connection.execute("SELECT VERSION()", {})
         version = tuple(map(int, re.findall(r"\d+", text)[:2]))
         skips_locked = version >= ((10, 6) if "MariaDB" in text else (8, 0))
     return Layout(found if is_migrated else {}, skips_locked)
+
+
+def _invalid_indexes(connection: Connection) -> set[str]:
+    sql = (
+        "SELECT relname FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid "
+        "WHERE indrelid = to_regclass(:name) AND NOT indisvalid"
+    )
+    return {row[0] for row in connection.execute(sql, {"name": connection.table})}
 
 
 def has_exact_collation(connection: Connection) -> bool:
@@ -203,36 +221,41 @@ class Queries:
         if after is None:
             where.append(f"{self._key} >= ''")
         else:
-            where.append(f"{self._key} > {self._exact(':after')}")
+            where.append(f"{self._key} > {self._key_value('after', after)}")
         if until is not None:
-            where.append(f"{self._key} <= {self._exact(':until')}")
-        sql = self._in_state("id, shard_key", state, where, [self._key, "id"], limit)
+            where.append(f"{self._key} <= {self._key_value('until', until)}")
+        sql = self._in_state(
+            f"id, {self._text('shard_key')}", state, where, [self._key, "id"], limit
+        )
         found = self._execute(sql, topic=topic, after=after, until=until)
-        return [Entry(row_id, key, state) for row_id, key in found]
+        return [Entry(row_id, self._decode(key), state) for row_id, key in found]
 
     def fronts(self, topic: str, limits: Mapping[str, int]) -> dict[str, list[Entry]]:
         """Return the oldest rows of some keys, in order. Those of a key come from one query."""
         fronts: dict[str, list[Entry]] = {key: [] for key in limits}
         for keys in _chunks(list(limits), _KEYS_MAX):
-            sql = self._fronts_sql([limits[key] for key in keys])
             named = {f"k{number}": key for number, key in enumerate(keys)}
-            for entry in sorted(map(Entry._make, self._execute(sql, topic=topic, **named))):
-                if len(fronts[entry.key]) < limits[entry.key]:
-                    fronts[entry.key].append(entry)
+            sql = self._fronts_sql(
+                {self._key_value(*each): limits[each[1]] for each in named.items()}
+            )
+            for row_id, text, state in sorted(map(tuple, self._execute(sql, topic=topic, **named))):
+                if len(fronts[key := self._decode(text)]) < limits[key]:
+                    fronts[key].append(Entry(row_id, key, state))
         return fronts
 
-    def _fronts_sql(self, limits: Sequence[int]) -> str:
-        columns = "id, shard_key, held_until_ms"
+    def _fronts_sql(self, limits: Mapping[str, int]) -> str:
+        """`limits` has the number of rows for each `_key_value`."""
+        columns = f"id, {self._text('shard_key')}, held_until_ms"
         if not self._layout.indexes:
-            keys = ", ".join(self._exact(f":k{number}") for number in range(len(limits)))
+            keys = ", ".join(limits)
             return (
-                f"SELECT {columns} FROM (SELECT {columns}, "
+                f"SELECT {columns} FROM (SELECT id, shard_key, held_until_ms, "
                 f"ROW_NUMBER() OVER (PARTITION BY {self._key} ORDER BY id) AS place "
                 f"FROM {self._table} WHERE {self._is_topic()} AND {self._key} IN ({keys})) ranked "
-                f"WHERE place <= {max(limits):d}"
+                f"WHERE place <= {max(limits.values()):d}"
             )
         if self._vendor == POSTGRESQL:
-            pairs = ", ".join(f"(:k{number}, {limit:d})" for number, limit in enumerate(limits))
+            pairs = ", ".join(f"({key}, {limit:d})" for key, limit in limits.items())
             return (
                 f"SELECT front.* FROM (VALUES {pairs}) AS wanted (name, most), LATERAL ("
                 f"SELECT {columns} FROM {self._table} "
@@ -241,8 +264,8 @@ class Queries:
             )
         return _union(
             f"SELECT {columns} FROM {self._indexed(BY_KEY)} "
-            f"WHERE topic = :topic AND shard_key = :k{number} ORDER BY id {self._limit(limit)}"
-            for number, limit in enumerate(limits)
+            f"WHERE topic = :topic AND shard_key = {key} ORDER BY id {self._limit(limit)}"
+            for key, limit in limits.items()
         )
 
     def _in_state(
@@ -268,19 +291,27 @@ class Queries:
 
     def rows(self, ids: Collection[int]) -> list[Row]:
         """Return rows with their messages, in order."""
-        found = self._select(", ".join(Row._fields), ids)
-        return sorted(_with_bytes(Row._make(columns)) for columns in found)
+        texts = f"{self._text('dedup_id')}, topic, {self._text('shard_key')}"
+        found = map(Row._make, self._select(f"id, {texts}, message, attempts", ids))
+        return sorted(
+            _with_bytes(row)._replace(
+                dedup_id=self._decode(row.dedup_id),
+                shard_key=row.shard_key and self._decode(row.shard_key),
+            )
+            for row in found
+        )
 
     def origins(self, ids: Collection[int]) -> dict[int, Origin]:
         """Return the origin of each row."""
-        return {row[0]: Origin(*row[1:]) for row in self._select("id, topic, dedup_id", ids)}
+        found = self._select(f"id, topic, {self._text('dedup_id')}", ids)
+        return {row_id: Origin(topic, self._decode(text)) for row_id, topic, text in found}
 
     def keys_of(self, ids: Collection[int]) -> dict[str, set[str]]:
         """Return the keys of some rows, by topic."""
         keys = defaultdict(set)
-        for topic, key in self._select("topic, shard_key", ids):
+        for topic, key in self._select(f"topic, {self._text('shard_key')}", ids):
             if key is not None:
-                keys[topic].add(key)
+                keys[topic].add(self._decode(key))
         return keys
 
     def lock(self, ids: Collection[int]) -> dict[int, int]:
@@ -340,10 +371,11 @@ class Queries:
         where += [] if topic is None else [self._is_topic()]
         where += [f"id IN ({_listed(ids)})"] if ids else []
         sql = (
-            f"SELECT id, topic, shard_key, attempts, error FROM {self._table} "
+            f"SELECT id, topic, {self._text('shard_key')}, attempts, error FROM {self._table} "
             f"WHERE {' AND '.join(where)} ORDER BY id {'' if limit is None else self._limit(limit)}"
         )
-        return list(map(StuckRow._make, self._execute(sql, topic=topic)))
+        found = map(StuckRow._make, self._execute(sql, topic=topic))
+        return [row._replace(key=row.key and self._decode(row.key)) for row in found]
 
     # --- building blocks ------------------------------------------------------------------------
 
@@ -386,6 +418,20 @@ class Queries:
         if self._vendor == MYSQL and not self._layout.indexes:
             return f"CAST(CONVERT({text} USING utf8mb4) AS BINARY)"
         return text
+
+    def _key_value(self, name: str, key: str) -> str:
+        """Return the expression for a key that is also passed as the parameter `name`."""
+        is_literal = self._vendor == MYSQL
+        return self._exact(f"_utf8mb4 x'{key.encode().hex()}'" if is_literal else f":{name}")
+
+    def _text(self, column: str) -> str:
+        """Return the expression that selects a text column, for `_decode`."""
+        if self._vendor == MYSQL:
+            return f"HEX(CONVERT({column} USING utf8mb4)) AS {column}_hex"
+        return column
+
+    def _decode(self, value: str) -> str:
+        return bytes.fromhex(value).decode() if self._vendor == MYSQL else value
 
     def _is_topic(self) -> str:
         return f"{self._topic} = {self._exact(':topic')}"

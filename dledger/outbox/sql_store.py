@@ -44,11 +44,7 @@ class Table:
         with self._queries(connection) as queries:
             if self._layout and not self._layout.indexes and not self._has_warned:
                 self._has_warned = True
-                logger.warning(
-                    "the outbox table needs a migration, so each poll scans it; call "
-                    "Outbox.migrate or run manage.py migrate: table=%s",
-                    connection.table,
-                )
+                _warn_of_scans(connection.table, self._layout.invalid)
             # A former primary may get no new rows, so that only this write finds it read-only.
             if time.monotonic() >= self._check_writable_at:
                 queries.check_writable()
@@ -160,6 +156,22 @@ class Table:
         except Exception:
             self._layout = None  # a migration may have been reverted
             raise
+
+
+def _warn_of_scans(table: str, invalid_indexes: Sequence[str]) -> None:
+    if invalid_indexes:
+        logger.warning(
+            "an index of the outbox table is invalid, so each poll scans the table; unless it is "
+            "still being built, run REINDEX INDEX: table=%s indexes=%s",
+            table,
+            ",".join(invalid_indexes),
+        )
+    else:
+        logger.warning(
+            "the outbox table needs a migration, so each poll scans it; call Outbox.migrate or run "
+            "manage.py migrate: table=%s",
+            table,
+        )
 
 
 class SqlStore(ABC):

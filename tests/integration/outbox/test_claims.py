@@ -300,13 +300,40 @@ def test_the_table_has_transactions_whatever_the_default_engine(new_shop, is_new
 
 
 @pytest.mark.parametrize("database", ["mariadb"])
-def test_a_relay_that_cannot_read_a_shard_key_says_so(shop, caplog):
+@pytest.mark.parametrize("charset", ["utf8", "latin1"])
+@both_layouts
+def test_a_relay_reads_keys_and_ids_whatever_its_character_set(new_shop, is_migrated, charset):
+    shop = new_shop(is_migrated=is_migrated)
+    names = ["bob \N{GRINNING FACE}", "bob \N{WINKING FACE}", "bob ?", "bob \N{SNOWMAN}"]
     with shop.engine.begin() as connection:
-        connection.execute(shop.insert(b"row", shard_key="bob \N{GRINNING FACE}"))
-    engine = sa.create_engine(shop.url, connect_args={"charset": "utf8"})
-    shop.outbox.store(engine).claim(100, in_ms(), in_ms(60))
+        if not is_migrated:
+            connection.exec_driver_sql(f"ALTER TABLE {shop.table.name} CONVERT TO CHARSET utf8mb4")
+        for name in names:
+            connection.execute(shop.insert(b"first", shard_key=name, dedup_id=name))
+            connection.execute(shop.insert(b"second", shard_key=name))
+    engine = sa.create_engine(shop.url, connect_args={"charset": charset})
+    store = shop.outbox.store(engine)
+    rows = store.claim(100, in_ms(), in_ms(60))
+    assert [(row.shard_key, row.dedup_id) for row in rows[::2]] == list(
+        zip(names, names, strict=True)
+    )
+    failure = Failure(rows[0].id, "refused", in_ms(60))
+    store.finish(ids(rows[2::2]), [failure], ids(rows[1::2]))
+    assert [row.key for row in store.stuck()] == names[:1]
+    assert [row.shard_key for row in store.claim(100, in_ms(), in_ms(60))] == names[1:]
     engine.dispose()
-    assert "charset=utf8mb4" in caplog.text
+
+
+@pytest.mark.parametrize("database", ["postgresql"])
+def test_an_invalid_index_is_reported(shop, caplog):
+    with shop.engine.begin() as connection:
+        connection.execute(shop.insert(b"row", shard_key="k"))
+        connection.exec_driver_sql(
+            "UPDATE pg_index SET indisvalid = false "
+            f"WHERE indexrelid = '{shop.table.name}_by_key'::regclass"
+        )
+    assert len(shop.outbox.store(shop.engine).claim(100, in_ms(), in_ms(60))) == 1
+    assert "REINDEX" in caplog.text and "_by_key" in caplog.text
 
 
 def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
