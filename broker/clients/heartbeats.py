@@ -236,7 +236,7 @@ class ClientProcessor:
         `ext` holds the header fields, including the topic.
 
         Returns:
-            Whether a producer was found.
+            Whether the request was sent. It is not if no producer has room in its connection.
         """
         members = latest(self._context.clients.producer_members(group))
         authorizer, topic = self._context.authorizer, str(ext.get("topic", ""))
@@ -246,8 +246,8 @@ class ClientProcessor:
             connection = self._connections.get(member.connection_id)
             if connection is None or connection.is_closing:
                 continue
-            if authorizer is None or authorizer.may_end(connection, topic, opener):
-                connection.send_oneway(code, ext, body)
+            may_end = authorizer is None or authorizer.may_end(connection, topic, opener)
+            if may_end and connection.send_oneway(code, ext, body):
                 return True
         return False
 

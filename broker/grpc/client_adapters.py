@@ -137,10 +137,11 @@ class GrpcClient:
 
     # --- broker-initiated requests ---
 
-    def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> None:
-        """Send a one-way request if the client has a Telemetry stream."""
+    def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> bool:
+        """Send a one-way request. Return False if the client has no Telemetry stream."""
         if self.channel is not None:
             self.channel.send_oneway(code, ext, body)
+        return self.channel is not None
 
     async def request(
         self, code: int, ext: Ext = None, body: Body = b"", timeout_s: float = 3.0

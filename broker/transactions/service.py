@@ -62,6 +62,7 @@ _TASK = "transactions"
 _CHECKED_AT_ONCE = 200
 _POLL_MAX_S = 1.0
 _INTERVALS_BEFORE_AGE_LIMIT = 3
+_INTERVALS_OF_PROGRESS = 2  # for which an answer shows that a producer group is working on checks
 
 
 class TransactionStateError(RequestError):
@@ -91,7 +92,7 @@ class Producers(Protocol):
         that opened the transaction, and `ext` holds the header fields, including the topic.
 
         Returns:
-            Whether a producer was found.
+            Whether the request was sent.
         """
         ...
 
@@ -141,6 +142,8 @@ class TransactionService:
         self._ending: dict[int, asyncio.Event] = {}
         self._refused: set[int] = set()  # those whose latest commit found no room
         self._ages_count_from_s = 0.0
+        # By producer group: the half offset of its latest answer to a check, and when it came.
+        self._answers: dict[str, tuple[int, float]] = {}
 
     # --- opening ------------------------------------------------------------------------------
 
@@ -257,7 +260,9 @@ class TransactionService:
             raise TransactionStateError(
                 f"cannot end the transaction: half message {end.half_offset} is no longer stored"
             )
-        if not end.is_check_back:
+        if end.is_check_back:
+            self._answers[half.group] = end.half_offset, self._context.clock.monotonic()
+        else:
             self._check_immunity(message)
         self._refused.discard(end.half_offset)
         if not end.is_commit:
@@ -401,6 +406,8 @@ class TransactionService:
 
     async def _check_some(self) -> int:
         context, config = self._context, self._config
+        since_s = context.clock.monotonic() - _INTERVALS_OF_PROGRESS * config.check_interval_s
+        self._answers = {name: last for name, last in self._answers.items() if last[1] >= since_s}
         now_ms = context.group_clock.now_ms()
         due = transaction_table.due_transactions(context.store.rows, now_ms, _CHECKED_AT_ONCE)
         if not due:
@@ -422,7 +429,7 @@ class TransactionService:
             is_too_old = do_ages_count and now_ms - half.stored_ms > config.age_max_s * 1000
             if half_offset in self._ending:
                 later.append((half_offset, False))
-            elif half_offset in self._refused:  # the producer has answered, so no limit applies
+            elif self._is_exempt(half_offset, half):
                 await self._check_back(half_offset, half)
                 later.append((half_offset, False))
             elif half.checks >= config.check_max or is_too_old:
@@ -437,6 +444,15 @@ class TransactionService:
             due_ms = now_ms + int(config.check_interval_s * 1000)
             await context.raft.submit(encode_entry(transaction_table.ChecksSent(due_ms, later)))
         return len(due)
+
+    def _is_exempt(self, half_offset: int, half: HalfRow) -> bool:
+        """Return whether the limits on checks and age are suspended for a transaction.
+
+        Either its commit found no room, or its check may be queued behind those of older
+        transactions, which the producer group is still answering.
+        """
+        answered_offset, _ = self._answers.get(half.group, (half_offset, 0.0))
+        return half_offset in self._refused or answered_offset < half_offset
 
     def _suspend_age_limit(self) -> None:
         """Check old transactions again before giving up, since a commit may have been refused."""

@@ -238,14 +238,16 @@ class Link(asyncio.Protocol):
         code, fields, remark = error_to_response(error)
         self.reply(command, code, {**fields, **ext} if ext else fields, remark)
 
-    def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> None:
-        """Send a one-way request. Drop it if the connection is closed or its buffer is full.
+    def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> bool:
+        """Send a one-way request. Return False if the connection is closed or its buffer is full.
 
         Raises:
             LocalProtocolError: The request exceeds 16 MiB or cannot be encoded.
         """
-        if not self._closing and not self._is_full:
-            self._send(code, self._next_opaque(), _ONEWAY, encode_ext(ext), body)
+        if self._closing or self._is_full:
+            return False
+        self._send(code, self._next_opaque(), _ONEWAY, encode_ext(ext), body)
+        return True
 
     async def request(
         self, code: int, ext: Ext = None, body: Body = b"", timeout_s: float = 3.0

@@ -274,6 +274,7 @@ class ScriptedClient(TestClient):
 
     def send_oneway(self, code, ext=None, body=b""):
         self.pushed.append((int(code), dict(ext or {}), bytes(body)))
+        return True
 
 
 def _raw(ext):

@@ -267,7 +267,7 @@ class AsyncTransactionProducer(AsyncLifetime):
     # --- checks -------------------------------------------------------------------------------
 
     def _on_check_request(self, connection: ClientConnection, command: Command) -> None:
-        """Queue a check. The broker counts one that is dropped toward its limit of checks."""
+        """Queue a check, unless it is waiting already or the queue is full."""
         key = connection.address, command.ext.get("tranStateTableOffset", "")
         if key in self._waiting_checks:
             return

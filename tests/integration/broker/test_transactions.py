@@ -19,6 +19,7 @@ from dledger.client.config import ProducerConfig
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DiskFullError, MessageRejectedError, RepairPendingError
 from dledger.message import decode_stored, iter_stored, parse_offset_message_id
+from dledger.remoting.server import Connection
 from dledger.testing import LocalCluster
 from tests.support.brokers import TestClient, single_broker
 from tests.support.cluster import QUICK, cluster
@@ -226,6 +227,37 @@ def test_checks_of_a_half_message_that_awaits_repair_do_not_count(tmp_path, monk
             await listener.remoting.close()
 
     asyncio.run(run())
+
+
+async def test_checks_that_wait_behind_older_ones_do_not_count(tmp_path):
+    """The producer answers one check per round, as a slow checker or a full connection lets it."""
+
+    def on_request(_connection, command):
+        if command.code == RequestCode.CHECK_TRANSACTION_STATE:
+            asked.append(command.ext["tranStateTableOffset"])
+
+    async with single_broker(tmp_path, transactions={**EAGER, "check_max": 3}) as (_, client):
+        await client.create_topic("t", queues=2)
+        halves, asked = [await half(client, b"%d" % number) for number in range(8)], []
+        listener = TestClient(client.address)
+        listener.remoting = type(listener.remoting)(on_request=on_request)
+        await listener.heartbeat("c", "g", {}, producers=["p"])
+        for ext in halves:
+            asked.clear()
+            await until(lambda: halves[-1]["tranStateTableOffset"] in asked, "the next round")
+            assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
+        await listener.remoting.close()
+
+
+async def test_a_check_that_a_full_connection_drops_does_not_count(tmp_path, monkeypatch):
+    async with single_broker(tmp_path, transactions={**EAGER, "check_max": 1}) as (_, client):
+        await client.create_topic("t", queues=2)
+        dropped = []
+        monkeypatch.setattr(Connection, "send_oneway", lambda _, code, *__: dropped.append(code))
+        await client.heartbeat("c", "g", {}, producers=["p"])
+        ext = await half(client, b"x")
+        await until(lambda: dropped.count(RequestCode.CHECK_TRANSACTION_STATE) >= 3)
+        assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
 
 
 def test_a_transaction_is_discarded_after_check_max_checks(tmp_path):
