@@ -178,6 +178,7 @@ class LiteSweeper:
         # By topic ID of a kept parent: a term, and whether a pass in it found safe offsets.
         self._coverage: dict[int, tuple[int, bool]] = {}
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
+        self._urgent_turn = asyncio.Lock()  # concurrent sweeps would add up in one loop iteration
 
     async def run(self) -> None:
         """Sweep periodically while this replica leads, until cancelled."""
@@ -215,7 +216,7 @@ class LiteSweeper:
     async def _sweep_urgently(self, topic_id: int) -> None:
         raft = self._context.raft
         try:
-            async with self._parent_locks[topic_id]:
+            async with self._urgent_turn, self._parent_locks[topic_id]:
                 topic, term = self._context.store.topic_by_id(topic_id), raft.term
                 if topic and raft.is_serving and self._known_coverage(topic_id) is None:
                     await self._reporting(self._sweep_parent(topic))

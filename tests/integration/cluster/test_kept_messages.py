@@ -25,7 +25,7 @@ from dledger.errors import DiskFullError, DLedgerError, PartlyDoneError, StoreEr
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.testing import LocalCluster, server_loader
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 OLD_TASK = json.dumps({"headers": {"task": "mail"}, "properties": {"delivery_info": {}}}).encode()
 
@@ -541,6 +541,30 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
 
     run_on_broker(ask_during_the_sweep_of_another_parent())
     assert set(evictions) == {True}
+
+
+def test_urgent_sweeps_of_many_parents_run_one_at_a_time(scene, monkeypatch):
+    sweeper, running, most = scene.broker()._services.lite_sweeper, set(), []
+
+    async def sweep_parent(topic):
+        running.add(topic.name)
+        await asyncio.sleep(0)
+        most.append(len(running))
+        running.remove(topic.name)
+
+    async def ask_about_all():
+        async with sweeper._sweeping:
+            with monkeypatch.context() as patched:
+                patched.setattr(sweeper, "_sweep_parent", sweep_parent)
+                ids = [scene.broker().store.topic(name).topic_id for name in parents]
+                await asyncio.gather(*map(sweeper.is_covered, ids))
+                await until(lambda: not sweeper._urgent)
+
+    parents = ("first-of-three", "second-of-three", "third-of-three")
+    for name in parents:
+        scene.cluster.create_topic(name, lite=True, groups=["broker-a"])
+    scene.cluster._hosts["broker-a-0"]._loop.run(ask_about_all())
+    assert most == [1, 1, 1]
 
 
 def test_a_replica_that_cannot_apply_reports_a_full_disk(scene, monkeypatch):
