@@ -34,6 +34,7 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DiskFullError,
     DLedgerError,
+    FlowControlError,
     InvalidParameterError,
     LeadershipLostError,
     OffsetOutOfRangeError,
@@ -140,7 +141,7 @@ class TransactionService:
         # Half offsets whose commit or rollback is in flight. Invariant: while an offset is
         # in this table, no second end is proposed for it.
         self._ending: dict[int, asyncio.Event] = {}
-        self._refused: set[int] = set()  # those whose latest commit found no room
+        self._refused: set[int] = set()  # those whose latest commit met a full disk or overload
         self._ages_count_from_s = 0.0
         # By producer group: the half offset of its latest answer to a check, and when it came.
         self._answers: dict[str, tuple[int, float]] = {}
@@ -265,15 +266,17 @@ class TransactionService:
         else:
             self._check_immunity(message)
         self._refused.discard(end.half_offset)
-        if not end.is_commit:
-            await self._end_without_message(end.half_offset, Outcome.ROLLED_BACK)
-        else:
-            try:
-                await self._commit(end.half_offset, message)
-            except DiskFullError:
-                self._refused.add(end.half_offset)
-                raise
         gate = self._context.gate
+        try:
+            gate.check()
+            if end.is_commit:
+                await self._commit(end.half_offset, message)
+            else:
+                await self._end_without_message(end.half_offset, Outcome.ROLLED_BACK)
+        except (DiskFullError, FlowControlError):
+            if end.is_commit:
+                self._refused.add(end.half_offset)
+            raise
         gate.opened_bytes = max(0, gate.opened_bytes - COPY_AMPLIFICATION * half.size_bytes)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
@@ -415,7 +418,7 @@ class TransactionService:
         try:
             context.gate.check()
         except DiskFullError:
-            self._suspend_age_limit()  # commits are refused too, and leave no trace
+            self._suspend_age_limit()  # no check is sent meanwhile
             raise
         # A partitioned leader would check transactions that a newer leader has ended.
         await context.raft.read_barrier()
@@ -423,6 +426,7 @@ class TransactionService:
         over: list[tuple[int, HalfRow]] = []
         do_ages_count = context.clock.monotonic() >= self._ages_count_from_s
         for half_offset, _ in due:
+            await asyncio.sleep(0)  # a check copies a whole message
             half = transaction_table.open_half(context.store.rows, half_offset)
             if half is None:
                 continue  # it ended during an await
@@ -448,7 +452,7 @@ class TransactionService:
     def _is_exempt(self, half_offset: int, half: HalfRow) -> bool:
         """Return whether the limits on checks and age are suspended for a transaction.
 
-        Either its commit found no room, or its check may be queued behind those of older
+        Either its commit was refused, or its check may be queued behind those of older
         transactions, which the producer group is still answering.
         """
         answered_offset, _ = self._answers.get(half.group, (half_offset, 0.0))
@@ -622,7 +626,6 @@ class TransactionProcessor:
                 f"(unknown), {_COMMIT} (commit) or {_ROLLBACK} (roll back)"
             )
         if header.commit_or_rollback:
-            self._context.gate.check()
             self._check_sender(command, header)
             await self._service.end(
                 EndRequest(

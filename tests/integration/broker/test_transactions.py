@@ -260,6 +260,19 @@ async def test_a_check_that_a_full_connection_drops_does_not_count(tmp_path, mon
         assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
 
 
+async def test_a_commit_that_overload_refuses_suspends_the_limits(tmp_path, monkeypatch):
+    async with single_broker(tmp_path, transactions={**EAGER, "check_max": 1}) as (broker, client):
+        await client.create_topic("t", queues=2)
+        ext, asked = await half(client, b"x"), []
+        with monkeypatch.context() as overloaded:
+            overloaded.setattr(broker._services.context.gate, "_pending_bytes_max", 0)
+            assert (await end(client, ext, 8)).code == ResponseCode.SYSTEM_BUSY
+        monkeypatch.setattr(Connection, "send_oneway", lambda _, code, *__: not asked.append(code))
+        await client.heartbeat("c", "g", {}, producers=["p"])
+        await until(lambda: asked.count(RequestCode.CHECK_TRANSACTION_STATE) >= 3)
+        assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
+
+
 def test_a_transaction_is_discarded_after_check_max_checks(tmp_path):
     async def run():
         settings = {**EAGER, "check_max": 3}
