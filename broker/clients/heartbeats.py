@@ -103,7 +103,6 @@ class ClientProcessor:
         self._connections: dict[int, Connection] = {}
         self._fingerprints: dict[int, int] = {}
         self._changed: set[str] = set()
-        self._round_robin = 0
         self._previous_leader = ""
         self._released: set[str] = set()
         self._reminder: asyncio.TimerHandle | None = None
@@ -231,18 +230,19 @@ class ClientProcessor:
     ) -> bool:
         """Ask a producer for a transaction's outcome (a check-back).
 
-        The producer is chosen round robin among the live members of the producer group that are
-        permitted to end the transaction. `opener` is the user that opened the transaction, and
-        `ext` holds the header fields, including the topic.
+        Each transaction rotates among the live members of the producer group that are permitted to
+        end it, so that one failing checker does not get all its checks. `opener` is the user that
+        opened the transaction, and `ext` holds the header fields, including the topic.
 
         Returns:
             Whether the request was sent. It is not if no producer has room in its connection.
         """
         members = latest(self._context.clients.producer_members(group))
         authorizer, topic = self._context.authorizer, str(ext.get("topic", ""))
-        self._round_robin += 1
+        interval_ms = max(1, int(1000 * self._context.config.transactions.check_interval_s))
+        turn = int(str(ext.get("tranStateTableOffset", 0))) + self._now_ms() // interval_ms
         for number in range(len(members)):
-            member = members[(self._round_robin + number) % len(members)]
+            member = members[(turn + number) % len(members)]
             connection = self._connections.get(member.connection_id)
             if connection is None or connection.is_closing:
                 continue

@@ -28,6 +28,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
+from broker.transactions.check_answers import CheckAnswers
 from broker.transactions.half_message_preservation import COPY_AMPLIFICATION
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
@@ -63,7 +64,6 @@ _TASK = "transactions"
 _CHECKED_AT_ONCE = 200
 _POLL_MAX_S = 1.0
 _INTERVALS_BEFORE_AGE_LIMIT = 3
-_INTERVALS_OF_PROGRESS = 2  # for which an answer shows that a producer group is working on checks
 
 
 class TransactionStateError(RequestError):
@@ -143,8 +143,7 @@ class TransactionService:
         self._ending: dict[int, asyncio.Event] = {}
         self._refused: set[int] = set()  # those whose latest commit met a full disk or overload
         self._ages_count_from_s = 0.0
-        # By producer group: the half offset of its latest answer to a check, and when it came.
-        self._answers: dict[str, tuple[int, float]] = {}
+        self._answers = CheckAnswers(self._config.check_interval_s)
 
     # --- opening ------------------------------------------------------------------------------
 
@@ -262,9 +261,11 @@ class TransactionService:
                 f"cannot end the transaction: half message {end.half_offset} is no longer stored"
             )
         if end.is_check_back:
-            self._answers[half.group] = end.half_offset, self._context.clock.monotonic()
+            now_s = self._context.clock.monotonic()
+            self._answers.record(half.group, end.half_offset, now_s, is_unknown=False)
         else:
             self._check_immunity(message)
+        self._answers.forget(end.half_offset)
         self._refused.discard(end.half_offset)
         gate = self._context.gate
         try:
@@ -278,6 +279,13 @@ class TransactionService:
                 self._refused.add(end.half_offset)
             raise
         gate.opened_bytes = max(0, gate.opened_bytes - COPY_AMPLIFICATION * half.size_bytes)
+
+    def record_unknown(self, half_offset: int, group: str) -> None:
+        """Record that a producer has answered a check without an outcome."""
+        half = transaction_table.open_half(self._context.store.rows, half_offset)
+        if half is not None and half.group == group and half_offset not in self._ending:
+            now_s = self._context.clock.monotonic()
+            self._answers.record(group, half_offset, now_s, is_unknown=True)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
         """Return the open transaction's half message, or None. Its body may be unverified."""
@@ -409,8 +417,7 @@ class TransactionService:
 
     async def _check_some(self) -> int:
         context, config = self._context, self._config
-        since_s = context.clock.monotonic() - _INTERVALS_OF_PROGRESS * config.check_interval_s
-        self._answers = {name: last for name, last in self._answers.items() if last[1] >= since_s}
+        self._answers.expire(context.clock.monotonic())
         now_ms = context.group_clock.now_ms()
         due = transaction_table.due_transactions(context.store.rows, now_ms, _CHECKED_AT_ONCE)
         if not due:
@@ -431,9 +438,11 @@ class TransactionService:
             if half is None:
                 continue  # it ended during an await
             is_too_old = do_ages_count and now_ms - half.stored_ms > config.age_max_s * 1000
+            may_be_queued = half.checks > 0 and self._answers.may_be_queued(half.group, half_offset)
+            self._answers.forget(half_offset)
             if half_offset in self._ending:
                 later.append((half_offset, False))
-            elif self._is_exempt(half_offset, half):
+            elif half_offset in self._refused or (may_be_queued and not is_too_old):
                 await self._check_back(half_offset, half)
                 later.append((half_offset, False))
             elif half.checks >= config.check_max or is_too_old:
@@ -448,15 +457,6 @@ class TransactionService:
             due_ms = now_ms + int(config.check_interval_s * 1000)
             await context.raft.submit(encode_entry(transaction_table.ChecksSent(due_ms, later)))
         return len(due)
-
-    def _is_exempt(self, half_offset: int, half: HalfRow) -> bool:
-        """Return whether the limits on checks and age are suspended for a transaction.
-
-        Either its commit was refused, or its check may be queued behind those of older
-        transactions, which the producer group is still answering.
-        """
-        answered_offset, _ = self._answers.get(half.group, (half_offset, 0.0))
-        return half_offset in self._refused or answered_offset < half_offset
 
     def _suspend_age_limit(self) -> None:
         """Check old transactions again before giving up, since a commit may have been refused."""
@@ -580,6 +580,7 @@ class TransactionService:
         """Clear the in-flight table: proposals of earlier terms are applied or discarded."""
         self._ending.clear()
         self._refused.clear()
+        self._answers = CheckAnswers(self._config.check_interval_s)
         self._suspend_age_limit()
 
     def on_stopped_serving(self) -> None:
@@ -615,7 +616,7 @@ class TransactionProcessor:
         requires=[checks("Pub on the transaction's own topic; if another user began it, also Sub")],
     )
     async def end(self, connection: Connection, command: Command) -> None:
-        """Commit or roll back a transaction. The state "unknown" changes nothing.
+        """Commit or roll back a transaction. The state "unknown" leaves it open.
 
         Durability: committed and applied here before a successful response.
         """
@@ -636,6 +637,9 @@ class TransactionProcessor:
                     is_check_back=header.from_transaction_check,
                 )
             )
+        elif header.from_transaction_check:
+            self._check_sender(command, header)
+            self._service.record_unknown(header.queue_offset, header.producer_group)
         connection.reply(command)
 
     def _check_sender(self, command: Command, header: EndTransactionHeader) -> None:

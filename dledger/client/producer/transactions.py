@@ -316,9 +316,7 @@ class AsyncTransactionProducer(AsyncLifetime):
                 "transaction checker failed; the broker will check again: id=%s",
                 message.unique_key,
             )
-            return
-        if state is TransactionState.UNKNOWN:
-            return
+            state = TransactionState.UNKNOWN
         header = EndTransactionHeader(
             producer_group=self.group,
             queue_offset=half_offset,

@@ -229,8 +229,9 @@ def test_checks_of_a_half_message_that_awaits_repair_do_not_count(tmp_path, monk
     asyncio.run(run())
 
 
-async def test_checks_that_wait_behind_older_ones_do_not_count(tmp_path):
-    """The producer answers one check per round, as a slow checker or a full connection lets it."""
+@pytest.mark.parametrize("answer", [8, 0], ids=["commit", "unknown"])
+async def test_checks_that_wait_behind_others_do_not_count(tmp_path, answer):
+    """The producer answers one check per round, newest first, as a slow checker might."""
 
     def on_request(_connection, command):
         if command.code == RequestCode.CHECK_TRANSACTION_STATE:
@@ -242,10 +243,11 @@ async def test_checks_that_wait_behind_older_ones_do_not_count(tmp_path):
         listener = TestClient(client.address)
         listener.remoting = type(listener.remoting)(on_request=on_request)
         await listener.heartbeat("c", "g", {}, producers=["p"])
-        for ext in halves:
+        for ext in reversed(halves[1:]):
             asked.clear()
-            await until(lambda: halves[-1]["tranStateTableOffset"] in asked, "the next round")
-            assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
+            await until(lambda: halves[0]["tranStateTableOffset"] in asked, "the next round")
+            assert (await end(client, ext, answer, fromTransactionCheck=True)).code == 0
+        assert (await end(client, halves[0], 8, fromTransactionCheck=True)).code == 0
         await listener.remoting.close()
 
 

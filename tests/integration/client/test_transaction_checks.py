@@ -2,9 +2,18 @@
 
 import pytest
 
-from dledger import Message, ProducerConfig, SimpleConsumer, TransactionProducer, TransactionState
+from broker.replicated.transaction_table import GIVEN_UP_TOPIC
+from dledger import (
+    Admin,
+    Message,
+    ProducerConfig,
+    SimpleConsumer,
+    TransactionProducer,
+    TransactionState,
+)
 from dledger.client.config import SessionConfig
 from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
 
 FAST_CHECKS = {"transactions": {"immunity_s": 0.1, "check_interval_s": 0.1, "check_max": 10_000}}
 
@@ -31,3 +40,39 @@ def test_a_producer_that_never_sent_to_a_broker_group_answers_its_checks(activit
             with producer(TransactionState.UNKNOWN) as crashed:
                 crashed.prepare(Message("orders", b"paid"))
             assert [message.body for message in consumer.receive(wait_s=25)] == [b"paid"]
+
+
+def test_the_checks_of_a_transaction_rotate_among_the_members():
+    """A second transaction must not make every check of the first go to the same member."""
+
+    def member(name):
+        def checker(message):
+            asked.add((name, message.body))
+            return TransactionState.UNKNOWN
+
+        return TransactionProducer("shop", checker=checker, nameserver=cluster.nameserver)
+
+    asked = set()
+    with LocalCluster(replicas=1, settings=FAST_CHECKS) as cluster:
+        cluster.create_topic("orders", queue_count=1)
+        with member("one") as one, member("two"):
+            for body in (b"a", b"b"):
+                one.prepare(Message("orders", body))
+            wait_until(lambda: len(asked) == 4)
+
+
+def test_transactions_whose_checks_are_all_answered_with_unknown_are_abandoned():
+    settings = {"transactions": FAST_CHECKS["transactions"] | {"check_max": 3}}
+    with LocalCluster(replicas=1, settings=settings) as cluster:
+        place = {"nameserver": cluster.nameserver}
+        cluster.create_topic("orders", queue_count=1)
+        with (
+            TransactionProducer(
+                "shop", checker=lambda _: TransactionState.UNKNOWN, **place
+            ) as shop,
+            Admin(**place) as admin,
+        ):
+            for _ in range(5):
+                shop.prepare(Message("orders", b""))
+            wait_until(lambda: GIVEN_UP_TOPIC in admin.topics())
+            wait_until(lambda: admin.bounds(GIVEN_UP_TOPIC)[0].offset_max == 5)

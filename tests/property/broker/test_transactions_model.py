@@ -67,7 +67,7 @@ class Producer:
 
     def on_request(self, code, ext=None, body=b""):
         if code != RequestCode.CHECK_TRANSACTION_STATE:
-            return
+            return True
         (message,) = iter_stored(body)
         number = int(message.body)
         assert number not in self.ended, "asked about what was decided"
@@ -79,6 +79,7 @@ class Producer:
             }
             self.halves[number] = (half, self.halves[number][1])
             self.start(self.end(number))
+        return True
 
     async def join(self):
         await self.client.heartbeat("c", "g", {}, producers=["p"])
