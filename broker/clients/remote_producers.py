@@ -124,6 +124,8 @@ class RemoteProducers:
                 )
             except DLedgerError:
                 continue  # the replica is unreachable, and so are its producers
+            if header.group and response.code != ResponseCode.SUCCESS:
+                continue  # the replica has not passed the check on, whatever the reason
             if response.code not in _NOT_THERE:
                 return response
         return None

@@ -17,11 +17,11 @@ from dledger import (
 )
 from dledger.client.config import ProducerConfig
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import DiskFullError, MessageRejectedError, RepairPendingError
+from dledger.errors import DiskFullError, FlowControlError, MessageRejectedError, RepairPendingError
 from dledger.message import decode_stored, iter_stored, parse_offset_message_id
 from dledger.remoting.server import Connection
 from dledger.testing import LocalCluster
-from tests.support.brokers import TestClient, single_broker
+from tests.support.brokers import TestClient, broker_group, ready_leader, single_broker
 from tests.support.cluster import QUICK, cluster
 from tests.support.waiting import until
 
@@ -260,6 +260,23 @@ async def test_a_check_that_a_full_connection_drops_does_not_count(tmp_path, mon
         ext = await half(client, b"x")
         await until(lambda: dropped.count(RequestCode.CHECK_TRANSACTION_STATE) >= 3)
         assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
+
+
+async def test_a_check_that_a_follower_refuses_does_not_count(tmp_path, monkeypatch):
+    def busy(*_):
+        refused.append(True)
+        raise FlowControlError("too many connections")
+
+    async with broker_group(tmp_path, transactions={**EAGER, "check_max": 1}) as brokers:
+        leader, refused = await ready_leader(brokers), []
+        for follower in (each for each in brokers.values() if each is not leader):
+            monkeypatch.setattr(follower._services.clients, "send_check_back", busy)
+        client = TestClient(leader.address)
+        await client.create_topic("t", queues=2)
+        ext = await half(client, b"x")
+        await until(lambda: len(refused) >= 6)
+        assert (await end(client, ext, 8, fromTransactionCheck=True)).code == 0
+        await client.close()
 
 
 async def test_a_commit_that_overload_refuses_suspends_the_limits(tmp_path, monkeypatch):

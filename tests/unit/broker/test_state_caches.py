@@ -86,10 +86,7 @@ KEPT = {
     "clients/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),
     "clients/heartbeats.py:ClientProcessor": (
         "who is connected here",
-        (
-            "_changed _connections _fingerprints _previous_leader _released _reminder"
-            " _round_robin _timer"
-        ),
+        "_changed _connections _fingerprints _previous_leader _released _reminder _timer",
     ),
     "lite/delivery.py:LiteDelivery": (LEADER_ONLY, None),
     "lite/reports.py:LiteReport": ("one request", None),
