@@ -46,8 +46,7 @@ def id_limit(context: BrokerContext) -> IdLimit:
     if not id_count:
         return IdLimit(configured)
     usable_bytes = max(context.gate.usable_bytes, context.config.store.disk_free_min_bytes)
-    fitting = _fitting_count(usable_bytes, size_bytes / id_count)
-    fitting += dedup_table.counts(context.store.rows)[1]  # ids from before the upgrade only expire
+    fitting = _fitting_count(usable_bytes, size_bytes / id_count) + _state_id_count(context)
     return IdLimit(min(configured, fitting), is_for_disk=fitting < configured)
 
 
@@ -62,11 +61,17 @@ def expected_import_room(context: BrokerContext) -> int:
     bytes_per_id = size_bytes / id_count if id_count else TYPICAL_BYTES_PER_ID
     reserve_bytes = RESERVE_UNITS * context.config.store.disk_free_min_bytes
     fitting = _fitting_count(context.gate.usable_bytes - reserve_bytes, bytes_per_id)
-    return _room(context, min(id_limit(context).id_count, fitting))
+    return _room(context, min(id_limit(context).id_count, fitting + _state_id_count(context)))
 
 
 def _room(context: BrokerContext, limit: int) -> int:
     return max(0, math.ceil(IMPORT_SHARE_MAX * limit) - dedup_table.id_count(context.store.rows))
+
+
+def _state_id_count(context: BrokerContext) -> int:
+    """Return the number of ids from before the upgrade. They take none of the share of the disk."""
+    is_upgraded = context.store.level >= Level.FIFTH_RELEASE
+    return dedup_table.counts(context.store.rows)[1] if is_upgraded else 0
 
 
 def _fitting_count(usable_bytes: int, bytes_per_id: float) -> int:

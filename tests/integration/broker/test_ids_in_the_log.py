@@ -388,7 +388,10 @@ async def test_ids_of_the_previous_level_leave_the_share_of_the_disk_to_new_ones
         await send(group.client, range(40))
         await group.leader.raft.submit(encode_raise_level(NEWEST))
         monkeypatch.setattr(limit, "_fitting_count", lambda *_: 10)
+        monkeypatch.setattr(limit, "IMPORT_SHARE_MAX", 1)
+        assert limit.expected_import_room(group.leader._services.context) == 10
         assert await send(group.client, range(40, 50)) == list(range(40, 50))
+        await group.leader.raft.apply_barrier()
         answer = await group.client.send("t", b"", properties={DEDUP_ID_PROPERTY: "new"})
         assert "of the disk" in answer.remark
 
