@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from unittest import mock
 
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.codes import RequestCode, ResponseCode
@@ -33,6 +34,10 @@ async def test_a_login_is_to_be_retried_until_the_log_is_applied(tmp_path):
         await restart(first.replica_id)
         client = TestClient(brokers[first.replica_id].address)
         assert (await log_in(client, "ann", SECRET)).code == ResponseCode.SYSTEM_BUSY
+        registration, nameserver = brokers[first.replica_id]._services.registrar, mock.AsyncMock()
+        with mock.patch.object(registration, "_client", nameserver):
+            await registration._send_users(mock.Mock(), is_needed=True, leads=False)
+        nameserver.request.assert_not_called()  # a nameserver would call the secret wrong too
         for name in configs.keys() - {first.replica_id}:
             await restart(name)
         await until(is_admitted)
