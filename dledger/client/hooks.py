@@ -67,8 +67,8 @@ class Incoming:
     """Argument of a consumer hook: a message or a batch that is about to be processed.
 
     Attributes:
-        messages: The received messages. A hook may change their bodies, properties and flags; a
-            redelivered message has its original content again.
+        messages: The received messages. A hook may change their bodies, flags and user properties;
+            a redelivered message has its original content again.
         group: The consumer group.
         client_id: The client's identity on brokers.
         has_handler: True if a handler runs inside the hook. False if the application gets the

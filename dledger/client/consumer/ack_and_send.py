@@ -49,7 +49,7 @@ from dledger.errors import (
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
 from dledger.message.dead_letter_ids import dead_letter_id, with_dead_letter_id
-from dledger.message.records import OutputPhase, OutputState
+from dledger.message.records import OutputPhase, OutputState, before_hooks
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -91,6 +91,7 @@ class _Placed(NamedTuple):
 
 def input_id(message: ReceivedMessage) -> str:
     """Return an id that a stored message shares with its retries, and with no other message."""
+    message = before_hooks(message)
     named, topic = message.properties, message.topic
     is_retry = named.get(Property.RETRY_TOPIC) == topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None

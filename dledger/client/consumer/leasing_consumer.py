@@ -195,7 +195,7 @@ class LeasingConsumer(AsyncLifetime):
             queue_id=queue.queue_id,
             queue_offset=message.queue_offset,
             input_id=input_id(message),
-            input_topic=message.topic,
+            input_topic=(message.original or message).topic,
             receipt=message.properties[Property.POP_CHECKPOINT],
         )
         source = Input(queue, request, ReceiptHandleError)

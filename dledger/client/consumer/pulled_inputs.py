@@ -180,7 +180,7 @@ class PulledInputs:
                 queue_id=message.queue_id,
                 queue_offset=message.queue_offset,
                 input_id=input_id(message),
-                input_topic=message.topic,
+                input_topic=(message.original or message).topic,
                 client_id=self._queues.owner_name(queue),
                 is_ordered=self._is_ordered,
                 commit_offset=commit_offset,

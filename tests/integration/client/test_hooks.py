@@ -18,6 +18,7 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.client.consumer.ack_and_send import input_id
 from dledger.client.hooks import run_receive_hooks
 from dledger.errors import ClientClosedError, LocalProtocolError, MessageRejectedError
 from dledger.inbox.identity import row_id
@@ -160,6 +161,18 @@ def test_a_hook_that_runs_again_and_the_inbox_see_the_original_flag_and_topic():
     errors = [error for _, error in run_receive_hooks([unmark], [good, bad], "g", "client")]
     assert (good.body, errors[0]) == (7, None) and isinstance(errors[1], ValueError)
     assert row_id(good, "scope", None) == before
+
+
+def test_the_identity_of_an_input_does_not_depend_on_hooks():
+    def unpack(work):
+        for message in work.messages:
+            message.properties = {"tenant": "a"}
+
+    properties = {"UNIQ_KEY": "k", "RETRY_TOPIC": "t", "ORIGIN_MESSAGE_ID": "first"}
+    retry = ReceivedMessage(topic="t", body=b"", properties=properties, store_host="127.0.0.1:1")
+    before = input_id(retry)
+    assert list(run_receive_hooks([unpack], [retry], "g", "client")) == [(retry, None)]
+    assert input_id(retry) == before
 
 
 async def test_a_message_that_is_redelivered_locally_has_its_original_flag():
