@@ -24,6 +24,8 @@ class Envelope(Message):
         hooks: The `hook_name` of each global hook that has already run.
         is_rewritten: The global hooks have done more than add properties.
         original: The message before they did, if it is valid and no other hook has run.
+        exact_id: The deduplication id, if it is not ASCII. MySQL may have stored the column with
+            "?" for the characters that the application's connection lacks.
     """
 
     inserted_ms: int = 0
@@ -32,6 +34,7 @@ class Envelope(Message):
     hooks: tuple[str, ...] = ()
     is_rewritten: bool = False
     original: Message | None = None
+    exact_id: str | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(Envelope | tuple[Envelope])

@@ -113,6 +113,8 @@ def prepare_row(
         outcome.set_exception(error)
         raise
     outcome.set_result([])
+    if own_id and not own_id["dedup_id"].isascii():
+        envelope.exact_id = own_id["dedup_id"]
     envelope.hooks = tuple(map(hook_name, everywhere))
     envelope.is_rewritten = has_changed
     if has_changed and original is not None and not hooks:

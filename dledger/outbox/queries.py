@@ -59,8 +59,8 @@ class Connection(Protocol):
         """Return a block that is one transaction."""
         ...
 
-    def indexes(self) -> dict[tuple[str, ...], str]:
-        """Return the quoted name of each index of the table, by its columns."""
+    def indexes(self, without: Collection[str] = ()) -> dict[tuple[str, ...], str]:
+        """Return the quoted name of each index that is not named in `without`, by its columns."""
         ...
 
 
@@ -88,29 +88,24 @@ class Entry(NamedTuple):
 
 def inspect_table(connection: Connection) -> Layout:
     """Return the layout of the table."""
-    found = connection.indexes()
+    invalid = _invalid_indexes(connection) if connection.vendor == POSTGRESQL else []
+    found = connection.indexes(without=invalid)
     is_migrated = BY_STATE in found and BY_KEY in found
     skips_locked = connection.vendor == POSTGRESQL
-    if connection.vendor == POSTGRESQL and is_migrated:
-        names = _invalid_indexes(connection)
-        if invalid := [
-            found[each] for each in (BY_STATE, BY_KEY) if found[each].strip('"') in names
-        ]:
-            return Layout({}, skips_locked, invalid)
     if connection.vendor == MYSQL:
         is_migrated = is_migrated and has_exact_collation(connection)
         [[text]] = connection.execute("SELECT VERSION()", {})
         version = tuple(map(int, re.findall(r"\d+", text)[:2]))
         skips_locked = version >= ((10, 6) if "MariaDB" in text else (8, 0))
-    return Layout(found if is_migrated else {}, skips_locked)
+    return Layout(found if is_migrated else {}, skips_locked, invalid)
 
 
-def _invalid_indexes(connection: Connection) -> set[str]:
+def _invalid_indexes(connection: Connection) -> list[str]:
     sql = (
         "SELECT relname FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid "
         "WHERE indrelid = to_regclass(:name) AND NOT indisvalid"
     )
-    return {row[0] for row in connection.execute(sql, {"name": connection.table})}
+    return sorted(row[0] for row in connection.execute(sql, {"name": connection.table}))
 
 
 def has_exact_collation(connection: Connection) -> bool:

@@ -52,7 +52,8 @@ class Row(NamedTuple):
         Raises:
             MessageRejectedError: The row is malformed.
         """
-        return envelope.decode(self.message).with_dedup_id(self.dedup_id)
+        message = envelope.decode(self.message)
+        return message.with_dedup_id(message.exact_id or self.dedup_id)
 
 
 class Origin(NamedTuple):

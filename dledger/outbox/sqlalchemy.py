@@ -10,7 +10,7 @@ with Relay(outbox.store(engine)) as relay:
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -220,11 +220,12 @@ class _Connection:
         with self._connection.begin():
             yield
 
-    def indexes(self) -> dict[tuple[str, ...], str]:
+    def indexes(self, without: Collection[str] = ()) -> dict[tuple[str, ...], str]:
         found = sa.inspect(self._connection).get_indexes(self._name, self._schema)
         return {
             tuple(map(str, index["column_names"])): self._quote(index["name"] or "")
             for index in found
+            if index["name"] not in without
         }
 
     def has_innodb(self) -> bool:

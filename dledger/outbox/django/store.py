@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -72,10 +72,12 @@ class _Connection:
                 self.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", {})
             yield
 
-    def indexes(self) -> dict[tuple[str, ...], str]:
+    def indexes(self, without: Collection[str] = ()) -> dict[tuple[str, ...], str]:
         with self._database.cursor() as cursor:
             found = self._database.introspection.get_constraints(cursor, TABLE_NAME)
         quote = self._database.ops.quote_name
         return {
-            tuple(each["columns"]): quote(name) for name, each in found.items() if each["index"]
+            tuple(each["columns"]): quote(name)
+            for name, each in found.items()
+            if each["index"] and name not in without
         }

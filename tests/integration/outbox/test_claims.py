@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 import sqlalchemy as sa
 
+from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.outbox import queries
 from dledger.outbox.budget import BYTES_MAX
 from dledger.outbox.rows import Failure
@@ -322,6 +323,33 @@ def test_a_relay_reads_keys_and_ids_whatever_its_character_set(new_shop, is_migr
     assert [row.key for row in store.stuck()] == names[:1]
     assert [row.shard_key for row in store.claim(100, in_ms(), in_ms(60))] == names[1:]
     engine.dispose()
+
+
+@pytest.mark.parametrize("database", ["mariadb"])
+def test_an_id_survives_an_insert_that_replaces_its_characters(shop):
+    names = ["like \N{GRINNING FACE}", "like \N{WINKING FACE}"]
+    engine = sa.create_engine(shop.url, connect_args={"charset": "utf8", "sql_mode": ""})
+    with engine.begin() as connection:
+        for name in names:
+            connection.execute(shop.insert(b"row", dedup_id=name))
+    engine.dispose()
+    rows = shop.outbox.store(shop.engine).claim(100, in_ms(), in_ms(60))
+    assert len({row.dedup_id for row in rows}) == 1
+    assert [row.decode().properties[DEDUP_ID_PROPERTY] for row in rows] == names
+
+
+@pytest.mark.parametrize("database", ["postgresql"])
+def test_an_invalid_copy_of_an_index_is_ignored(shop, caplog):
+    name = f"{shop.table.name}_by_key_ccnew"
+    with shop.engine.begin() as connection:
+        connection.exec_driver_sql(
+            f"CREATE INDEX {name} ON {shop.table.name} (topic, shard_key, id)"
+        )
+        connection.exec_driver_sql(
+            f"UPDATE pg_index SET indisvalid = false WHERE indexrelid = '{name}'::regclass"
+        )
+    shop.outbox.store(shop.engine).claim(100, in_ms(), in_ms(60))
+    assert "each poll scans" not in caplog.text
 
 
 @pytest.mark.parametrize("database", ["postgresql"])
