@@ -70,7 +70,7 @@ class Layout(NamedTuple):
     Attributes:
         indexes: The names of `BY_STATE` and `BY_KEY`. Empty if the table needs a migration.
         skips_locked: Whether the server has `SKIP LOCKED`.
-        invalid: The indexes that PostgreSQL has not finished building.
+        invalid: Those of the two indexes that PostgreSQL has not finished building.
     """
 
     indexes: dict[tuple[str, ...], str]
@@ -97,7 +97,11 @@ def inspect_table(connection: Connection) -> Layout:
         [[text]] = connection.execute("SELECT VERSION()", {})
         version = tuple(map(int, re.findall(r"\d+", text)[:2]))
         skips_locked = version >= ((10, 6) if "MariaDB" in text else (8, 0))
-    return Layout(found if is_migrated else {}, skips_locked, invalid)
+    if is_migrated:
+        return Layout(found, skips_locked)
+    every = connection.indexes() if invalid else {}
+    needed = [every[each] for each in (BY_STATE, BY_KEY) if each in every and each not in found]
+    return Layout({}, skips_locked, needed)
 
 
 def _invalid_indexes(connection: Connection) -> list[str]:

@@ -339,17 +339,20 @@ def test_an_id_survives_an_insert_that_replaces_its_characters(shop):
 
 
 @pytest.mark.parametrize("database", ["postgresql"])
-def test_an_invalid_copy_of_an_index_is_ignored(shop, caplog):
+@pytest.mark.parametrize(
+    ("is_migrated", "columns"), [(True, "topic, shard_key, id"), (False, "attempts")]
+)
+def test_an_invalid_index_that_is_not_needed_is_ignored(new_shop, caplog, is_migrated, columns):
+    shop = new_shop(is_migrated=is_migrated)
     name = f"{shop.table.name}_by_key_ccnew"
     with shop.engine.begin() as connection:
-        connection.exec_driver_sql(
-            f"CREATE INDEX {name} ON {shop.table.name} (topic, shard_key, id)"
-        )
+        connection.exec_driver_sql(f"CREATE INDEX {name} ON {shop.table.name} ({columns})")
         connection.exec_driver_sql(
             f"UPDATE pg_index SET indisvalid = false WHERE indexrelid = '{name}'::regclass"
         )
     shop.outbox.store(shop.engine).claim(100, in_ms(), in_ms(60))
-    assert "each poll scans" not in caplog.text
+    assert "REINDEX" not in caplog.text
+    assert ("needs a migration" in caplog.text) != is_migrated
 
 
 @pytest.mark.parametrize("database", ["postgresql"])
