@@ -1,8 +1,9 @@
 """What a leader knows about the answers to its checks of open transactions. No I/O.
 
 A producer with a backlog of checks answers them slowly, or drops some. A check that is still
-unanswered must then not count toward `check_max`. Some clients never answer "unknown", so the
-checks of a producer group that answers nothing do count.
+unanswered must then not count toward `check_max`. dledger's producer reports such checks as
+pending, which is an answer too, because its backlog may come from another broker group. Some
+clients never answer "unknown", so the checks of a producer group that answers nothing do count.
 """
 
 from __future__ import annotations

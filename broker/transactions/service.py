@@ -280,12 +280,12 @@ class TransactionService:
             raise
         gate.opened_bytes = max(0, gate.opened_bytes - COPY_AMPLIFICATION * half.size_bytes)
 
-    def record_unknown(self, half_offset: int, group: str) -> None:
-        """Record that a producer has answered a check without an outcome."""
+    def record_unknown(self, half_offset: int, group: str, *, is_pending: bool) -> None:
+        """Record that a producer's checker has answered "unknown", or has yet to answer."""
         half = transaction_table.open_half(self._context.store.rows, half_offset)
         if half is not None and half.group == group and half_offset not in self._ending:
             now_s = self._context.clock.monotonic()
-            self._answers.record(group, half_offset, now_s, is_unknown=True)
+            self._answers.record(group, half_offset, now_s, is_unknown=not is_pending)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
         """Return the open transaction's half message, or None. Its body may be unverified."""
@@ -639,7 +639,9 @@ class TransactionProcessor:
             )
         elif header.from_transaction_check:
             self._check_sender(command, header)
-            self._service.record_unknown(header.queue_offset, header.producer_group)
+            self._service.record_unknown(
+                header.queue_offset, header.producer_group, is_pending=bool(header.is_pending)
+            )
         connection.reply(command)
 
     def _check_sender(self, command: Command, header: EndTransactionHeader) -> None:

@@ -103,7 +103,10 @@ class RecallMessageHeader(Struct, kw_only=True):
 
 
 class EndTransactionHeader(Struct, kw_only=True):
-    """END_TRANSACTION. `commit_or_rollback` is 8 (commit), 12 (rollback) or 0 (unknown)."""
+    """END_TRANSACTION. `commit_or_rollback` is 8 (commit), 12 (rollback) or 0 (unknown).
+
+    With `is_pending`, a dledger producer reports that its checker has yet to answer a check.
+    """
 
     producer_group: str = field(name="producerGroup")
     queue_offset: Int64 = field(name="tranStateTableOffset")
@@ -112,6 +115,7 @@ class EndTransactionHeader(Struct, kw_only=True):
     message_id: str = field(name="msgId", default="")
     transaction_id: str = field(name="transactionId", default="")
     from_transaction_check: bool = field(name="fromTransactionCheck", default=False)
+    is_pending: bool | None = field(name="dlPending", default=None)
     topic: str = ""
 
 

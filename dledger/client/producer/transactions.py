@@ -13,6 +13,7 @@ import inspect
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from enum import Enum
 
 import msgspec
@@ -135,7 +136,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         )
         self._session = self._producer.session
         self._session.request_handlers[RequestCode.CHECK_TRANSACTION_STATE] = self._on_check_request
-        self._checks: set[asyncio.Task[None]] = set()
+        self._checks: dict[asyncio.Task[None], tuple[str, str]] = {}  # with address and half offset
         self._waiting_checks = OrderedDict[tuple[str, str], tuple[ClientConnection, Command]]()
         self._waiting_bytes = 0
         self._is_started = False
@@ -165,7 +166,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         self._session.request_handlers.pop(RequestCode.CHECK_TRANSACTION_STATE, None)
         self._waiting_checks.clear()  # the broker will ask another producer
         if self._checks:
-            await asyncio.wait(self._checks, timeout=_CLOSE_CHECKS_S)
+            await asyncio.wait(list(self._checks), timeout=_CLOSE_CHECKS_S)
         for task in self._checks:
             task.cancel()
         await asyncio.gather(*self._checks, return_exceptions=True)
@@ -267,9 +268,12 @@ class AsyncTransactionProducer(AsyncLifetime):
     # --- checks -------------------------------------------------------------------------------
 
     def _on_check_request(self, connection: ClientConnection, command: Command) -> None:
-        """Queue a check, unless it is waiting already or the queue is full."""
+        """Queue a check, unless it is waiting or running already, or the queue is full."""
         key = connection.address, command.ext.get("tranStateTableOffset", "")
-        if key in self._waiting_checks:
+        is_known = key in self._waiting_checks or key in self._checks.values()
+        if is_known or len(self._checks) >= _CHECKS_RUNNING_MAX:
+            self._report_pending(connection, command)
+        if is_known:
             return
         if self._waiting_bytes >= _CHECKS_WAITING_BYTES_MAX:
             logger.warning(
@@ -282,24 +286,42 @@ class AsyncTransactionProducer(AsyncLifetime):
         self._waiting_bytes += len(command.body) + _CHECK_OVERHEAD_BYTES
         self._start_check()
 
+    def _report_pending(self, connection: ClientConnection, command: Command) -> None:
+        """Tell the broker that a check waits, so that it does not count toward the limit."""
+        with suppress(KeyError, ValueError):
+            header = self._unknown(command, command.ext.get("topic", ""))
+            header.is_pending = True
+            connection.send_oneway(RequestCode.END_TRANSACTION, to_ext(header))
+
+    def _unknown(self, check: Command, topic: str) -> EndTransactionHeader:
+        """Return the answer "unknown". A malformed check raises `KeyError` or `ValueError`."""
+        return EndTransactionHeader(
+            producer_group=self.group,
+            queue_offset=int(check.ext["tranStateTableOffset"]),
+            physical_offset=int(check.ext["commitLogOffset"]),
+            commit_or_rollback=TransactionState.UNKNOWN.value,
+            message_id=check.ext.get("msgId", ""),
+            transaction_id=check.ext.get("transactionId", ""),
+            from_transaction_check=True,
+            topic=topic,
+        )
+
     def _start_check(self) -> None:
         if self._waiting_checks and len(self._checks) < _CHECKS_RUNNING_MAX:
-            _, (connection, command) = self._waiting_checks.popitem(last=False)
+            key, (connection, command) = self._waiting_checks.popitem(last=False)
             self._waiting_bytes -= len(command.body) + _CHECK_OVERHEAD_BYTES
             task = start_task(self._check(connection, command))
-            self._checks.add(task)
+            self._checks[task] = key
             task.add_done_callback(self._check_ended)
 
     def _check_ended(self, task: asyncio.Task[None]) -> None:
-        self._checks.discard(task)
+        del self._checks[task]
         self._start_check()
 
     async def _check(self, connection: ClientConnection, command: Command) -> None:
-        ext = command.ext
         try:
-            message = decode_stored(command.body, broker_name=ext.get("bname", ""))
-            half_offset = int(ext["tranStateTableOffset"])
-            physical_offset = int(ext["commitLogOffset"])
+            message = decode_stored(command.body, broker_name=command.ext.get("bname", ""))
+            header = self._unknown(command, message.topic)
         except (DLedgerError, KeyError, ValueError) as error:
             logger.warning(
                 "ignoring a malformed transaction check: address=%s error=%r",
@@ -310,23 +332,12 @@ class AsyncTransactionProducer(AsyncLifetime):
         if message.properties.get(Property.PRODUCER_GROUP, self.group) != self.group:
             return
         try:
-            state = await _awaited(self._checker(message))
+            header.commit_or_rollback = (await _awaited(self._checker(message))).value
         except Exception:
             logger.exception(
                 "transaction checker failed; the broker will check again: id=%s",
                 message.unique_key,
             )
-            state = TransactionState.UNKNOWN
-        header = EndTransactionHeader(
-            producer_group=self.group,
-            queue_offset=half_offset,
-            physical_offset=physical_offset,
-            commit_or_rollback=state.value,
-            message_id=ext.get("msgId", ""),
-            transaction_id=ext.get("transactionId", ""),
-            from_transaction_check=True,
-            topic=message.topic,
-        )
         try:
             response = await self._session.remoting.request(
                 connection.address, RequestCode.END_TRANSACTION, to_ext(header)

@@ -1,10 +1,13 @@
 """Any running producer of a group answers the checks of the group's open transactions."""
 
+import threading
+
 import pytest
 
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from dledger import (
     Admin,
+    AsyncTransactionProducer,
     Message,
     ProducerConfig,
     SimpleConsumer,
@@ -76,3 +79,31 @@ def test_transactions_whose_checks_are_all_answered_with_unknown_are_abandoned()
                 shop.prepare(Message("orders", b""))
             wait_until(lambda: GIVEN_UP_TOPIC in admin.topics())
             wait_until(lambda: admin.bounds(GIVEN_UP_TOPIC)[0].offset_max == 5)
+
+
+@pytest.mark.parametrize("blocked_count", [1, 16])
+def test_a_blocked_checker_runs_once_and_uses_up_no_checks(blocked_count, monkeypatch):
+    def checker(message):
+        if message.body == b"blocked":
+            calls.append(message.message_id)
+            assert unblocked.wait(60)
+        return TransactionState.COMMIT
+
+    def counted(self, connection, command):
+        requests.append(command)
+        on_request(self, connection, command)
+
+    calls, requests, unblocked = [], [], threading.Event()
+    on_request = AsyncTransactionProducer._on_check_request
+    monkeypatch.setattr(AsyncTransactionProducer, "_on_check_request", counted)
+    settings = {"transactions": {"immunity_s": 0.1, "check_interval_s": 0.3, "check_max": 4}}
+    with LocalCluster(replicas=1, settings=settings) as cluster:
+        place = {"nameserver": cluster.nameserver}
+        cluster.create_topic("orders", queue_count=1)
+        with TransactionProducer("shop", checker=checker, **place) as shop, Admin(**place) as admin:
+            for body in [b"blocked"] * blocked_count + [b"last"]:
+                shop.prepare(Message("orders", body))
+            wait_until(lambda: len(requests) > 8 * (blocked_count + 1))
+            assert len(calls) == len(set(calls)) > 0
+            unblocked.set()
+            wait_until(lambda: admin.bounds("orders")[0].offset_max == blocked_count + 1)
