@@ -11,6 +11,7 @@ from collections.abc import Callable
 from broker.access.permissions import SEE, SUB, USE, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
+from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite
 from broker.pull.latest_offset import end_offset_at, first_seen_ms
@@ -132,6 +133,11 @@ class OffsetProcessor:
             return
 
         offset = header.commit_offset
+        if self._skips_future_messages(topic, header.queue_id, offset):
+            raise InvalidParameterError(
+                f"offset {offset} is beyond the end of queue {header.queue_id} of {topic.name}, "
+                "which keeps its messages until they are consumed: commit at most the queue's end"
+            )
 
         def committed(error: DLedgerError | None) -> None:
             if error is None and offset != header.commit_offset:
@@ -169,6 +175,15 @@ class OffsetProcessor:
             raise _unknown_group(name)
         self._catalog.ensure_group(name, with_group)
 
+    def _skips_future_messages(self, topic: TopicConfig, queue_id: int, offset: int) -> bool:
+        """Return whether a commit would acknowledge kept messages that have yet to be sent."""
+        store = self._context.store
+        return (
+            policy_of(topic).keep_until_consumed
+            and offset > store.queue_bounds(topic.topic_id, queue_id)[1]
+            and store.applied_index >= self._context.raft.commit_index  # or a follower may have it
+        )
+
     async def _ignore(self, connection: Connection, command: Command) -> None:
         """Respond to an outdated commit with success, after confirming leadership."""
         try:
@@ -194,6 +209,8 @@ class OffsetProcessor:
             return
         config = self._topic(topic)
         if self._is_outdated(group, config, queue_id, offset):
+            return
+        if self._skips_future_messages(config, queue_id, offset):
             return
         try:
             self._record_period(config, GroupQueue(group, topic, queue_id), known, offset, True)
