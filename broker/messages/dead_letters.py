@@ -34,7 +34,11 @@ from dledger.message import (
     decode_properties,
     encode_properties,
 )
-from dledger.message.dead_letter_ids import drop_dead_letter_id, with_dead_letter_id
+from dledger.message.dead_letter_ids import (
+    drop_dead_letter_id,
+    drop_foreign_origin,
+    with_dead_letter_id,
+)
 from dledger.model import GroupConfig
 
 REASON_LENGTH_MAX: Final = 512
@@ -94,10 +98,13 @@ def send_back(
         now_ms: The current time.
     """
     limit = group.retry_max if reconsume_max is None or reconsume_max < 0 else reconsume_max
-    is_dead = delay_level < 0 or 0 <= limit <= message.reconsume_times
+    is_dead = (
+        delay_level < 0 or group.retry_queue_count <= 0 or 0 <= limit <= message.reconsume_times
+    )
     times = min(message.reconsume_times + 1, RECONSUME_TIMES_MAX)
     retry_topic = system_topics.retry_topic(group.name)
     properties = with_dead_letter_id(message)
+    drop_foreign_origin(properties, message.topic)
     properties.setdefault(Property.RETRY_TOPIC, message.topic)
     properties.setdefault(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)
     for name in DELAY_PROPERTIES:

@@ -88,9 +88,6 @@ class SendBackProcessor:
         group = self._context.store.group(header.group)
         if group is None:
             raise GroupNotFoundError(f"subscription group {header.group} does not exist")
-        if group.retry_queue_count <= 0:
-            connection.reply(command)
-            return
         data = self._reader.view(header.physical_offset) if header.physical_offset >= 0 else None
         if data is None:
             text = f"look message by offset failed, {header.physical_offset}"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
-from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.message.properties import Property
 from dledger.message.records import ReceivedMessage
 
@@ -32,6 +32,17 @@ def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
         own = DeadLetterId(topic, message.offset_message_id)
         _write_ids(properties, [own, *_read_ids(properties)])
     return properties
+
+
+def drop_foreign_origin(properties: dict[str, str], stored_topic: str) -> None:
+    """Remove the origin that a message names although it is no retry or dead letter.
+
+    RocketMQ's 4.x clients keep a received message's properties when they send it on. If
+    `stored_topic` is empty, it is unknown, and nothing is removed.
+    """
+    if stored_topic and not stored_topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+        for name in (Property.RETRY_TOPIC, Property.ORIGIN_MESSAGE_ID, Property.DEAD_LETTER_ID):
+            properties.pop(name, None)
 
 
 def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:

@@ -282,8 +282,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
         original: For internal use: the content before hooks could change it, or None.
         lease: For internal use: the state of a simple or lite consumer's delivery.
-        source_topic: For internal use: the topic from which a push consumer pulled the message,
-            which is the retry topic for a retry. Empty for other consumers.
+        source_topic: For internal use: the topic from which the message was pulled or popped,
+            which is the retry topic for a retry. Empty for a pull consumer.
     """
 
     topic: str

@@ -48,7 +48,7 @@ from dledger.errors import (
     RouteNotFoundError,
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
-from dledger.message.dead_letter_ids import dead_letter_id, with_dead_letter_id
+from dledger.message.dead_letter_ids import dead_letter_id, drop_foreign_origin, with_dead_letter_id
 from dledger.message.records import OutputPhase, OutputState, before_hooks
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
@@ -92,11 +92,12 @@ class _Placed(NamedTuple):
 def input_id(message: ReceivedMessage) -> str:
     """Return an id that a stored message shares with its retries, and with no other message."""
     message = before_hooks(message)
-    named, topic = message.properties, message.topic
+    named, topic = with_dead_letter_id(message), message.topic
+    drop_foreign_origin(named, message.source_topic)
     is_retry = named.get(Property.RETRY_TOPIC) == topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
     if topic.startswith(DEAD_LETTER_PREFIX):  # under its first topic, it is the message that failed
-        topic, origin = dead_letter_id(with_dead_letter_id(message))
+        topic, origin = dead_letter_id(named)
     text = f"{topic} {origin or message.offset_message_id} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 

@@ -243,6 +243,7 @@ class Popper:
         starts = decode_start_offsets(header.start_offsets)
         found = decode_messages(response.body, source.broker_name)
         for message in found:
+            message.source_topic = message.topic
             # Brokers that redeliver through a separate retry topic set the handle themselves.
             if Property.POP_CHECKPOINT in message.properties:
                 continue

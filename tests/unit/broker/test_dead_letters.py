@@ -15,7 +15,7 @@ GROUP = GroupConfig(name="g", retry_max=3)
 
 def message(reconsume_times: int = 0, **properties: str) -> ReceivedMessage:
     return ReceivedMessage(
-        topic="t",
+        topic="%RETRY%g" if "RETRY_TOPIC" in properties else "t",
         body=b"x",
         properties=dict(properties),
         reconsume_times=reconsume_times,
@@ -55,6 +55,10 @@ def test_the_redelivery_delay_grows_unless_a_level_is_requested(
     assert result.properties["DELAY"] == str(level)
     assert result.properties["RETRY_TOPIC"] == "t"
     assert result.properties["ORIGIN_MESSAGE_ID"] == message().offset_message_id
+
+
+def test_a_group_without_retry_queues_gets_a_dead_letter() -> None:
+    assert back(message(), group=GroupConfig(name="g", retry_queue_count=0)).topic == "%DLQ%g"
 
 
 def test_the_original_topic_and_message_id_are_kept() -> None:

@@ -74,3 +74,14 @@ def test_copies_of_a_dead_letter_of_a_dead_letter_keep_both_identities():
         drop_dead_letter_id(letter.properties, letter.topic)  # as a replay does
         replayed = stored("%RETRY%reader", letter.properties)
         assert input_id(as_delivered(replayed, first.topic)) == input_id(first)
+
+
+def test_messages_that_a_client_makes_from_a_retry_are_inputs_of_their_own():
+    retry = failed(stored("orders", {Property.UNIQUE_KEY: "K"}), "splitter", level=1)
+    for topic in ("orders", "payments"):
+        parts = [replace(stored(topic, retry.properties), source_topic=topic) for _ in range(2)]
+        assert len(set(map(input_id, [*parts, as_delivered(retry, "orders")]))) == 3
+        for part in parts:
+            again = as_delivered(failed(part, "bank", level=1), topic)
+            again.source_topic = "%RETRY%bank"
+            assert (again.topic, input_id(again)) == (topic, input_id(part))
