@@ -124,8 +124,8 @@ def test_a_topic_is_kept_in_a_broker_group_that_it_reaches_later(scene, way):
     scene.cluster.advance(days=4)
     assert scene.left(topic) == [3, 3]
     assert scene.admin.retention().release(topic, "billing")
-    scene.cluster.advance(seconds=1)
-    assert scene.left(topic) == [0, 0]
+    # An exchange that began before the release lists the group until the next one.
+    wait_until(lambda: scene.cluster.advance(seconds=1) or scene.left(topic) == [0, 0])
 
 
 @pytest.mark.parametrize("retention_s", [30 * 86_400, math.inf])
