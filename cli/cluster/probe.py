@@ -163,6 +163,14 @@ def cluster_addresses(
     return found
 
 
+def nameserver_responds(nameserver: str, *, timeout_s: float = 1.0) -> bool:
+    """Return whether a nameserver lists its brokers, or is too busy or early to do so."""
+    response = call(nameserver, RequestCode.GET_BROKER_CLUSTER_INFO, timeout_s=timeout_s)
+    if response is not None and response.code == ResponseCode.SYSTEM_BUSY:
+        return True
+    return "brokerAddrTable" in (_content(response, nameserver) or {})
+
+
 def remembered_groups(nameserver: str, *, timeout_s: float = 1.0) -> set[str]:
     """Return all broker groups that have registered with a nameserver, even if now down."""
     ext = {"namespace": BROKER_GROUPS_NAMESPACE}

@@ -163,7 +163,7 @@ def query_cluster(
 
 def _is_alive(nameserver: str, timeout_s: float) -> bool:
     try:
-        return probe.cluster_addresses(nameserver, timeout_s=timeout_s) is not None
+        return probe.nameserver_responds(nameserver, timeout_s=timeout_s)
     except probe.AUTH_ERRORS:
         return True
 

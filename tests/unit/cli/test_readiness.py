@@ -8,6 +8,7 @@ from broker.cluster.peer_status import PeerStatusClient
 from broker.monitoring.readiness import Health
 from cli.cluster import probe, readiness
 from cli.errors import CommandError
+from dledger.codes import ResponseCode
 
 
 @pytest.mark.parametrize("is_serving", [True, False])
@@ -36,3 +37,11 @@ def test_a_replica_that_loses_its_leader_while_it_catches_up_is_not_ready(monkey
     monkeypatch.setattr(readiness, "time", clock)
     with pytest.raises(CommandError, match="no leader"):
         readiness.wait_ready([SimpleNamespace(id="b", address="b")], 2, lambda _: None)
+
+
+@pytest.mark.parametrize(
+    ("code", "responds"), [(ResponseCode.SYSTEM_BUSY, True), (ResponseCode.SYSTEM_ERROR, False)]
+)
+def test_a_nameserver_that_waits_for_its_users_is_alive(monkeypatch, code, responds):
+    monkeypatch.setattr(probe, "call", lambda *_, **__: SimpleNamespace(code=code))
+    assert probe.nameserver_responds("127.0.0.1:1") is responds
