@@ -425,6 +425,11 @@ class BrokerMetrics(Collector):
             counters.deduplicated,
         )
         yield _counter(
+            "dledger_abandoned_transactions",
+            "Transactions abandoned because no producer reported their outcome.",
+            counters.abandoned_transactions,
+        )
+        yield _counter(
             "dledger_quota_refusals", "Requests rejected by quotas.", context.quotas.refused
         )
         yield _gauge(

@@ -204,6 +204,7 @@ class Counters:
     Attributes:
         forwarded: Requests forwarded to the leader.
         deduplicated: Messages recognized as duplicates and not stored again.
+        abandoned_transactions: Transactions that this replica has abandoned as leader.
         log_repairs: Damaged ranges of the log that were repaired with the help of a peer.
         log_damaged: Damaged records that await repair now.
         scrubbed_bytes: Bytes of the log that the scrub has checked.
@@ -217,6 +218,7 @@ class Counters:
 
     forwarded: int = 0
     deduplicated: int = 0
+    abandoned_transactions: int = 0
     log_repairs: int = 0
     log_damaged: int = 0
     scrubbed_bytes: int = 0

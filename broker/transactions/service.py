@@ -519,6 +519,7 @@ class TransactionService:
             # The producer may have ended the transaction, or begun to, during the await.
             if half is not None and half_offset not in self._ending:
                 await self._store_given_up(half_offset, half, topic)
+                self._context.counters.abandoned_transactions += 1
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:

@@ -329,6 +329,7 @@ def test_a_transaction_is_discarded_after_check_max_checks(tmp_path):
             assert rows.scan("transactions", b"h") == rows.scan("transactions", b"d") == []
             assert (await end(client, ext, 8)).code == ResponseCode.SYSTEM_ERROR
             assert len(asked) == 3
+            assert broker._services.context.counters.abandoned_transactions == 1
             await listener.close()
 
     asyncio.run(run())
