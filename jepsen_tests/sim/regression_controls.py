@@ -158,6 +158,7 @@ REGRESSIONS: dict[str, Regression] = {
     "halves-dropped": Regression(
         text="open transactions lose their messages to retention",
         patches=patched((retention, "preserve_half_messages", _keep_nothing)),
+        aim=aimed(features=("transactions",), **FORGETFUL),
     ),
     "confirmed-kept": Regression(
         text="entries that a follower lost still count as acknowledged (flush = async)",
