@@ -19,7 +19,7 @@ def test_an_external_cluster_is_checked_and_left_running(workload: str, tmp_path
         command = [sys.executable, "-P", "-m", "cli", "jepsen", "run", "--workload", workload]
         where = ["--nameserver", cluster.nameserver, "--out", str(tmp_path)]
         done = subprocess.run(
-            [*command, *where, "--time", "3", "--rate", "400", "--seed", "2", "--json"],
+            [*command, *where, "--time", "8", "--rate", "400", "--seed", "2", "--json"],
             capture_output=True,
             text=True,
             timeout=250,
