@@ -133,9 +133,12 @@ class Installer:
     def open_newest(self, level: int) -> FileReader | None:
         """Open the newest snapshot for a follower at a feature level, if it can use it."""
         newest = self._snapshots.newest
-        if level < Level.FOURTH_RELEASE and not self._snapshots.has_old_format:
+        if newest is None or (level < Level.FOURTH_RELEASE and not self._snapshots.has_old_format):
             return None
-        return None if newest is None else FileReader(self._snapshots.data_file(newest), newest)
+        try:
+            return FileReader(self._snapshots.data_file(newest), newest)
+        except FileNotFoundError:
+            return None  # the maintenance thread has just deleted it
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> FileWriter:
         """Start receiving a snapshot, discarding any unfinished one.

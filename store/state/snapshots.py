@@ -24,7 +24,7 @@ import os
 import shutil
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -69,7 +69,8 @@ class SnapshotInfo(msgspec.Struct, frozen=True, array_like=True):
 class Snapshots:
     """A replica's snapshot directory, which retains the newest `keep` snapshots.
 
-    Concurrency: the event loop may read `newest`. Use all other methods from one thread at a time.
+    Concurrency: the event loop may read `newest` and `has_old_format`, although that snapshot may
+    be deleted at any moment. Use all other methods from one thread at a time.
 
     Attributes:
         damaged_count: The number of snapshots that were deleted because they were damaged.
@@ -89,7 +90,7 @@ class Snapshots:
             make_directory(directory)
             shutil.rmtree(directory / NEW, ignore_errors=True)
         self._newest = self._find_newest()
-        self._format: tuple[SnapshotInfo | None, bool] = (None, False)  # see `has_old_format`
+        self._in_old_format: SnapshotInfo | None = None
 
     @property
     def newest(self) -> SnapshotInfo | None:
@@ -98,14 +99,8 @@ class Snapshots:
 
     @property
     def has_old_format(self) -> bool:
-        """Whether the newest snapshot has the format that releases before level 3 can read."""
-        newest = self._newest
-        if newest is not None and newest != self._format[0]:
-            try:
-                self._format = newest, has_old_format(self.data_file(newest))
-            except (UnusableStateError, DiskFullError):
-                return False
-        return newest is not None and self._format[1]
+        """Whether the newest snapshot is verified and has the format of levels before 3."""
+        return self._in_old_format is not None and self._in_old_format == self._newest
 
     def data_file(self, info: SnapshotInfo) -> Path:
         """Return the path of a snapshot's data file."""
@@ -169,6 +164,7 @@ class Snapshots:
                 (self.directory / NEW).rename(target)
             sync_directory(self.directory)
         self._newest = info
+        self._read_format(info)
         # Delete old snapshots only after the rename is durable. The start of the log may already be
         # deleted, so a crash must always leave a snapshot to recover from.
         older = [name for name in self._names() if int(name) <= info.applied_index]
@@ -226,6 +222,7 @@ class Snapshots:
                 self.incoming.rename(target)
                 sync_directory(self.directory)
         self._newest = info
+        self._read_format(info)
         for name in self._names():
             if name != target.name:
                 shutil.rmtree(self.directory / name, ignore_errors=True)
@@ -260,8 +257,10 @@ class Snapshots:
         info = _load(directory)
         if info is not None and (directory / DATA_FILE).exists():
             with store_errors(directory), (directory / DATA_FILE).open("rb") as file:
-                if _size_and_crc(file) == (info.size_bytes, info.crc):
-                    return True
+                is_intact = _size_and_crc(file) == (info.size_bytes, info.crc)
+            if is_intact:
+                self._read_format(info)
+                return True
         logger.error("removed a damaged snapshot: applied_index=%d", applied_index)
         self.damaged_count += 1
         self._remove(directory.name)
@@ -309,6 +308,12 @@ class Snapshots:
             )
             return info
         return None
+
+    def _read_format(self, info: SnapshotInfo) -> None:
+        """Read the format of a snapshot that was just verified: LMDB can crash on damage."""
+        with suppress(UnusableStateError, DiskFullError):
+            if has_old_format(self.data_file(info)):
+                self._in_old_format = info
 
     def _directory_of(self, applied_index: int) -> Path:
         return self.directory / f"{applied_index:0{_NAME_DIGITS}d}"

@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import lmdb
 import pytest
 
 from broker.config import BrokerConfig
@@ -124,6 +125,18 @@ class Replica:
         self.worker = ManualSyncWorker()
         self.stores = self.open()
         self.installer = self.make_installer()
+
+
+async def test_the_event_loop_tolerates_the_deletion_of_the_newest_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = Replica(tmp_path)
+    await replica.install(await replica.receive())
+    snapshots = replica.stores.snapshots
+    snapshots.data_file(snapshots.newest).unlink()
+    monkeypatch.setattr(lmdb, "open", None)  # the file may also be damaged
+    assert not snapshots.has_old_format
+    assert replica.installer.open_newest(NEWEST) is None
 
 
 def test_a_snapshot_is_taken_when_the_replay_limit_is_reached(
