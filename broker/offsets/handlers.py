@@ -25,6 +25,7 @@ from dledger.codes import EXT_KEPT, EXT_OFFSET_EPOCH, EXT_ONLY, EXT_WALL_MS, ONL
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
+    FlowControlError,
     GroupNotFoundError,
     InvalidParameterError,
     NotFoundError,
@@ -134,6 +135,12 @@ class OffsetProcessor:
 
         offset = header.commit_offset
         if self._skips_future_messages(topic, header.queue_id, offset):
+            if self._context.store.applied_index < self._context.raft.commit_index:
+                # A follower may have served the messages already.
+                raise FlowControlError(
+                    f"the leader has yet to apply offset {offset} of queue {header.queue_id} of "
+                    f"{topic.name}: try again"
+                )
             raise InvalidParameterError(
                 f"offset {offset} is beyond the end of queue {header.queue_id} of {topic.name}, "
                 "which keeps its messages until they are consumed: commit at most the queue's end"
@@ -177,11 +184,9 @@ class OffsetProcessor:
 
     def _skips_future_messages(self, topic: TopicConfig, queue_id: int, offset: int) -> bool:
         """Return whether a commit would acknowledge kept messages that have yet to be sent."""
-        store = self._context.store
         return (
             policy_of(topic).keep_until_consumed
-            and offset > store.queue_bounds(topic.topic_id, queue_id)[1]
-            and store.applied_index >= self._context.raft.commit_index  # or a follower may have it
+            and offset > self._context.store.queue_bounds(topic.topic_id, queue_id)[1]
         )
 
     async def _ignore(self, connection: Connection, command: Command) -> None:

@@ -567,12 +567,16 @@ def test_urgent_sweeps_of_many_parents_run_one_at_a_time(scene, monkeypatch):
     assert most == [1, 1, 1]
 
 
-def test_a_commit_cannot_acknowledge_kept_messages_before_they_are_sent(scene):
+def test_a_commit_cannot_acknowledge_kept_messages_before_they_are_sent(scene, monkeypatch):
     scene.create("future", keep_until_consumed=True)
     scene.fill("future", 3)
     [queue] = scene.admin.queues("future")
     with pytest.raises(DLedgerError, match="beyond the end"):
         scene.admin.set_committed("early", queue, 4)
+    with monkeypatch.context() as lagging:
+        lagging.setattr(type(scene.broker().raft), "commit_index", 1 << 40)
+        with pytest.raises(DLedgerError, match="yet to apply"):
+            scene.admin.set_committed("early", queue, 4)
     scene.admin.set_committed("early", queue, 3)
     assert scene.admin.committed("early", queue) == 3
 
