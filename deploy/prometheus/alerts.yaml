@@ -155,6 +155,13 @@ groups:
           summary: "{{ $labels.group }} has given up {{ $value }} messages"
           description: "`dledger dlq show {{ $labels.group }}` shows them, `dledger dlq replay` sends them again."
 
+      - alert: DledgerTransactionsAbandoned
+        expr: increase(dledger_abandoned_transactions_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has abandoned transactions whose outcome no producer reported"
+          description: Their messages are in TRANS_CHECK_MAX_TIME_TOPIC until the retention ends. Send those again whose transaction committed.
+
       - alert: DledgerCertificateEnds
         expr: dledger_certificate_days_left < 21
         labels: {severity: warning}
