@@ -21,6 +21,7 @@ from broker.runtime.message_reader import MessageReader, real_topic
 from broker.send.lite_admission import check_retry
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.consumption import check_room_for_copy
+from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -105,6 +106,11 @@ class SendBackProcessor:
         )
         if not back.is_dead:
             check_retry(self._context, message.topic, group.name)
+        elif command.ext.get(EXT_OPERATION) == Operation.RETRY:
+            raise InvalidParameterError(
+                f"consumer group {group.name} has no retry queue, or the message's properties are "
+                "too large for a retry: send the message again instead"
+            )
         queue = GroupQueue(group.name, message.topic, message.queue_id)
         committed = self._context.store.consumer_offset(*queue)
         is_oldest = committed is None or message.queue_offset <= committed

@@ -209,13 +209,10 @@ class Reasons:
         if found.cause is not Cause.ACKNOWLEDGED:
             return found
         # Consumers also go past a message after sending it back for a retry.
-        config = self._status.config
         if unreadable:
             return unknown("it was acknowledged or sent back; cannot check: {why}", why=unreadable)
         if message.store_timestamp_ms <= backlog.copies_deleted_ms:
             return unknown("it was acknowledged, or its retry or dead letter has been deleted")
-        if config is not None and config.retry_queue_count <= 0:
-            return unknown("it was acknowledged, or it failed: the group has no retry queue")
         return found
 
     def _in_queue(self, message: ReceivedMessage, queue: QueueBacklog) -> Reason:

@@ -14,6 +14,7 @@ from dledger import (
     Admin,
     AsyncAdmin,
     ConsumeFrom,
+    GroupConfig,
     Message,
     Producer,
     PushConsumer,
@@ -201,6 +202,17 @@ def test_a_retry_for_running_ordered_consumers_is_refused(cluster, capsys):
         message_id = consumer.poll(30).offset_message_id
         assert run(["message", "retry", message_id, "--group", "sorter"]) != 0
     assert "are ordered" in capsys.readouterr().err
+
+
+def test_a_retry_for_a_group_without_a_retry_queue_is_refused(cluster, capsys):
+    cluster.create_topic("single", queue_count=1)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        message_id = producer.send(Message("single", b"payment")).offset_message_id
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_group(GroupConfig(name="once", retry_queue_count=0))
+        assert run(["message", "retry", message_id, "--group", "once"]) != 0
+        assert "%DLQ%once" not in admin.topics()
+    assert "has no retry queue" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_replay_to_a_running_broadcasting_group_is_refused(
