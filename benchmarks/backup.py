@@ -115,7 +115,7 @@ def run(gigabytes: float, directory: Path) -> dict[str, Any]:
     """Fill, back up and restore a cluster, and return the measurements."""
     backup, old, new = directory / "backup", directory / "old", directory / "new"
     found: dict[str, Any] = {}
-    with LocalCluster(old, ClusterSpec(replicas=3, port_base=free_port_base(8))) as cluster:
+    with LocalCluster(old, ClusterSpec(replicas=3, port_base=free_port_base(10))) as cluster:
         count = round(gigabytes * 1e9 / SIZE_BYTES)
         load = Load(
             nameserver=cluster.nameserver, messages=count, size_bytes=SIZE_BYTES, window=400
@@ -131,7 +131,7 @@ def run(gigabytes: float, directory: Path) -> dict[str, Any]:
             found["longest_send_ms"] = round(traffic.longest_s * 1000)
             again = traffic.acknowledged
             _, found["next_backup_s"] = dledger("backup", backup, "--data", old)
-    port_base = free_port_base(8)
+    port_base = free_port_base(10)
     _, found["restore_s"] = dledger(
         *("restore", backup, "--data", new, "--replicas", 1, "--port-base", port_base)
     )

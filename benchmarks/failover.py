@@ -64,7 +64,7 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=20)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory:
-        spec = ClusterSpec(port_base=free_port_base(8))
+        spec = ClusterSpec(port_base=free_port_base(10))
         started = time.perf_counter()
         with LocalCluster(Path(directory), spec) as cluster:
             up_s = time.perf_counter() - started

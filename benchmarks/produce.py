@@ -78,7 +78,7 @@ def main() -> None:
         run = asyncio.run
     ours, limits, plain = [], [], []
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory:
-        spec = ClusterSpec(replicas=options.replicas, port_base=free_port_base(8))
+        spec = ClusterSpec(replicas=options.replicas, port_base=free_port_base(16))
         with LocalCluster(Path(directory), spec) as cluster:
             nameserver = cluster.nameserver
             run(create_topic(nameserver, "bench", options.queues))

@@ -114,7 +114,7 @@ def measure(entries: int) -> dict[str, object]:
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as name:
         directory = Path(name)
         asyncio.run(write_log(directory, entries))
-        spec = ClusterSpec(replicas=3, port_base=free_port_base(7))
+        spec = ClusterSpec(replicas=3, port_base=free_port_base(10))
         cluster = LocalCluster(directory / "data", spec)
         replicas = [replica.id for _, replica in cluster.layout.replicas()]
         for replica in replicas:

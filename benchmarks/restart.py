@@ -98,7 +98,7 @@ def restart(cluster: LocalCluster, *, cold: bool) -> float:
 
 def measure(gib: float, body_bytes: int, trials: int) -> dict[str, object]:
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory:
-        spec = ClusterSpec(replicas=1, port_base=free_port_base(3))
+        spec = ClusterSpec(replicas=1, port_base=free_port_base(4))
         with LocalCluster(Path(directory) / "data", spec) as cluster:
             began = time.monotonic()
             count = asyncio.run(fill(cluster, int(gib * GIB), body_bytes))

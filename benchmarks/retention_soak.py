@@ -195,7 +195,7 @@ class RetentionSoak:
 
 def soak(volume: Path, options: argparse.Namespace) -> tuple[list[str], dict[str, Any]]:
     """Run a cluster and the test on a mounted volume."""
-    spec = ClusterSpec(replicas=REPLICAS, port_base=free_port_base(7))
+    spec = ClusterSpec(replicas=REPLICAS, port_base=free_port_base(10))
     with LocalCluster(volume / "data", spec) as cluster:
         run = RetentionSoak(cluster, options)
         try:

@@ -164,7 +164,7 @@ def main() -> None:
     options = parser.parse_args()
     rounds = []
     settings = {"limits": {"queue_count_max": max(1024, options.queues)}}
-    spec = ClusterSpec(port_base=free_port_base(8), settings=settings)
+    spec = ClusterSpec(port_base=free_port_base(10), settings=settings)
     with (
         tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory,
         LocalCluster(Path(directory), spec) as cluster,

@@ -70,7 +70,7 @@ def main() -> None:
     parser.add_argument("--body-bytes", type=int, default=4000)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory:
-        spec = ClusterSpec(port_base=free_port_base(7))
+        spec = ClusterSpec(port_base=free_port_base(10))
         with LocalCluster(Path(directory) / "data", spec) as cluster:
             with Admin(nameserver=cluster.nameserver) as admin:
                 admin.create_topic("t", queue_count=1)

@@ -154,7 +154,7 @@ def main() -> int:
     print(f"seed {options.seed}", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="dledger-soak-") as name:
         directory = options.data or Path(name) / "data"
-        spec = ClusterSpec(replicas=3, port_base=free_port_base(7), settings=SETTINGS)
+        spec = ClusterSpec(replicas=3, port_base=free_port_base(10), settings=SETTINGS)
         try:
             with LocalCluster(directory, spec) as cluster:
                 problems, figures = Soak(cluster, options).run(Path(name))

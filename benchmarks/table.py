@@ -162,7 +162,7 @@ def fresh_cluster() -> Iterator[LocalCluster]:
     """Run a new three-replica cluster and delete its data on exit."""
     with (
         tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory,
-        LocalCluster(Path(directory), ClusterSpec(port_base=free_port_base(8))) as cluster,
+        LocalCluster(Path(directory), ClusterSpec(port_base=free_port_base(10))) as cluster,
     ):
         yield cluster
 

@@ -122,7 +122,7 @@ def main() -> None:
         settings = {PLAIN: {"tls": {"mode": "disabled"}}, other: make_settings(directory)}
         clusters: dict[str, LocalCluster] = {}
         for kind in kinds:
-            spec = ClusterSpec(replicas=3, port_base=free_port_base(8), settings=settings[kind])
+            spec = ClusterSpec(replicas=3, port_base=free_port_base(10), settings=settings[kind])
             clusters[kind] = stack.enter_context(LocalCluster(directory / kind, spec))
             asyncio.run(prepare(replace(load, nameserver=clusters[kind].nameserver)))
             if kind == USERS:

@@ -29,7 +29,7 @@ class Dledger(RemotingPeer):
 
     def start(self, directory: Path) -> None:
         self._killed: str | None = None
-        self._cluster = LocalCluster(directory, ClusterSpec(port_base=free_port_base(8)))
+        self._cluster = LocalCluster(directory, ClusterSpec(port_base=free_port_base(10)))
         self._cluster.__enter__()
 
     def stop(self) -> None:

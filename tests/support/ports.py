@@ -8,6 +8,7 @@ from itertools import count as numbers
 HOST = "127.0.0.1"
 # Below the range of `cli.cluster.free_port_base`, which does not hold the ports that it has chosen.
 FIRST, END = 10_000, 20_000
+CLUSTER_PORTS = 24  # enough for three nameservers and seven replicas
 _KEPT = 400  # maximum reservations per process; a test needs far fewer
 
 _held: deque[socket.socket] = deque()
@@ -25,7 +26,7 @@ def free_ports(count, host=HOST):
     return [free_port_base(1, host) for _ in range(count)]
 
 
-def free_port_base(count, host=HOST):
+def free_port_base(count=CLUSTER_PORTS, host=HOST):
     """Reserve `count` consecutive ports and return the first."""
     while True:
         base = next(_candidates)

@@ -30,7 +30,7 @@ def cluster(tmp_path: Path, monkeypatch):
     write_credentials(own, make_credentials())
     monkeypatch.setenv("DLEDGER_NAMESERVER__CREDENTIALS", str(own))
     monkeypatch.setenv("DLEDGER_CREDENTIALS", str(own))  # the harness acts as the cluster user
-    spec = ClusterSpec(port_base=free_port_base(8), settings={"access": {"credentials": str(own)}})
+    spec = ClusterSpec(port_base=free_port_base(), settings={"access": {"credentials": str(own)}})
     with LocalCluster(tmp_path / "data", spec) as made:
         with Admin(nameserver=made.nameserver) as admin:
             admin.create_topic("t", queue_count=2)

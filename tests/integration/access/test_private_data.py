@@ -66,7 +66,7 @@ def test_cluster_files_are_accessible_only_to_their_owner(tmp_path: Path, mask: 
 
 def test_existing_data_is_made_private_but_top_folders_keep_group_access(tmp_path: Path) -> None:
     data = tmp_path / "data"
-    with LocalCluster(data, ClusterSpec(replicas=1, port_base=free_port_base(4))) as cluster:
+    with LocalCluster(data, ClusterSpec(replicas=1, port_base=free_port_base())) as cluster:
         cluster.wait(lambda status: status.is_serving)
     for path in (data, *data.rglob("*")):
         path.chmod(0o755 if path.is_dir() else 0o644)

@@ -125,7 +125,7 @@ def test_rotating_certificates_ca_and_secret_fails_no_send(shop, tmp_path):
         "tls": {"mode": "enforcing", "certificate": str(shop.certificate), "ca": str(shop.ca)},
         "access": {"credentials": str(shop.own)},
     }
-    spec = ClusterSpec(port_base=free_port_base(10), settings=settings)
+    spec = ClusterSpec(port_base=free_port_base(), settings=settings)
     with LocalCluster(tmp_path / "data", spec) as cluster:
         asyncio.run(shop.open(cluster.nameserver))
 

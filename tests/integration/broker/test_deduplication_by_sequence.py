@@ -185,7 +185,7 @@ def test_stale_or_invalid_sequences_are_rejected_and_plain_sends_stored(tmp_path
 @pytest.fixture
 def cluster(tmp_path: Path):
     settings = {"store": {"segment_bytes": 4 * 1024 * 1024}}
-    spec = ClusterSpec(port_base=free_port_base(7), settings=settings)
+    spec = ClusterSpec(port_base=free_port_base(), settings=settings)
     with LocalCluster(tmp_path / "data", spec) as made:
         yield made
 

@@ -26,7 +26,7 @@ def dledger(*arguments, code=0, nameserver="", stdin=b""):
 
 def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
     old, new, folder = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
-    spec = ClusterSpec(replicas=1, port_base=free_port_base(8))
+    spec = ClusterSpec(replicas=1, port_base=free_port_base())
     with LocalCluster(old, spec) as cluster:
         numbers = "".join(f"{number}\n" for number in range(500)).encode()
         produce = ("produce", "t", "--queue", 0, "--dedup-id", "numbers")
@@ -37,7 +37,7 @@ def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
         assert taken["group"] == "broker-a"
         # the directory already contains a cluster
         dledger("restore", folder, "--data", old, code=2)
-        port_base = free_port_base(16)
+        port_base = free_port_base()
         dledger("restore", folder, "--data", new, "--replicas", 3, "--port-base", port_base)
         with LocalCluster(new) as again:
             rest = dledger(*read, "--count", 300, nameserver=again.nameserver)
@@ -55,7 +55,7 @@ def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
 
 def test_lite_topics_are_restored_with_their_positions_and_subscriptions(tmp_path):
     old, new, folder = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
-    with LocalCluster(old, ClusterSpec(replicas=1, port_base=free_port_base(8))) as cluster:
+    with LocalCluster(old, ClusterSpec(replicas=1, port_base=free_port_base())) as cluster:
         place = {"nameserver": cluster.nameserver}
         with Admin(**place) as admin, Producer(**place) as producer:
             admin.create_topic("t", lite=True)
@@ -65,7 +65,7 @@ def test_lite_topics_are_restored_with_their_positions_and_subscriptions(tmp_pat
             consumer.ack(consumer.receive()[0])
             dledger("backup", folder, "--data", old)
             client_id = consumer._inner._session.client_id
-    dledger("restore", folder, "--data", new, "--replicas", 1, "--port-base", free_port_base(8))
+    dledger("restore", folder, "--data", new, "--replicas", 1, "--port-base", free_port_base())
     with (
         LocalCluster(new) as again,
         LiteConsumer("g", "t", nameserver=again.nameserver) as consumer,
@@ -80,7 +80,7 @@ def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):
     """With two of three replicas lost, the backup warns that it may be incomplete."""
     old, new, folder = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     numbers = "".join(f"{number}\n" for number in range(300)).encode()
-    with LocalCluster(old, ClusterSpec(port_base=free_port_base(16))) as cluster:
+    with LocalCluster(old, ClusterSpec(port_base=free_port_base())) as cluster:
         dledger("produce", "t", "--queue", 0, nameserver=cluster.nameserver, stdin=numbers)
         whole = cluster.leader()
         survive = ("backup", folder, "--data", old, "--survivor", whole)
@@ -97,7 +97,7 @@ def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):
         told = dledger(*survive)
         assert b"up to entry" in told
         assert b"are missing from the backup" in told
-    port_base = free_port_base(16)
+    port_base = free_port_base()
     dledger("restore", folder, "--data", new, "--replicas", 3, "--port-base", port_base)
     with LocalCluster(new) as again:
         read = ("consume", "t", "--group", "g", "--queue", 0, "--from", "earliest")

@@ -69,7 +69,7 @@ class Pipeline:
 def old(tmp_path, monkeypatch):
     monkeypatch.setenv("DLEDGER_BROKER__STORE__SNAPSHOT_INTERVAL_S", "0.2")
     monkeypatch.setenv("DLEDGER_BROKER__TIMING__RETENTION_CHECK_S", "0.2")
-    spec = ClusterSpec(groups=2, replicas=1, port_base=free_port_base(16))
+    spec = ClusterSpec(groups=2, replicas=1, port_base=free_port_base())
     with LocalCluster(tmp_path / "old", spec) as cluster:
         with Admin(nameserver=cluster.nameserver) as admin:
             admin.create_topic("in", queue_count=1, broker_names=["broker-b"])
@@ -78,7 +78,7 @@ def old(tmp_path, monkeypatch):
 
 
 def restore(tmp_path, *options):
-    new = ("--data", tmp_path / "new", "--replicas", 1, "--port-base", free_port_base(16))
+    new = ("--data", tmp_path / "new", "--replicas", 1, "--port-base", free_port_base())
     return dledger("restore", tmp_path / "backup", *new, *options)
 
 

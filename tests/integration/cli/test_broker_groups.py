@@ -168,7 +168,7 @@ def test_doctor_reports_a_change_that_missed_a_broker_group(two: Operator) -> No
 
 
 def test_doctor_reports_a_nameserver_that_lacks_an_order_topic(tmp_path: Path, capfd) -> None:
-    spec = ClusterSpec(replicas=1, nameservers=2, port_base=free_port_base(5))
+    spec = ClusterSpec(replicas=1, nameservers=2, port_base=free_port_base())
     with ProcessCluster(tmp_path / "data", spec) as cluster:
         first = cluster.layout.nameservers[0].address
         assert run(["topic", "order", "t", "--queues", "broker-a:2", "--nameserver", first]) == 0

@@ -58,7 +58,7 @@ def whole(status: ClusterStatus) -> bool:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     settings = {"store": {"segment_bytes": 4 * 1024 * 1024}}
-    spec = ClusterSpec(port_base=free_port_base(7), settings=settings)
+    spec = ClusterSpec(port_base=free_port_base(), settings=settings)
     with LocalCluster(tmp_path / "data", spec) as made:
         yield made
 
@@ -72,7 +72,7 @@ def kill_leader(cluster: LocalCluster) -> str:
 
 def test_up_status_restart_and_down(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
-    base = free_port_base(8)
+    base = free_port_base()
     shape = ["--nameservers", "2", "--port-base", str(base), "--data", data]
     first = json.loads(dledger("up", *shape, "--detach", "--json"))
     try:
@@ -123,7 +123,7 @@ def test_up_status_restart_and_down(tmp_path: Path) -> None:
 
 def test_foreground_up_reports_a_crash_and_stops_all_on_ctrl_c(tmp_path: Path) -> None:
     data = tmp_path / "data"
-    base = free_port_base(3)
+    base = free_port_base()
     arguments = ["up", "--replicas", "1", "--port-base", str(base), "--data", str(data)]
     with (tmp_path / "err").open("w+b") as err:
         process = subprocess.Popen(
@@ -328,7 +328,7 @@ def test_transfer_leader_moves_leadership_to_the_target(cluster: LocalCluster) -
 
 def test_a_broker_group_is_added_to_a_running_cluster(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
-    base = free_port_base(9)
+    base = free_port_base()
     dledger("up", "--replicas", "1", "--data", data, "--port-base", str(base), "--detach")
     cluster = LocalCluster(data)
     try:

@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[3]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("doctor") / "cluster"
-    spec = ClusterSpec(replicas=3, port_base=free_port_base(7))
+    spec = ClusterSpec(replicas=3, port_base=free_port_base())
     with LocalCluster(directory, spec) as started:
         yield started
 

@@ -87,7 +87,7 @@ COMMANDS = [
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("half") / "cluster"
-    spec = ClusterSpec(groups=2, replicas=1, port_base=free_port_base(5))
+    spec = ClusterSpec(groups=2, replicas=1, port_base=free_port_base())
     with LocalCluster(directory, spec) as started:
         yield started
 

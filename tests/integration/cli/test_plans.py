@@ -27,7 +27,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    spec = ClusterSpec(port_base=free_port_base(12), settings={"store": {"retention_hours": 5.0}})
+    spec = ClusterSpec(port_base=free_port_base(), settings={"store": {"retention_hours": 5.0}})
     with LocalCluster(tmp_path_factory.mktemp("plans") / "cluster", spec) as started:
         yield started
 

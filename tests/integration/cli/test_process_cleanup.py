@@ -34,7 +34,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 
 def up(directory: Path, *more: str, **streams: int) -> subprocess.Popen[bytes]:
     """Start `dledger up` in a subprocess."""
-    shape = ["--replicas", "1", "--port-base", str(free_port_base(3)), "--data", str(directory)]
+    shape = ["--replicas", "1", "--port-base", str(free_port_base()), "--data", str(directory)]
     environment = {k: v for k, v in os.environ.items() if k != "DLEDGER_NAMESERVER"}
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "cli", "up", *shape, *more],
@@ -105,7 +105,7 @@ def test_repeated_ctrl_c_leaves_no_processes(directory: Path) -> None:
 
 
 def test_a_partially_failed_start_leaves_no_processes(directory: Path) -> None:
-    spec = ClusterSpec(replicas=1, port_base=free_port_base(3))
+    spec = ClusterSpec(replicas=1, port_base=free_port_base())
     (directory / "broker-a-0" / "broker.log").mkdir(parents=True)
     with pytest.raises(CommandError, match="cannot start broker-a-0"):
         LocalCluster(directory, spec).start()

@@ -53,7 +53,7 @@ def test_rebuild_rejects_a_running_replica_or_a_wrong_data_directory(
 def test_prepare_lets_a_replica_rejoin_after_losing_its_volume(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    spec = ClusterSpec(port_base=free_port_base(12))
+    spec = ClusterSpec(port_base=free_port_base())
     with ProcessCluster(tmp_path / "cluster", spec) as cluster:
         where = ["--nameserver", cluster.nameserver]
         with Producer(nameserver=cluster.nameserver) as producer:

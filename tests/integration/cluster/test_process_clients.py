@@ -34,7 +34,7 @@ QUEUE = MessageQueue("t", "broker-a", 0)
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     settings = {"store": {"segment_bytes": 4 * 1024 * 1024}}
-    spec = ClusterSpec(port_base=free_port_base(7), settings=settings)
+    spec = ClusterSpec(port_base=free_port_base(), settings=settings)
     with LocalCluster(tmp_path / "data", spec) as made:
         with Admin(nameserver=made.nameserver) as admin:
             admin.create_topic("t", queue_count=4)

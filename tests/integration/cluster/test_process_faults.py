@@ -47,7 +47,7 @@ SLOW_ELECTIONS = {
 
 @contextlib.contextmanager
 def running(directory: Path, **settings: object) -> Iterator[LocalCluster]:
-    spec = ClusterSpec(port_base=free_port_base(7), settings={**SETTINGS, **settings})
+    spec = ClusterSpec(port_base=free_port_base(), settings={**SETTINGS, **settings})
     with LocalCluster(directory / "data", spec) as cluster:
         with Admin(nameserver=cluster.nameserver) as admin:
             admin.create_topic("t", queue_count=1)
@@ -545,7 +545,7 @@ def test_each_startup_error_is_one_line_and_leaves_the_group_intact(cluster: Loc
 def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     with small_disk(tmp_path / "data" / "broker-a-0", MIB):
         cluster = LocalCluster(
-            tmp_path / "data", ClusterSpec(replicas=1, port_base=free_port_base(3))
+            tmp_path / "data", ClusterSpec(replicas=1, port_base=free_port_base())
         )
         save_layout(cluster.directory, cluster.layout)
         place = str(cluster.directory / "broker-a-0")

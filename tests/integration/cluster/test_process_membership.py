@@ -30,7 +30,7 @@ SETTINGS = {"log_level": "INFO", "store": {"segment_bytes": 4 * 1024 * 1024}}
 
 @contextmanager
 def running(directory: Path, replicas: int = 3) -> Iterator[LocalCluster]:
-    spec = ClusterSpec(replicas=replicas, port_base=free_port_base(20), settings=SETTINGS)
+    spec = ClusterSpec(replicas=replicas, port_base=free_port_base(), settings=SETTINGS)
     with LocalCluster(directory, spec) as cluster:
         cluster.wait(whole)  # the leader rejects changes until all replicas have connected
         yield cluster

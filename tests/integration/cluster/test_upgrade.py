@@ -65,7 +65,7 @@ def cluster(
     released: Released, tmp_path: Path, request: pytest.FixtureRequest
 ) -> Iterator[LocalCluster]:
     settings = {**SETTINGS, **getattr(request, "param", {})}
-    made = released.create(tmp_path / "data", free_port_base(7), settings)
+    made = released.create(tmp_path / "data", free_port_base(), settings)
     try:
         yield made
     finally:

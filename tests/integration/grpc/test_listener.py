@@ -72,7 +72,7 @@ def test_importing_the_broker_does_not_import_protobuf():
 
 
 def test_cluster_from_an_earlier_version_gets_grpc_ports(tmp_path):
-    layout = plan(ClusterSpec(replicas=1, port_base=free_port_base(4)))
+    layout = plan(ClusterSpec(replicas=1, port_base=free_port_base()))
     [group] = layout.groups
     [replica] = group.replicas
     groups = (replace(group, replicas=(replace(replica, grpc_port=None),)),)

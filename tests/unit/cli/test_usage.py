@@ -110,7 +110,7 @@ def test_an_unwritable_data_directory_is_reported(
 def test_a_port_in_use_is_reported_and_nothing_is_started(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    base = free_port_base(3)
+    base = free_port_base()
     with socket.socket() as taken:
         taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         taken.bind(("127.0.0.1", base + 1))
@@ -144,7 +144,7 @@ def test_a_privileged_port_is_not_reported_as_in_use(monkeypatch: pytest.MonkeyP
 
 
 def test_a_concurrent_start_is_rejected(tmp_path: Path) -> None:
-    cluster = LocalCluster(tmp_path, ClusterSpec(replicas=1, port_base=free_port_base(3)))
+    cluster = LocalCluster(tmp_path, ClusterSpec(replicas=1, port_base=free_port_base()))
     with locked(tmp_path, SystemClock()), pytest.raises(CommandError, match="another"):
         LocalCluster(tmp_path, cluster.layout.spec).start()
 
@@ -176,7 +176,7 @@ def test_help_of_every_command() -> None:
 
 
 def test_status_of_a_stopped_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    base = free_port_base(7)
+    base = free_port_base()
     save_layout(tmp_path / "data", plan(ClusterSpec(port_base=base)))
     assert run(["status", "--data", "data", "--json"]) == 4
     status = json.loads(capsys.readouterr().out)
@@ -218,7 +218,7 @@ def test_an_explicit_data_directory_overrides_the_environment(
 def test_the_environment_overrides_the_default_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    layout = plan(ClusterSpec(replicas=1, port_base=free_port_base(3)))
+    layout = plan(ClusterSpec(replicas=1, port_base=free_port_base()))
     save_layout(tmp_path / "dledger-data", layout)
     monkeypatch.setenv("DLEDGER_NAMESERVER", "127.0.0.1:1")
     for arguments in (["status"], ["group", "remove-replica", "broker-a", "broker-a-0"]):
@@ -240,7 +240,7 @@ def test_tilde_is_expanded_in_path_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    spec = ClusterSpec(replicas=1, port_base=free_port_base(3))  # no server listens on these ports
+    spec = ClusterSpec(replicas=1, port_base=free_port_base())  # no server listens on these ports
     save_layout(tmp_path / "home" / "data", plan(spec))
     assert run(["status", "--data=~/data"]) == 4
     config = "~/data/broker-a-0/broker.toml"
