@@ -56,8 +56,12 @@ class FileReader:
         self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def read(self, position: int, size_bytes: int) -> bytes:
-        """Return a chunk, which is shorter than requested only at the end of the file."""
-        return os.pread(self._file, size_bytes, position)
+        """Return a chunk, which is short at the end of the file and empty if it is unreadable."""
+        try:
+            return os.pread(self._file, size_bytes, position)
+        except OSError as error:
+            logger.error("cannot read the snapshot that is being sent: reason=%s", error)
+            return b""
 
     def close(self) -> None:
         """Close the file."""

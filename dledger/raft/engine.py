@@ -1257,7 +1257,12 @@ class Engine(SyncObjAdapter):
                     outgoing.sent += 1
                 return
             data = outgoing.reader.read(position, PIECE_BYTES)
-            if not data or not self._send_piece(node, outgoing, position, data):
+            if not data:
+                # The file is truncated or unreadable. A new snapshot will replace it.
+                self._drop_outgoing(node.id)
+                self._probe_first_index(node)
+                return
+            if not self._send_piece(node, outgoing, position, data):
                 return
             outgoing.sent = position + len(data)
 

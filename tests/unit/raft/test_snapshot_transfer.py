@@ -59,6 +59,27 @@ def test_a_lagging_follower_gets_a_snapshot_and_then_the_log(size: int) -> None:
     run_virtual(main())
 
 
+def test_the_transfer_of_a_truncated_snapshot_starts_again_with_its_replacement(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        group = RaftGroup(3, with_snapshots=True)
+        victim = await lagging(group)
+        snapshots = group.snapshots[(await group.serving_leader()).replica_id]
+        truncated, intact = snapshots.open_newest(0), snapshots.open_newest
+        truncated.read = lambda *_: b""
+        readers = [truncated]
+        monkeypatch.setattr(
+            snapshots, "open_newest", lambda level: readers.pop() if readers else intact(level)
+        )
+        group.network.heal()
+        await group.converged()
+        assert (readers, group.snapshots[victim].installed) == ([], 1)
+        await group.stop()
+
+    run_virtual(main())
+
+
 def test_compaction_faster_than_a_round_trip_does_not_stall_catch_up() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True, delay_s=0.02)
