@@ -1,4 +1,4 @@
-"""Topic attributes that the leader sets by itself."""
+"""Changes that the leader makes to topics by itself. They never undo a user's change."""
 
 from __future__ import annotations
 
@@ -26,17 +26,22 @@ class TopicChangingError(FlowControlError):
     """The topic is being changed or deleted. Nothing took effect; try again."""
 
 
-def encode_with_attribute(
-    context: BrokerContext, topic: TopicConfig, name: str, value: str
-) -> bytes:
-    """Return the command that adds an attribute to a topic. Propose it in this loop iteration.
+def check_unchanged(context: BrokerContext, topic: TopicConfig) -> None:
+    """Check that a changed copy of a topic may be proposed in this loop iteration.
 
     Raises:
         TopicChangingError: `topic` is outdated, or a change of it is in the log but not applied.
-            The command would undo that change.
+            The copy would undo that change.
     """
     if context.store.topic(topic.name) != topic or _is_changing(context, topic.name):
         raise TopicChangingError(f"topic {topic.name} is being changed; try again")
+
+
+def encode_with_attribute(
+    context: BrokerContext, topic: TopicConfig, name: str, value: str
+) -> bytes:
+    """Return the command that adds an attribute to a topic. Raises like `check_unchanged`."""
+    check_unchanged(context, topic)
     attributes = {**topic.attributes, name: value}
     return commands.encode_put_topic(msgspec.structs.replace(topic, attributes=attributes))
 

@@ -25,6 +25,7 @@ from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.bulk_changes import PartlyDoneError
 from broker.task_health import FATAL_ERRORS
+from broker.topics.automatic_attributes import check_unchanged
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from broker.topics.remote_topics import remote_consumer_groups, topic_route
@@ -151,14 +152,23 @@ class TopicChanges:
             count,
         )
         goal = topic.read_queue_count
-        await self._submit(
-            msgspec.structs.replace(topic, read_queue_count=count, read_queue_goal=goal)
-        )
+        restored = msgspec.structs.replace(topic, read_queue_count=count, read_queue_goal=goal)
+        await self._submit(restored, copy_of=topic)
 
-    async def _submit(self, config: TopicConfig) -> None:
-        """Store a topic, with initial offsets in its new queues for its consumer groups."""
+    async def _submit(self, config: TopicConfig, *, copy_of: TopicConfig | None = None) -> None:
+        """Store a topic, with initial offsets in its new queues for its consumer groups.
+
+        Raises:
+            TopicChangingError: `config` is a changed copy of a configuration that is outdated.
+        """
+
+        async def put_topic() -> None:
+            if copy_of is not None:
+                check_unchanged(self._context, copy_of)
+            await self._context.raft.submit(commands.encode_put_topic(config))
+
         store = self._context.store
-        wanted = [commands.encode_put_topic(config)]
+        offsets: list[bytes] = []
         queues = new_queues(store, config)
         if queues:
             groups = self._consumers(config.name)
@@ -169,10 +179,10 @@ class TopicChanges:
                 groups |= await remote_consumer_groups(
                     self._client, own.nameservers, config.name, here=own.broker_name
                 )
-            wanted += encode_initial_offsets(store, config.name, queues, groups)
+            offsets += encode_initial_offsets(store, config.name, queues, groups)
         # Propose all in one loop iteration, so that no other entry comes between them.
-        submitted = map(self._context.raft.submit, wanted)
-        put, *begun = await asyncio.gather(*submitted, return_exceptions=True)
+        submitted = map(self._context.raft.submit, offsets)
+        put, *begun = await asyncio.gather(put_topic(), *submitted, return_exceptions=True)
         if isinstance(put, BaseException):
             raise put
         for failure in begun:
@@ -191,12 +201,11 @@ class TopicChanges:
         if self._is_quiet(topic, going) and all(
             self._is_consumed(topic, queue_id, groups) for queue_id in going
         ):
-            self._quiet.pop(topic.topic_id, None)
-            await self._submit(
-                msgspec.structs.replace(
-                    topic, read_queue_count=topic.read_queue_goal, read_queue_goal=0
-                )
+            reduced = msgspec.structs.replace(
+                topic, read_queue_count=topic.read_queue_goal, read_queue_goal=0
             )
+            await self._submit(reduced, copy_of=topic)
+            self._quiet.pop(topic.topic_id, None)
             logger.info(
                 "finished reducing a topic's queue count: topic=%s remaining_queues=%d",
                 name,

@@ -21,6 +21,7 @@ from dledger.remoting.headers import CreateTopicHeader
 from dledger.retention import KEEP_UNTIL_CONSUMED
 from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import single_broker
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -153,6 +154,26 @@ async def test_removed_queues_stay_readable_until_consumed(tmp_path, monkeypatch
         monkeypatch.setattr(queue_changes, "QUIET_S", 0)
         await broker._services.topics.check_queues()
         assert await queue_counts(client) == (2, 2)
+
+
+@pytest.mark.parametrize("goal", [0, 1], ids=["restoring", "removing"])
+async def test_the_check_of_queues_does_not_undo_a_change_in_flight(tmp_path, monkeypatch, goal):
+    monkeypatch.setattr(queue_changes, "QUIET_S", 0)
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=2)
+        await client.send("t", b"x", queue_id=1)
+        await commit(client, "g", goal, queue_id=1)
+        smaller = TopicConfig(
+            name="t", read_queue_count=1 + goal, write_queue_count=1, read_queue_goal=goal
+        )
+        await broker.raft.submit(encode_put_topic(smaller))
+        kept = msgspec.structs.replace(smaller, attributes={KEEP_UNTIL_CONSUMED: "true"})
+        broker.raft.propose(encode_put_topic(kept), lambda *_: None)
+        for _ in range(2):
+            await broker._services.topics.check_queues()
+            await until(lambda: broker.store.applied_index == broker.log.last_index)
+        topic = broker.store.topic("t")
+        assert (topic.attributes, topic.read_queue_count) == (kept.attributes, 2 - goal)
 
 
 def test_removed_queues_with_unconsumed_messages_become_readable_again(tmp_path, monkeypatch):
