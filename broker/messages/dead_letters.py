@@ -142,11 +142,19 @@ def deliveries_max(group: GroupConfig, reconsume_times: Callable[[], int]) -> in
     return None if group.retry_max < 0 else max(1, group.retry_max + 1 - reconsume_times())
 
 
-def without_delay(properties: str) -> str:
-    """Remove the delay properties from a properties string, for a dead letter."""
+def diverted_properties(properties: str) -> str:
+    """Return the properties for a dead letter that a consumer has sent to its retry topic.
+
+    RocketMQ's 4.x clients name the failed message's topic in RETRY_TOPIC, but keep the origin of a
+    dead letter that was sent on to that topic.
+    """
     named = decode_properties(properties.encode(errors="replace"))
     for name in DELAY_PROPERTIES:
         named.pop(name, None)
+    topic = named.get(Property.RETRY_TOPIC)
+    if topic and not system_topics.is_dead_letter_topic(topic):
+        named.pop(Property.DEAD_LETTER_ORIGIN_TOPIC, None)
+        named.pop(Property.DEAD_LETTER_ORIGIN_MESSAGE_ID, None)
     return encode_properties(named).decode()
 
 

@@ -448,7 +448,7 @@ class SendProcessor:
         ):
             header.topic = system_topics.dead_letter_topic(group.name)
             header.queue_id = 0
-            header.properties = dead_letters.without_delay(header.properties)
+            header.properties = dead_letters.diverted_properties(header.properties)
 
     def _open(
         self,

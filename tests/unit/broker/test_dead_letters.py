@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from broker.messages.dead_letters import clean_reason, is_beyond_retries, send_back, without_delay
+from broker.messages.dead_letters import (
+    clean_reason,
+    diverted_properties,
+    is_beyond_retries,
+    send_back,
+)
 from broker.messages.delays import DelayRules
 from dledger.codes import PROPERTIES_BYTES_MAX
-from dledger.message import ReceivedMessage, encode_properties
+from dledger.message import ReceivedMessage, decode_properties, encode_properties
 from dledger.model import GroupConfig
 
 GROUP = GroupConfig(name="g", retry_max=3)
@@ -130,7 +135,13 @@ def test_sends_to_the_retry_topic_end_after_the_maximum() -> None:
     assert not is_beyond_retries(GROUP, reconsume_times=3, reconsume_max=None)
     assert is_beyond_retries(GROUP, reconsume_times=4, reconsume_max=None)
     assert not is_beyond_retries(GROUP, reconsume_times=4, reconsume_max=16)
-    assert without_delay("DELAY\x013\x02a\x01b\x02") == "a\x01b\x02"
+    assert diverted_properties("DELAY\x013\x02a\x01b\x02") == "a\x01b\x02"
+
+
+@pytest.mark.parametrize(("topic", "origin"), [("refunds", None), ("%DLQ%first", "orders")])
+def test_a_diverted_message_keeps_an_origin_only_if_it_was_a_dead_letter(topic, origin) -> None:
+    sent = encode_properties({"RETRY_TOPIC": topic, "DLQ_ORIGIN_TOPIC": "orders"}).decode()
+    assert decode_properties(diverted_properties(sent).encode()).get("DLQ_ORIGIN_TOPIC") == origin
 
 
 def test_the_retry_count_saturates_so_that_the_message_can_be_stored() -> None:
