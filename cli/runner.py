@@ -128,26 +128,41 @@ async def require_group(admin: AsyncAdmin, name: str) -> GroupConfig:
     return await admin.inspector().group(name)
 
 
-async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> None:
+def unseen_consumers_notice(group: str) -> str:
+    """Return the warning for a consumer group for which `check_retry_topic` returns False."""
+    return (
+        f"Cannot see a running consumer of {group}. The messages wait in {RETRY_PREFIX}{group}, "
+        "which pull consumers and broadcasting consumers do not read."
+    )
+
+
+async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> bool:
     """Check that a consumer group's online consumers would get a message from its retry topic.
+
+    Returns:
+        False if that is unknown, because none is online or the user may not see them.
 
     Raises:
         InvalidParameterError: They do not subscribe to it, or their broker would dead-letter it.
     """
     with suppress(PermissionDeniedError):  # the action itself needs no such permission
         online = await admin.consumer_connections(group)
-        if online is None or online.consume_type != "CONSUME_PASSIVELY":
-            return
+        if online is None:
+            return False
+        if online.consume_type == "CONSUME_POP":
+            return True  # the broker adds the retry topic
         if RETRY_PREFIX + group not in online.subscriptions:
             raise InvalidParameterError(
-                f"the consumers of {group} do not read its retry topic, because they broadcast, or "
-                f"are of an earlier release and ordered or retry locally; {remedy}"
+                f"the consumers of {group} do not read its retry topic, because they pull or "
+                f"broadcast, or are of an earlier release and ordered or retry locally; {remedy}"
             )
         if await _has_older_leader(admin) and await _is_ordered(admin, group):
             raise InvalidParameterError(
                 f"a broker of an earlier release cannot do this while the ordered consumers of "
                 f"{group} run; stop them, upgrade the brokers, or {remedy}"
             )
+        return True
+    return False
 
 
 async def check_retry(admin: AsyncAdmin, group: str) -> None:

@@ -12,7 +12,7 @@ import typer
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
-from cli.runner import check_retry_topic, require_group, run_admin
+from cli.runner import check_retry_topic, require_group, run_admin, unseen_consumers_notice
 from cli.streams.json_output import message_to_json
 from dledger.codes import DEAD_LETTER_PREFIX, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, MessageRejectedError, NotFoundError
@@ -178,9 +178,12 @@ def replay(
     job = ReplayJob(group, to, rate, count, message_id, everything, dry_run)
 
     async def operation(admin: AsyncAdmin) -> ReplayResult:
-        if job.target == "group":
-            await check_retry_topic(admin, group, "replay with --to topic")
-        return await replay_letters(admin, job)
+        remedy = "replay with --to topic"
+        is_unsure = job.target == "group" and not await check_retry_topic(admin, group, remedy)
+        result = await replay_letters(admin, job)
+        if is_unsure and result.replayed:
+            print_notice(f"{unseen_consumers_notice(group)} For them, {remedy} --all.")
+        return result
 
     result = run_admin(nameserver, operation, changes=not dry_run)
     letters = result.replayed

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.commands.dlq import ReplayJob, replay_letters
 from cli.diagnosis.causes import plural
-from cli.runner import check_retry_topic
+from cli.runner import check_retry_topic, unseen_consumers_notice
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
 from cli.web.formatting import moment_ms
@@ -180,8 +180,8 @@ def _job(values: Values, *, is_dry: bool) -> ReplayJob:
 async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
     group, to = values["group"], values["to"]
     letters = (await replay_letters(admin, _job(values, is_dry=True))).replayed
-    if to == "group":
-        await check_retry_topic(admin, group, "replay to the original topic instead")
+    remedy = "replay to the original topic instead"
+    is_unsure = to == "group" and not await check_retry_topic(admin, group, remedy)
     topics = sorted({letter.original_topic for letter in letters})
     who = f"{group} gets" if to == "group" else f"All groups that consume {', '.join(topics)} get"
     one = values.get("id", "")
@@ -193,6 +193,8 @@ async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
     effects = [f"{who} {plural(len(letters), 'message')} again."]
     if len(letters) == REPLAYED_MAX:
         effects.append("There may be more: the oldest go first.")
+    if is_unsure:
+        effects.append(unseen_consumers_notice(group))
     effects.append("Replayed messages also stay in the dead-letter topic.")
     # Dead letters that arrive after the preview are not replayed.
     basis, pinned = [letters[0].message.offset_message_id], {"count": str(len(letters))}

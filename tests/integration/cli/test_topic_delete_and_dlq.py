@@ -17,6 +17,7 @@ from dledger import (
     GroupConfig,
     Message,
     Producer,
+    PullConsumer,
     PushConsumer,
     PushConsumerConfig,
     SimpleConsumer,
@@ -213,6 +214,25 @@ def test_a_retry_for_a_group_without_a_retry_queue_is_refused(cluster, capsys):
         assert run(["message", "retry", message_id, "--group", "once"]) != 0
         assert "%DLQ%once" not in admin.topics()
     assert "has no retry queue" in " ".join(capsys.readouterr().err.split())
+
+
+def test_a_replay_to_pull_consumers_is_refused_or_warns_if_they_are_stopped(cluster, capsys):
+    cluster.create_topic("quotes", queue_count=1)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(Message("quotes", b"EUR"))
+    with SimpleConsumer(
+        "puller", subscriptions={"quotes": "*"}, nameserver=cluster.nameserver
+    ) as s:
+        s.reject(s.receive()[0])
+    with Admin(nameserver=cluster.nameserver) as admin:
+        wait_until(lambda: admin.consumer_connections("puller") is None)
+        with PullConsumer("puller", nameserver=cluster.nameserver) as consumer:
+            consumer.pull(consumer.queues("quotes")[0], timeout_s=0.1)
+            assert run(["dlq", "replay", "puller"]) != 0
+        assert "do not read its retry topic" in " ".join(capsys.readouterr().err.split())
+        wait_until(lambda: admin.consumer_connections("puller") is None)
+    assert run(["dlq", "replay", "puller"]) == 0
+    assert "Cannot see a running consumer" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_replay_to_a_running_broadcasting_group_is_refused(
