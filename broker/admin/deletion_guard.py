@@ -19,6 +19,7 @@ from typing import Final
 
 from broker.admin.peer_groups import Heard, PeerGroups, may_span
 from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
 from broker.replicated.feature_levels import Level
@@ -107,7 +108,7 @@ class DeletionGuard:
         context, consumption = self._context, await Consumption.load(self._context)
         deadline_s = context.clock.monotonic() + INSPECTION_S
         for topic_id, queues in wanted.items():
-            for queue_id, expired in queues.items():
+            async for queue_id, expired in paced(queues.items()):
                 topic = context.store.topic_by_id(topic_id)
                 if topic is not None and is_undecided(context, topic):
                     with skip_topic_on_error(context, TASK, topic.name):
@@ -129,7 +130,7 @@ class DeletionGuard:
             (topic.topic_id, queue_id): self._task_queues.first_uninspected(
                 (topic.topic_id, queue_id), _unconsumed(consumption, topic, queue_id, expired).start
             )
-            for queue_id, expired in queues.items()
+            async for queue_id, expired in paced(queues.items())
         }
 
     async def _consumed(
@@ -139,7 +140,7 @@ class DeletionGuard:
         if topic.is_lite and not await self._sweeper.is_covered(topic.topic_id):
             return {}
         limits = {}
-        for queue_id, expired in queues.items():
+        async for queue_id, expired in paced(queues.items()):
             others = (consumption.position(g, topic, queue_id) for g in heard.groups[topic.name])
             offset = min([consumption.first_unconsumed(topic, queue_id).offset, *others])
             limits[topic.topic_id, queue_id] = max(expired.start, offset)

@@ -12,17 +12,22 @@ from dledger.errors import DLedgerError
 from store.state.index_buffer import Queue
 
 TASK: Final = "retention"
-QUEUES_PER_ITERATION: Final = 32  # between yields to the event loop
+# Between yields to the event loop. A queue takes long if its topic has many consumer groups.
+QUEUES_PER_ITERATION: Final = 32
+ITERATION_S: Final = 0.005
 
 T = TypeVar("T")
 
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:
     """Yield the items that there are now, and let the event loop run after every few."""
+    now = asyncio.get_running_loop().time
+    began_s = now()
     for number, item in enumerate(list(items), 1):
         yield item
-        if number % QUEUES_PER_ITERATION == 0:
+        if number % QUEUES_PER_ITERATION == 0 or now() - began_s > ITERATION_S:
             await asyncio.sleep(0)
+            began_s = now()
 
 
 @contextlib.contextmanager

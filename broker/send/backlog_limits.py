@@ -28,8 +28,7 @@ from broker.context import BrokerContext
 from broker.messages.envelopes import is_selected, routing_of
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import bindings
-from broker.send import unacknowledged
-from broker.send.unacknowledged import Unacknowledged
+from broker.send.unacknowledged import Survey, Unacknowledged
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_row_bytes
@@ -45,10 +44,10 @@ logger = logging.getLogger(__name__)
 TASK: Final = "backlog-limits"
 REFRESH_S: Final = 1.0
 MEASURE_AGAIN_S: Final = 0.005  # at least; 20 times the cost of a measurement if that is more
+SURVEY_PAUSE_S: Final = 0.02  # between steps; a send needs several loop iterations
 REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last refusal
 LOG_INTERVAL_S: Final = 10.0
 UNITS_PER_STEP: Final = 16_384  # about 10 ms
-IN_FLIGHT_MAX: Final = 4096  # messages in flight that one measurement looks at individually
 _COST_SHARE: Final = 20
 _LITE_MESSAGES_PER_MEASUREMENT: Final = 256  # each may be a new lite topic, which owes much more
 _NO_ROOM: Final = "the disk is nearly full, and unconsumed messages must stay"
@@ -109,6 +108,7 @@ class Backlog:
         fresh_until_s: The monotonic time before which measuring again is not worth its cost.
         resolved_at: The log index at which all unknown outcomes are known, or None if that index
             has yet to be read.
+        survey: The measurement in progress, which takes several steps in a large topic.
     """
 
     count: int = 0
@@ -118,6 +118,7 @@ class Backlog:
     group: str | None = None
     fresh_until_s: float = 0.0
     resolved_at: int | None = 0
+    survey: Survey | None = None
     queues: dict[int, _ByteCount] = field(default_factory=dict)
 
     def begin_send(self, count: int, size_bytes: int) -> None:
@@ -133,6 +134,20 @@ class Backlog:
         if is_stored is not False:
             self.count += count
             self.size_bytes += size_bytes
+
+    def measure_size(self, store: StateStore, topic_id: int, found: list[Unacknowledged]) -> bool:
+        """Set the size from each queue's messages. Return False if that needs further calls."""
+        size_bytes, is_exact = 0, True
+        for queue_id, each in enumerate(found):
+            queue = topic_id, queue_id
+            counted = self.queues.setdefault(queue_id, _ByteCount())
+            is_exact = is_exact and counted.move(store, queue, each.start)
+            # The undelivered messages of lite topics count with the average size.
+            span = store.queue_bounds(*queue)[1] - each.start
+            size_bytes += counted.size_bytes * each.undelivered // max(1, span)
+            size_bytes += sum(_size_bytes(store, queue, at, at + 1) for at in each.in_flight)
+        self.size_bytes = size_bytes
+        return is_exact
 
     def room(self, policy: RetentionPolicy) -> tuple[int, int]:
         """Return how many messages and bytes are left below the limits; at most 0 if none."""
@@ -311,10 +326,10 @@ class BacklogLimits:
                 except DLedgerError as error:
                     context.tasks.health.record_failure(TASK, f"topic {topic.name}: {error}")
                     break
-                await asyncio.sleep(0)
+                await asyncio.sleep(SURVEY_PAUSE_S if backlog.survey else 0)
 
     def _measure(self, topic: TopicConfig, backlog: Backlog) -> bool:
-        """Measure a backlog with bounded work. Return False if its size needs further calls."""
+        """Measure a backlog with bounded work. Return False if it needs further calls."""
         context, store = self._context, self._context.store
         context.raft.apply_deferred()  # committed sends no longer count as in flight
         if backlog.resolved_at is None:
@@ -322,49 +337,38 @@ class BacklogLimits:
         if store.applied_index < backlog.resolved_at:
             return True  # the state lacks sends that may yet be committed, so keep the estimate
         began_s = context.clock.monotonic()
-        queues, backlog.group = self._unacknowledged(topic)
-        backlog.count = sum(each.total for each in queues)
-        is_exact = True
-        if policy_of(topic).backlog_bytes_max is not None:
-            size_bytes = 0
-            for queue_id, each in enumerate(queues):
-                queue = topic.topic_id, queue_id
-                counted = backlog.queues.setdefault(queue_id, _ByteCount())
-                is_exact = is_exact and counted.move(store, queue, each.start)
-                # The undelivered messages of lite topics count with the average size.
-                span = store.queue_bounds(*queue)[1] - each.start
-                size_bytes += counted.size_bytes * each.undelivered // max(1, span)
-                size_bytes += sum(_size_bytes(store, queue, at, at + 1) for at in each.in_flight)
-            backlog.size_bytes = size_bytes
+        survey = backlog.survey = backlog.survey or self._survey(topic)
+        is_exact = survey.advance()
+        if is_exact:
+            backlog.survey, backlog.group, queues = None, survey.slowest_group, survey.queues()
+            backlog.count = sum(each.total for each in queues)
+            if policy_of(topic).backlog_bytes_max is not None:
+                is_exact = backlog.measure_size(store, topic.topic_id, queues)
         ended_s = context.clock.monotonic()
         backlog.fresh_until_s = ended_s + max(MEASURE_AGAIN_S, _COST_SHARE * (ended_s - began_s))
         return is_exact
 
-    def _unacknowledged(self, topic: TopicConfig) -> tuple[list[Unacknowledged], str | None]:
-        """Return each queue's unacknowledged messages, and the group that has the most."""
+    def _survey(self, topic: TopicConfig) -> Survey:
         store = self._context.store
-        groups = sorted((self._consumption or Consumption(store, {})).groups_of(topic.name))
-        queues, in_flight_left = [], IN_FLIGHT_MAX
-        lags: Counter[str] = Counter()
-        for queue_id in range(max(topic.read_queue_count, topic.write_queue_count)):
-            low, high = store.queue_bounds(topic.topic_id, queue_id)
-            parts = []
-            for group in groups if low < high else ():
-                part = unacknowledged.of_group(store, group, topic, queue_id, in_flight_left)
-                in_flight_left = max(0, in_flight_left - len(part.in_flight))
-                lags[group] += part.total
-                parts.append(part)
-            queues.append(unacknowledged.of_all(parts or [Unacknowledged(low, high - low)], high))
-        return queues, max(groups, key=lags.__getitem__, default=None)
+        groups = (self._consumption or Consumption(store, {})).groups_of(topic.name)
+        return Survey(store, topic, groups)
+
+    def _slowest_group(self, topic: TopicConfig) -> str | None:
+        """Return the slowest consumer group, judged by the first queues if there are many."""
+        backlog = self._backlogs.get(topic.topic_id)
+        if backlog is not None and backlog.group is not None:
+            return backlog.group
+        survey = self._survey(topic)
+        survey.advance()
+        return survey.slowest_group
 
     def _refusal(self, topic: TopicConfig, reason: str) -> str:
         """Count and log a refused send, and return the text of its error."""
-        backlog = self._backlogs.get(topic.topic_id)
         text = f"[BACKLOG] topic {topic.name} refuses sends: {reason}"
         if self._consumption is None:
             self._start_refreshing()
         else:
-            group = self._unacknowledged(topic)[1] if backlog is None else backlog.group
+            group = self._slowest_group(topic)
             text += f"; its slowest consumer group is {group}" if group else "; it has no consumer"
         now_s = self._context.clock.monotonic()
         if now_s >= self._quiet_until_s:

@@ -7,13 +7,17 @@ consumes lite topics knows how many messages it has yet to get, but not which.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
 
 from broker.replicated import pop_table
 from broker.replicated.lite_table import LiteTable
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
+
+IN_FLIGHT_MAX: Final = 4096  # messages in flight that one survey looks at individually
+POSITIONS_PER_STEP: Final = 512  # of a group in a queue; about 10 ms
 
 
 class Unacknowledged(NamedTuple):
@@ -77,3 +81,48 @@ def of_all(parts: Collection[Unacknowledged], high: int) -> Unacknowledged:
     start = min(part.start for part in parts)
     in_flight = {at for part in parts for at in part.in_flight if at < start}
     return Unacknowledged(start, high - start, in_flight)
+
+
+class Survey:
+    """One pass over the progress of a topic's consumer groups in all its queues, in steps."""
+
+    def __init__(self, store: StateStore, topic: TopicConfig, groups: Iterable[str]) -> None:
+        self._store = store
+        self._topic = topic
+        self._groups = sorted(groups)
+        self._lags = Counter[str]()
+        self._in_flight_left = IN_FLIGHT_MAX
+        self._found: list[tuple[Unacknowledged, int]] = []  # with the queue's end at that time
+
+    def advance(self) -> bool:
+        """Read some more queues. Return whether the survey is complete."""
+        count = max(self._topic.read_queue_count, self._topic.write_queue_count)
+        stop = len(self._found) + max(1, POSITIONS_PER_STEP // max(1, len(self._groups)))
+        self._found += map(self._read, range(len(self._found), min(stop, count)))
+        return len(self._found) == count
+
+    @property
+    def slowest_group(self) -> str | None:
+        """The group with the most unacknowledged messages so far, or None if there is no group."""
+        return max(self._groups, key=self._lags.__getitem__, default=None)
+
+    def queues(self) -> list[Unacknowledged]:
+        """Return each queue's messages, adjusted for those added and deleted since it was read."""
+        queues = []
+        for queue_id, (found, end) in enumerate(self._found):
+            low, high = self._store.queue_bounds(self._topic.topic_id, queue_id)
+            start = max(low, found.start)
+            undelivered = min(found.undelivered + high - end, high - start)
+            in_flight = [at for at in found.in_flight if at >= low]
+            queues.append(Unacknowledged(start, undelivered, in_flight))
+        return queues
+
+    def _read(self, queue_id: int) -> tuple[Unacknowledged, int]:
+        low, high = self._store.queue_bounds(self._topic.topic_id, queue_id)
+        parts = []
+        for group in self._groups if low < high else ():
+            part = of_group(self._store, group, self._topic, queue_id, self._in_flight_left)
+            self._in_flight_left = max(0, self._in_flight_left - len(part.in_flight))
+            self._lags[group] += part.total
+            parts.append(part)
+        return of_all(parts or [Unacknowledged(low, high - low)], high), high

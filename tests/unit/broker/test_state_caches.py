@@ -65,6 +65,7 @@ KEPT = {
     "send/backlog_limits.py:BacklogLimits": (LEADER_ONLY, None),
     "send/handler.py:SendProcessor": ("warnings that were logged", "_warned"),
     "send/message_ttl.py:TtlTopics": ("its own proposals", "_in_flight"),
+    "send/unacknowledged.py:Survey": (LEADER_ONLY, None),
     "send/reply.py:ReplyProcessor": ("clients that are not connected", "_absent"),
     "topics/task_queues.py:TaskQueues": (
         "topic IDs are never reused",
