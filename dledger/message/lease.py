@@ -18,12 +18,14 @@ class Lease(msgspec.Struct, weakref=True):
         give_backs: The number of calls that asked for another delivery or for a dead letter.
         is_dead_letter: `reject` has succeeded.
         is_rolled_back: An inbox has undone the handler's work without raising an error.
+        received_s: The time of the delivery, on the clock of the consumer's event loop.
     """
 
     id: str = ""
     give_backs: int = 0
     is_dead_letter: bool = False
     is_rolled_back: bool = False
+    received_s: float = 0.0
 
     def __deepcopy__(self, memo: object) -> Lease:
         return self

@@ -530,6 +530,7 @@ class ClientSession:
         *,
         timeout_s: float | None = None,
         on_unknown_outcome: Callable[[], object] | None = None,
+        waits_if_busy: bool = True,
     ) -> Command:
         """Send a request to a broker group's leader, retrying across failovers.
 
@@ -591,7 +592,7 @@ class ClientSession:
                     and error.code == ResponseCode.SYSTEM_ERROR
                     and not unknown
                 )
-                if final:
+                if final or (step is Step.WAIT and not waits_if_busy):
                     raise error
                 has_moved = step is Step.FIND_LEADER and self.known_leader(broker_name) != address
                 hints = hints + 1 if has_moved else 0

@@ -17,6 +17,7 @@ import hashlib
 import inspect
 import itertools
 import logging
+import math
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -27,6 +28,7 @@ import msgspec
 from dledger.client.cluster.routes import RouteCache, TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig
+from dledger.client.consumer.busy_topics import BusyTopics
 from dledger.client.hooks import SendHookRunner
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import Pending, Priority, TopicAccumulator
@@ -75,11 +77,14 @@ class Input(NamedTuple):
         queue: The queue from which the message came, which may be in the retry topic.
         request: The request without outputs.
         lost: The class of the error that reports that the consumer no longer owns the message.
+        received_s: When the message's lease began, on the event loop's clock. A message without
+            a lease can always stay in the consumer, so it counts as received long ago.
     """
 
     queue: MessageQueue
     request: AckAndSend
     lost: type[DLedgerError]
+    received_s: float = -math.inf
 
 
 class _Placed(NamedTuple):
@@ -250,6 +255,7 @@ class OutputSender:
         self._hooks = SendHookRunner((), group)
         self._ignored = IgnoredOptions(group)
         self._turns: Counter[str] = Counter()  # by topic
+        self._busy = BusyTopics()
         self._has_warned = False
 
     async def send(
@@ -458,9 +464,15 @@ class OutputSender:
         is_local = not any(output.broker_name for output in request.outputs)
         code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
         header = {"consumerGroup": self._group, "topic": source.queue.topic}
+        queues = [each.queue for each in outputs]
+        may_wait = self._busy.may_wait(queues, source.received_s)
         try:
-            response = await self._session.call_leader(name, code, header, encode_body(request))
+            response = await self._session.call_leader(
+                name, code, header, encode_body(request), waits_if_busy=may_wait
+            )
         except BrokerResponseError as error:
+            if may_wait and classify_error(error).step is Step.WAIT:
+                self._busy.record_refusal(queues, asyncio.get_running_loop().time())
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise _UnsupportedError(str(unsupported_ids_error(name))) from error
             if error.code == ResponseCode.NO_MESSAGE:
@@ -470,6 +482,7 @@ class OutputSender:
             for each in outputs:  # the topic may have shrunk or moved
                 self._session.refresh_soon(each.queue.topic)
             raise
+        self._busy.record_success(queues)
         result = decode_body(response.body, AckAndSendResult)
         for (queue, item, *_), stored in zip(outputs, result.outputs, strict=True):
             item.future.set_result(stored and result_of(queue.topic, stored, item))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import math
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
@@ -198,7 +200,8 @@ class LeasingConsumer(AsyncLifetime):
             input_topic=(message.original or message).topic,
             receipt=message.properties[Property.POP_CHECKPOINT],
         )
-        source = Input(queue, request, ReceiptHandleError)
+        received_s = message.lease.received_s if message.lease else math.inf
+        source = Input(queue, request, ReceiptHandleError, received_s)
         acknowledge = functools.partial(self._popper.ack, message)
         results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
         self._unsent.discard([message])
@@ -262,8 +265,9 @@ class LeasingConsumer(AsyncLifetime):
         """Start to follow the messages of a pop."""
         self._nacks.watch(messages)
         self._unsent.discard(messages)
+        now_s = asyncio.get_running_loop().time()
         for message in messages:
-            message.lease = Lease()
+            message.lease = Lease(received_s=now_s)
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:

@@ -14,7 +14,12 @@ from dledger import (
     LiteConsumer,
     Message,
     Producer,
+    PushConsumerConfig,
+    SessionConfig,
+    SimpleConsumerConfig,
 )
+from dledger.client.cluster.session import ClientSession
+from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
 from dledger.testing import LocalCluster
 from tests.support.stages import NEVER_COMMITS, Stage, configured
@@ -146,6 +151,43 @@ def test_a_full_topic_makes_no_dead_letters(stage, target):
             except DLedgerError as error:
                 assert error.definite and "BACKLOG" in str(error)
     assert attempts >= 4 and stage.outputs(topic) == [b"out"]
+
+
+@pytest.mark.parametrize("target", ["near", "far"])
+@pytest.mark.parametrize("kind", ["push", "simple"])
+def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkeypatch):
+    async def counted(self, name, address, code, *arguments, **options):
+        requests.append(code in (RequestCode.ACK_AND_SEND, RequestCode.ACK_AND_FORWARD))
+        return await request_leader(self, name, address, code, *arguments, **options)
+
+    def attempts(message):
+        requests.clear()
+        with pytest.raises(DLedgerError, match="BACKLOG"):
+            consumer.ack_and_send(message, Message(topic, b"out"))
+        return sum(requests)
+
+    def receive():
+        return [consumer.poll(30)] if kind == "push" else consumer.receive()
+
+    topic, requests, request_leader = getattr(stage, target), [], ClientSession.request_leader
+    monkeypatch.setattr(ClientSession, "request_leader", counted)
+    stage.fill(topic)
+    stage.put(b"in")
+    session = SessionConfig(operation_timeout_s=2)
+    config = (PushConsumerConfig if kind == "push" else SimpleConsumerConfig)(session=session)
+    with getattr(stage, kind)(config=config) as consumer:
+        [message] = receive()
+        assert attempts(message) > 1
+        assert attempts(message) == 1
+        if kind == "simple":
+            consumer.change_invisible_duration(message, 0)
+        [message] = receive()
+        assert (attempts(message) == 1) == (kind == "push")
+        stage.limit(topic, 2)
+        consumer.ack_and_send(message, Message(topic, b"out"))
+        stage.put(b"in")
+        [message] = receive()
+        assert attempts(message) > 1, "the topic has accepted an output since its refusal"
 
 
 def test_an_input_whose_outputs_are_always_invalid_becomes_a_dead_letter(stage):
