@@ -58,7 +58,7 @@ class FileReader:
     def read(self, position: int, size_bytes: int) -> bytes:
         """Return a chunk, which is short at the end of the file and empty if it is unreadable."""
         try:
-            return os.pread(self._file, size_bytes, position)
+            return os.pread(self._file, min(size_bytes, self.size_bytes - position), position)
         except OSError as error:
             logger.error("cannot read the snapshot that is being sent: reason=%s", error)
             return b""

@@ -122,6 +122,7 @@ class Snapshots:
         shutil.rmtree(new, ignore_errors=True)
         try:
             with store_errors(new):
+                make_directory(self.directory)  # it may have been lost
                 make_folder(new)
                 copy_to(new)
             return self.describe_prepared()
@@ -255,10 +256,8 @@ class Snapshots:
         """Return whether a snapshot's checksum matches. Delete the snapshot if it does not."""
         directory = self._directory_of(applied_index)
         info = _load(directory)
-        if info is not None and (directory / DATA_FILE).exists():
-            with store_errors(directory), (directory / DATA_FILE).open("rb") as file:
-                is_intact = _size_and_crc(file) == (info.size_bytes, info.crc)
-            if is_intact:
+        with store_errors(directory):
+            if info is not None and _matches(directory / DATA_FILE, info):
                 self._read_format(info)
                 return True
         logger.error("removed a damaged snapshot: applied_index=%d", applied_index)
@@ -321,7 +320,7 @@ class Snapshots:
     def _names(self) -> list[str]:
         """Return the directory names of the complete snapshots, newest first."""
         with store_errors(self.directory):
-            found = os.listdir(self.directory)
+            found = os.listdir(self.directory) if self.directory.exists() else []
         names = [name for name in found if len(name) == _NAME_DIGITS and name.isdigit()]
         return sorted(names, reverse=True)
 
@@ -413,6 +412,17 @@ def _load(directory: Path) -> SnapshotInfo | None:
         if error.errno in SHORTAGE_ERRNOS:
             raise  # returning None would get a valid snapshot deleted
         return None
+
+
+def _matches(path: Path, info: SnapshotInfo) -> bool:
+    """Return whether a data file can be read and matches its manifest."""
+    try:
+        with path.open("rb") as file:
+            return _size_and_crc(file) == (info.size_bytes, info.crc)
+    except OSError as error:
+        if error.errno in SHORTAGE_ERRNOS:
+            raise
+        return False
 
 
 def _size_and_crc(file: IO[bytes], copy: IO[bytes] | None = None) -> tuple[int, int]:

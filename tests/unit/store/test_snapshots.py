@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import shutil
 import threading
 from pathlib import Path
 
@@ -60,6 +61,23 @@ def test_an_unclean_stop_restores_the_newest_snapshot(tmp_path: Path) -> None:
     assert store.applied_index == 10
     assert store.digest() == digest
     add(store, 1)
+    store.close()
+
+
+@pytest.mark.parametrize("loss", ["directory", "unreadable"])
+def test_a_lost_snapshot_is_damage_and_no_disk_failure(tmp_path: Path, loss: str) -> None:
+    snapshots = Snapshots(tmp_path / "snapshots")
+    store = opened(tmp_path / "state")
+    add(store, 10)
+    take(snapshots, store)
+    path = snapshots.data_file(snapshots.newest)
+    if loss == "directory":
+        shutil.rmtree(snapshots.directory)
+    else:
+        path.unlink()
+        path.mkdir()
+    assert (snapshots.verify(10), snapshots.newest) == (False, None)
+    assert snapshots.verify(take(snapshots, store))
     store.close()
 
 
