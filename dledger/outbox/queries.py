@@ -70,7 +70,7 @@ class Layout(NamedTuple):
     Attributes:
         indexes: The names of `BY_STATE` and `BY_KEY`. Empty if the table needs a migration.
         skips_locked: Whether the server has `SKIP LOCKED`.
-        invalid: Those of the two indexes that PostgreSQL has not finished building.
+        invalid: Those of the two indexes that PostgreSQL has not finished building, if both exist.
     """
 
     indexes: dict[tuple[str, ...], str]
@@ -100,8 +100,11 @@ def inspect_table(connection: Connection) -> Layout:
     if is_migrated:
         return Layout(found, skips_locked)
     every = connection.indexes() if invalid else {}
-    needed = [every[each] for each in (BY_STATE, BY_KEY) if each in every and each not in found]
-    return Layout({}, skips_locked, needed)
+    if BY_STATE not in every or BY_KEY not in every:
+        return Layout({}, skips_locked)
+    return Layout(
+        {}, skips_locked, [every[each] for each in (BY_STATE, BY_KEY) if each not in found]
+    )
 
 
 def _invalid_indexes(connection: Connection) -> list[str]:

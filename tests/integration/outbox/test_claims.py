@@ -365,6 +365,10 @@ def test_an_invalid_index_is_reported(shop, caplog):
         )
     assert len(shop.outbox.store(shop.engine).claim(100, in_ms(), in_ms(60))) == 1
     assert "REINDEX" in caplog.text and "_by_key" in caplog.text
+    with shop.engine.begin() as connection:
+        connection.exec_driver_sql(f"DROP INDEX {shop.table.name}_by_state")
+    shop.outbox.store(shop.engine).claim(100, in_ms(), in_ms(60))
+    assert "needs a migration" in caplog.text
 
 
 def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
