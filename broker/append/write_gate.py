@@ -91,6 +91,14 @@ class WriteGate:
         return self._raft.is_log_full or self._new_data_error() is not None
 
     @property
+    def full_replicas(self) -> Collection[str]:
+        """The replicas whose lack of space makes this one reject new data, if they are known."""
+        limit = self.limits.new_data
+        return self._raft.full_replicas or (
+            limit.replicas if self._log_end() >= limit.offset else ()
+        )
+
+    @property
     def has_space_to_lead(self) -> bool:
         """Whether the log can grow and at least twice `disk_free_min_bytes` is free on disk."""
         return self.free_bytes >= 2 * self._disk_free_min_bytes and not self._raft.is_log_full

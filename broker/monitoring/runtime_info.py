@@ -203,6 +203,7 @@ class InfoProcessor:
             "logBytes": log.size_bytes,
             "retainedOffset": store.retained_offset,
             "diskFull": context.gate.is_disk_full or raft.is_apply_blocked,
+            "diskFullAt": ";".join(context.gate.full_replicas),
             "roomToLead": context.gate.has_space_to_lead,
             "certificateDaysLeft": "" if certificate_days is None else certificate_days,
             "pid": context.pid,

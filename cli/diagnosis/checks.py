@@ -309,7 +309,8 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         used = _ratio(table.get("commitLogDiskRatio"))
         fullest = max(fullest, used)
         if table.get("diskFull") == "true":
-            level, text = Level.PROBLEM, f"{group}: the disk of {each.name} is full; writes fail"
+            names = table.get("diskFullAt", "").replace(";", " and ") or each.name
+            level, text = Level.PROBLEM, f"{group}: the disk of {names} is full; writes fail"
             break
         if used > DISK_USED_MAX:
             level = Level.WARNING
