@@ -530,13 +530,14 @@ class ClientSession:
         *,
         timeout_s: float | None = None,
         on_unknown_outcome: Callable[[], object] | None = None,
-        waits_if_busy: bool = True,
+        retries_refusals: bool = True,
     ) -> Command:
         """Send a request to a broker group's leader, retrying across failovers.
 
         The request must be idempotent, because attempts with an unknown outcome are retried.
         `on_unknown_outcome` is called for each such attempt. An attempt that the network delays may
-        take effect even after this method has returned.
+        take effect even after this method has returned. Without `retries_refusals`, the first error
+        response of the leader ends the call.
 
         An error is `definite` only if no attempt can have had an effect.
 
@@ -592,9 +593,10 @@ class ClientSession:
                     and error.code == ResponseCode.SYSTEM_ERROR
                     and not unknown
                 )
-                if final or (step is Step.WAIT and not waits_if_busy):
-                    raise error
                 has_moved = step is Step.FIND_LEADER and self.known_leader(broker_name) != address
+                is_refusal = isinstance(error, BrokerResponseError) and not has_moved
+                if final or (is_refusal and not retries_refusals):
+                    raise error
                 hints = hints + 1 if has_moved else 0
                 pause_s = (
                     0.0 if has_moved and failures <= IMMEDIATE_RETRIES_MAX else backoff_s(failures)

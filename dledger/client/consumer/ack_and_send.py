@@ -17,7 +17,6 @@ import hashlib
 import inspect
 import itertools
 import logging
-import math
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -77,14 +76,16 @@ class Input(NamedTuple):
         queue: The queue from which the message came, which may be in the retry topic.
         request: The request without outputs.
         lost: The class of the error that reports that the consumer no longer owns the message.
-        received_s: When the message's lease began, on the event loop's clock. A message without
-            a lease can always stay in the consumer, so it counts as received long ago.
+        leased_s: When the message's lease began, on the event loop's clock, if it has one.
+        is_repeated: The application repeats a failed call. It then waits like a first call, so
+            that a loop without pauses does not flood the broker.
     """
 
     queue: MessageQueue
     request: AckAndSend
     lost: type[DLedgerError]
-    received_s: float = -math.inf
+    leased_s: float | None = None
+    is_repeated: bool = False
 
 
 class _Placed(NamedTuple):
@@ -142,7 +143,7 @@ class Call:
         delay: Delay,
         priority: int | None,
     ) -> None:
-        self._is_repeated = awaits_outputs(message)
+        self.is_repeated = awaits_outputs(message)
         state = message.output_state or OutputState(OutputPhase.INTERRUPTED, 0)
         self._call_count = state.call_count + 1
         if state.phase in (OutputPhase.INTERRUPTED, OutputPhase.REJECTED):  # else `run` owns it
@@ -190,7 +191,7 @@ class Call:
     def _messages(self) -> list[Message]:
         """Return the outputs as a list, with the delay and priority of the call."""
         outputs = self._outputs
-        if self._is_repeated and isinstance(outputs, Iterator):
+        if self.is_repeated and isinstance(outputs, Iterator):
             raise InvalidParameterError(
                 f"the outputs of a repeated call are a {type(outputs).__name__}, which the earlier "
                 "call may have used up: pass a list"
@@ -465,14 +466,14 @@ class OutputSender:
         code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
         header = {"consumerGroup": self._group, "topic": source.queue.topic}
         queues = [each.queue for each in outputs]
-        may_wait = self._busy.may_wait(queues, source.received_s)
+        may_wait = source.is_repeated or self._busy.may_wait(queues, source.leased_s)
         try:
             response = await self._session.call_leader(
-                name, code, header, encode_body(request), waits_if_busy=may_wait
+                name, code, header, encode_body(request), retries_refusals=may_wait
             )
         except BrokerResponseError as error:
-            if may_wait and classify_error(error).step is Step.WAIT:
-                self._busy.record_refusal(queues, asyncio.get_running_loop().time())
+            if may_wait and _is_passing(error):
+                self._busy.record_failure(queues, asyncio.get_running_loop().time())
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise _UnsupportedError(str(unsupported_ids_error(name))) from error
             if error.code == ResponseCode.NO_MESSAGE:

@@ -70,6 +70,13 @@ class Delivery:
         """Whether `ack_and_send` is unfinished or has failed, for the message or a copy of it."""
         return awaits_outputs(self.message) or self.message.queue_offset in self.window.unsent
 
+    @property
+    def is_obstructed(self) -> bool:
+        """Whether its `ack_and_send` has met a passing obstacle, and `nack` was not called."""
+        state = self.message.output_state
+        is_interrupted = state is not None and state.phase is OutputPhase.INTERRUPTED
+        return is_interrupted and self.message.rejection is None and self.ended is None
+
     def open(self) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
         message = self.message
@@ -386,7 +393,9 @@ class DeliveryQueue:
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
         """Fail a delivery, so that the message is redelivered later."""
-        if delivery.is_open:
+        if delivery.is_obstructed:
+            self._retry(delivery, UNSENT_REASON)
+        elif delivery.is_open:
             delivery.is_open = False
             reason = Rejection(reason=_text(error))
             self.call_soon(self._reject, delivery, delivery.message.rejection or reason)
@@ -451,8 +460,12 @@ class DeliveryQueue:
                 self.call_soon(self._something_ready.set)
 
     def _retry(self, delivery: Delivery, cause: str) -> None:
-        if delivery.is_open:
-            delivery.is_open = False
+        if not delivery.is_open:
+            return
+        delivery.is_open = False
+        if delivery.is_obstructed:
+            self.call_soon(self._retry_unsent, delivery)
+        else:
             self.call_soon(self._schedule_retry, delivery, cause)
 
     def _retry_unsent(self, delivery: Delivery) -> None:
@@ -519,7 +532,8 @@ class DeliveryQueue:
         else:
             delivery.waits += 1
             delay_s = self._local.delay_s(delivery.waits)
-        logger.warning(
+        logger.log(
+            logging.WARNING if is_failure or delivery.waits == 1 else logging.DEBUG,
             "message will be delivered again: topic=%s queue=%s offset=%s delay_s=%.1f reason=%s",
             delivery.message.topic,
             delivery.message.queue_id,

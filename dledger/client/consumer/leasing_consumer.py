@@ -200,8 +200,8 @@ class LeasingConsumer(AsyncLifetime):
             input_topic=(message.original or message).topic,
             receipt=message.properties[Property.POP_CHECKPOINT],
         )
-        received_s = message.lease.received_s if message.lease else math.inf
-        source = Input(queue, request, ReceiptHandleError, received_s)
+        leased_s = message.lease.received_s if message.lease else math.inf
+        source = Input(queue, request, ReceiptHandleError, leased_s, call.is_repeated)
         acknowledge = functools.partial(self._popper.ack, message)
         results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
         self._unsent.discard([message])

@@ -187,7 +187,7 @@ class PulledInputs:
                 offset_epoch=None if window is None else window.offset_epoch,
             )
             commit = functools.partial(self._queues.commit_at, window, commit_offset)
-            source = Input(queue, request, QueueLostError)
+            source = Input(queue, request, QueueLostError, is_repeated=call.is_repeated)
             return await sender.send(source, outputs, call.shard_key, commit)
 
     async def _is_taken_over(

@@ -172,22 +172,45 @@ def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkey
     topic, requests, request_leader = getattr(stage, target), [], ClientSession.request_leader
     monkeypatch.setattr(ClientSession, "request_leader", counted)
     stage.fill(topic)
-    stage.put(b"in")
+    stage.put(b"in", b"in")
     session = SessionConfig(operation_timeout_s=2)
     config = (PushConsumerConfig if kind == "push" else SimpleConsumerConfig)(session=session)
     with getattr(stage, kind)(config=config) as consumer:
-        [message] = receive()
-        assert attempts(message) > 1
-        assert attempts(message) == 1
+        first, *others = receive()
+        assert attempts(first) > 1
+        [second] = others or receive()
+        assert attempts(second) == 1
+        assert attempts(second) > 1, "a repeated call waits"
         if kind == "simple":
-            consumer.change_invisible_duration(message, 0)
+            consumer.change_invisible_duration(first, 0)
         [message] = receive()
         assert (attempts(message) == 1) == (kind == "push")
         stage.limit(topic, 2)
         consumer.ack_and_send(message, Message(topic, b"out"))
         stage.put(b"in")
-        [message] = receive()
-        assert attempts(message) > 1, "the topic has accepted an output since its refusal"
+        assert attempts(receive()[0]) > 1, "the topic has accepted an output since its refusal"
+
+
+@pytest.mark.parametrize("way", [run, iterate])
+def test_a_full_topic_makes_no_dead_letters_if_its_error_escapes(stage, way):
+    def handle(message):
+        attempts.append(message.reconsume_times)
+        if len(attempts) == 4:
+            stage.limit(stage.near, 100)
+        consumer.ack_and_send(message, Message(stage.near, b"out"))
+        consumer.stop()
+
+    attempts = []
+    stage.fill(stage.near)
+    stage.put(b"in")
+    with stage.push(config=dataclasses.replace(IMPATIENT, reconsume_max=0)) as consumer:
+        watchdog = threading.Timer(30, consumer.stop)
+        watchdog.start()
+        while watchdog.is_alive() and not stage.outputs(stage.near):
+            with suppress(DLedgerError):
+                way(consumer, handle)
+        watchdog.cancel()
+    assert attempts == [0] * 4 and stage.outputs(stage.near) == [b"out"]
 
 
 def test_an_input_whose_outputs_are_always_invalid_becomes_a_dead_letter(stage):
