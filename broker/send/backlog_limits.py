@@ -21,14 +21,14 @@ import logging
 import sys
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from broker.context import BrokerContext
 from broker.messages.envelopes import is_selected, routing_of
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import bindings
-from broker.send.unacknowledged import Survey, Unacknowledged
+from broker.send.unacknowledged import Survey
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_row_bytes
@@ -36,8 +36,6 @@ from dledger import retention
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
-from store.state.index_buffer import message_bytes
-from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +45,7 @@ MEASURE_AGAIN_S: Final = 0.005  # at least; 20 times the cost of a measurement i
 SURVEY_PAUSE_S: Final = 0.02  # between steps; a send needs several loop iterations
 REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last refusal
 LOG_INTERVAL_S: Final = 10.0
-UNITS_PER_STEP: Final = 16_384  # about 10 ms
+_FIRST_STEPS: Final = 4  # at once for the first measurement, before which sends are refused
 _COST_SHARE: Final = 20
 _LITE_MESSAGES_PER_MEASUREMENT: Final = 256  # each may be a new lite topic, which owes much more
 _NO_ROOM: Final = "the disk is nearly full, and unconsumed messages must stay"
@@ -65,38 +63,6 @@ def was_stored(error: DLedgerError | None) -> bool | None:
     return False if error.definite else None
 
 
-def _size_bytes(store: StateStore, queue: tuple[int, int], first: int, stop: int) -> int:
-    return message_bytes(store.read_unit_bytes(*queue, first, stop - first))
-
-
-class _ByteCount:
-    """The total size of a queue's messages in `[start, stop)`, updated as that range moves."""
-
-    def __init__(self) -> None:
-        self.start = self.stop = self.size_bytes = 0
-
-    def move(self, store: StateStore, queue: tuple[int, int], start: int) -> bool:
-        """Move one step towards the range from `start` to the end. Return whether it is reached."""
-
-        def size(first: int, stop: int) -> int:
-            return _size_bytes(store, queue, first, stop)
-
-        low, high = store.queue_bounds(*queue)
-        if self.start < low or start >= self.stop:
-            self.start, self.stop, self.size_bytes = start, start, 0
-        stop = min(high, self.stop + UNITS_PER_STEP)
-        self.size_bytes += size(self.stop, stop)
-        self.stop = stop
-        if start > self.start:
-            first = min(start, self.start + UNITS_PER_STEP)
-            self.size_bytes -= size(self.start, first)
-        else:
-            first = max(start, self.start - UNITS_PER_STEP)
-            self.size_bytes += size(first, self.start)
-        self.start = first
-        return (self.start, self.stop) == (start, high)
-
-
 @dataclass(slots=True)
 class Backlog:
     """The estimated backlog of a topic with a limit.
@@ -104,22 +70,21 @@ class Backlog:
     Attributes:
         count, size_bytes: The last measurement, plus the sends that were committed since.
         sending_count, sending_bytes: The sends in flight.
-        group: The consumer group with the most unconsumed messages, or None if there is no group.
         fresh_until_s: The monotonic time before which measuring again is not worth its cost.
         resolved_at: The log index at which all unknown outcomes are known, or None if that index
             has yet to be read.
         survey: The measurement in progress, which takes several steps in a large topic.
+        is_known: False until the first measurement is complete.
     """
 
     count: int = 0
     size_bytes: int = 0
     sending_count: int = 0
     sending_bytes: int = 0
-    group: str | None = None
     fresh_until_s: float = 0.0
     resolved_at: int | None = 0
     survey: Survey | None = None
-    queues: dict[int, _ByteCount] = field(default_factory=dict)
+    is_known: bool = True
 
     def begin_send(self, count: int, size_bytes: int) -> None:
         """Record that the appender has accepted a send."""
@@ -135,22 +100,10 @@ class Backlog:
             self.count += count
             self.size_bytes += size_bytes
 
-    def measure_size(self, store: StateStore, topic_id: int, found: list[Unacknowledged]) -> bool:
-        """Set the size from each queue's messages. Return False if that needs further calls."""
-        size_bytes, is_exact = 0, True
-        for queue_id, each in enumerate(found):
-            queue = topic_id, queue_id
-            counted = self.queues.setdefault(queue_id, _ByteCount())
-            is_exact = is_exact and counted.move(store, queue, each.start)
-            # The undelivered messages of lite topics count with the average size.
-            span = store.queue_bounds(*queue)[1] - each.start
-            size_bytes += counted.size_bytes * each.undelivered // max(1, span)
-            size_bytes += sum(_size_bytes(store, queue, at, at + 1) for at in each.in_flight)
-        self.size_bytes = size_bytes
-        return is_exact
-
     def room(self, policy: RetentionPolicy) -> tuple[int, int]:
         """Return how many messages and bytes are left below the limits; at most 0 if none."""
+        if not self.is_known:
+            return 0, 0
         return (
             (policy.backlog_messages_max or sys.maxsize) - self.count - self.sending_count,
             (policy.backlog_bytes_max or sys.maxsize) - self.size_bytes - self.sending_bytes,
@@ -158,6 +111,8 @@ class Backlog:
 
     def exceeded(self, policy: RetentionPolicy, count: int, size_bytes: int) -> str | None:
         """Describe the limit that a send would exceed, if any. An empty backlog takes any send."""
+        if not self.is_known:
+            return "the leader has yet to measure its backlog"
         for name, limit, held, added in (
             (
                 retention.BACKLOG_MESSAGES_MAX,
@@ -186,6 +141,9 @@ class BacklogLimits:
         self._backlogs: dict[int, Backlog] = {}  # by topic ID
         self._refusals: dict[str, tuple[float, str]] = {}  # by topic: the last time and text
         self._unmeasured_counts = Counter[str]()  # of the messages for each parent of lite topics
+        self._slowest: dict[
+            str, str | None
+        ] = {}  # consumer groups by topic, until the next refresh
         self._is_refreshing = False
         self._quiet_until_s = 0.0
 
@@ -273,9 +231,9 @@ class BacklogLimits:
         """Return a limited topic's backlog, measured again if a send would exceed the estimate."""
         backlog = self._backlogs.get(topic.topic_id)
         if backlog is None:
-            backlog = self._backlogs[topic.topic_id] = Backlog()
-            self._measure(topic, backlog)
+            backlog = self._backlogs[topic.topic_id] = Backlog(is_known=False)
             self._start_refreshing()
+            self._measure(topic, backlog, _FIRST_STEPS)
         is_exceeded = backlog.exceeded(policy_of(topic), count, size_bytes)
         if is_exceeded and self._context.clock.monotonic() >= backlog.fresh_until_s:
             self._measure(topic, backlog)
@@ -302,7 +260,7 @@ class BacklogLimits:
                 await self._refresh()
             await asyncio.sleep(REFRESH_S)
         context.tasks.health.record_success(TASK)
-        self._backlogs, self._refusals = {}, {}
+        self._backlogs, self._refusals, self._slowest = {}, {}, {}
         self._consumption, self._is_refreshing = None, False
 
     async def _refresh(self) -> None:
@@ -311,7 +269,7 @@ class BacklogLimits:
         self._refusals = {name: last for name, last in self._refusals.items() if last[0] >= since_s}
         for name in [each for each in self._unmeasured_counts if not context.store.topic(each)]:
             del self._unmeasured_counts[name]
-        self._consumption = await Consumption.load(context)
+        self._consumption, self._slowest = await Consumption.load(context), {}
         for topic_id, backlog in list(self._backlogs.items()):
             is_exact = False
             while not is_exact:
@@ -328,7 +286,7 @@ class BacklogLimits:
                     break
                 await asyncio.sleep(SURVEY_PAUSE_S if backlog.survey else 0)
 
-    def _measure(self, topic: TopicConfig, backlog: Backlog) -> bool:
+    def _measure(self, topic: TopicConfig, backlog: Backlog, steps: int = 1) -> bool:
         """Measure a backlog with bounded work. Return False if it needs further calls."""
         context, store = self._context, self._context.store
         context.raft.apply_deferred()  # committed sends no longer count as in flight
@@ -337,30 +295,30 @@ class BacklogLimits:
         if store.applied_index < backlog.resolved_at:
             return True  # the state lacks sends that may yet be committed, so keep the estimate
         began_s = context.clock.monotonic()
-        survey = backlog.survey = backlog.survey or self._survey(topic)
-        is_exact = survey.advance()
-        if is_exact:
-            backlog.survey, backlog.group, queues = None, survey.slowest_group, survey.queues()
-            backlog.count = sum(each.total for each in queues)
-            if policy_of(topic).backlog_bytes_max is not None:
-                is_exact = backlog.measure_size(store, topic.topic_id, queues)
+        has_size = policy_of(topic).backlog_bytes_max is not None
+        survey = backlog.survey or self._survey(topic, has_size=has_size)
+        backlog.survey = None  # an error discards it
+        if is_exact := survey.advance(steps):
+            backlog.count, backlog.size_bytes = survey.totals()
+            backlog.is_known, self._slowest[topic.name] = True, survey.slowest_group
+        else:
+            backlog.survey = survey
         ended_s = context.clock.monotonic()
         backlog.fresh_until_s = ended_s + max(MEASURE_AGAIN_S, _COST_SHARE * (ended_s - began_s))
         return is_exact
 
-    def _survey(self, topic: TopicConfig) -> Survey:
+    def _survey(self, topic: TopicConfig, *, has_size: bool = False) -> Survey:
         store = self._context.store
         groups = (self._consumption or Consumption(store, {})).groups_of(topic.name)
-        return Survey(store, topic, groups)
+        return Survey(store, topic, groups, has_size=has_size)
 
     def _slowest_group(self, topic: TopicConfig) -> str | None:
         """Return the slowest consumer group, judged by the first queues if there are many."""
-        backlog = self._backlogs.get(topic.topic_id)
-        if backlog is not None and backlog.group is not None:
-            return backlog.group
-        survey = self._survey(topic)
-        survey.advance()
-        return survey.slowest_group
+        if topic.name not in self._slowest:
+            survey = self._survey(topic)
+            survey.advance()
+            self._slowest[topic.name] = survey.slowest_group
+        return self._slowest[topic.name]
 
     def _refusal(self, topic: TopicConfig, reason: str) -> str:
         """Count and log a refused send, and return the text of its error."""

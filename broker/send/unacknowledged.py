@@ -18,6 +18,7 @@ from store.state.state_store import StateStore
 
 IN_FLIGHT_MAX: Final = 4096  # messages in flight that one survey looks at individually
 POSITIONS_PER_STEP: Final = 512  # of a group in a queue; about 10 ms
+_POSITIONS_PER_SIZE: Final = 8  # the cost of summing up one queue's messages
 
 
 class Unacknowledged(NamedTuple):
@@ -86,38 +87,44 @@ def of_all(parts: Collection[Unacknowledged], high: int) -> Unacknowledged:
 class Survey:
     """One pass over the progress of a topic's consumer groups in all its queues, in steps."""
 
-    def __init__(self, store: StateStore, topic: TopicConfig, groups: Iterable[str]) -> None:
+    def __init__(
+        self, store: StateStore, topic: TopicConfig, groups: Iterable[str], *, has_size: bool
+    ) -> None:
+        """Without `has_size`, the survey only counts the messages."""
         self._store = store
         self._topic = topic
         self._groups = sorted(groups)
+        self._has_size = has_size
         self._lags = Counter[str]()
         self._in_flight_left = IN_FLIGHT_MAX
-        self._found: list[tuple[Unacknowledged, int]] = []  # with the queue's end at that time
+        self._count = self._size_bytes = 0
+        self._ends: list[int] = []  # of each queue, when it was read
 
-    def advance(self) -> bool:
+    def advance(self, steps: int = 1) -> bool:
         """Read some more queues. Return whether the survey is complete."""
         count = max(self._topic.read_queue_count, self._topic.write_queue_count)
-        stop = len(self._found) + max(1, POSITIONS_PER_STEP // max(1, len(self._groups)))
-        self._found += map(self._read, range(len(self._found), min(stop, count)))
-        return len(self._found) == count
+        cost = max(1, len(self._groups)) + _POSITIONS_PER_SIZE * self._has_size
+        stop = len(self._ends) + max(1, steps * POSITIONS_PER_STEP // cost)
+        for queue_id in range(len(self._ends), min(stop, count)):
+            self._read(queue_id)
+        return len(self._ends) == count
 
     @property
     def slowest_group(self) -> str | None:
         """The group with the most unacknowledged messages so far, or None if there is no group."""
         return max(self._groups, key=self._lags.__getitem__, default=None)
 
-    def queues(self) -> list[Unacknowledged]:
-        """Return each queue's messages, adjusted for those added and deleted since it was read."""
-        queues = []
-        for queue_id, (found, end) in enumerate(self._found):
+    def totals(self) -> tuple[int, int]:
+        """Return the number and size of the messages, with those that have arrived meanwhile."""
+        count, size_bytes = self._count, self._size_bytes
+        for queue_id, end in enumerate(self._ends):
             low, high = self._store.queue_bounds(self._topic.topic_id, queue_id)
-            start = max(low, found.start)
-            undelivered = min(found.undelivered + high - end, high - start)
-            in_flight = [at for at in found.in_flight if at >= low]
-            queues.append(Unacknowledged(start, undelivered, in_flight))
-        return queues
+            if (start := max(low, end)) < high:
+                count += high - start
+                size_bytes += self._size(queue_id, start, high)
+        return count, size_bytes
 
-    def _read(self, queue_id: int) -> tuple[Unacknowledged, int]:
+    def _read(self, queue_id: int) -> None:
         low, high = self._store.queue_bounds(self._topic.topic_id, queue_id)
         parts = []
         for group in self._groups if low < high else ():
@@ -125,4 +132,15 @@ class Survey:
             self._in_flight_left = max(0, self._in_flight_left - len(part.in_flight))
             self._lags[group] += part.total
             parts.append(part)
-        return of_all(parts or [Unacknowledged(low, high - low)], high), high
+        found = of_all(parts or [Unacknowledged(low, high - low)], high)
+        # The undelivered messages of lite topics count with the average size.
+        size_bytes = self._size(queue_id, found.start, high) * found.undelivered
+        size_bytes //= max(1, high - found.start)
+        size_bytes += sum(self._size(queue_id, at, at + 1) for at in found.in_flight)
+        self._count += found.total
+        self._size_bytes += size_bytes
+        self._ends.append(high)
+
+    def _size(self, queue_id: int, start: int, stop: int) -> int:
+        queue = self._topic.topic_id, queue_id
+        return self._store.index.message_bytes(queue, start, stop) if self._has_size else 0

@@ -2,28 +2,50 @@
 
 import asyncio
 
+from msgspec.structs import replace
+
 from broker.disk import queue_walk
+from broker.replicated.commands import encode_put_topic
 from broker.send import unacknowledged
 from broker.send.unacknowledged import Survey
 from dledger.codes import RequestCode
+from dledger.retention import BACKLOG_MESSAGES_MAX
 from tests.support.brokers import single_broker
+from tests.support.waiting import until
 
 
 async def test_a_survey_counts_the_messages_that_arrive_between_its_steps(tmp_path, monkeypatch):
-    monkeypatch.setattr(unacknowledged, "POSITIONS_PER_STEP", 4)
+    monkeypatch.setattr(unacknowledged, "POSITIONS_PER_STEP", 20)
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=3)
         for queue_id in range(3):
             await client.send("t", b"x", queue_id=queue_id)
         ext = {"consumerGroup": "fast", "topic": "t", "queueId": 0, "commitOffset": 1}
         assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, ext)).code == 0
-        survey = Survey(broker.store, broker.store.topic("t"), ["fast", "slow"])
+        survey = Survey(broker.store, broker.store.topic("t"), ["fast", "slow"], has_size=True)
         assert not survey.advance()
         await client.send("t", b"x", queue_id=0)
         broker.raft.apply_deferred()
         assert survey.advance()
-        assert [each.total for each in survey.queues()] == [2, 1, 1]
+        [unit] = broker.store.read_units(broker.store.topic("t").topic_id, 0, 0, 1)
+        assert survey.totals() == (4, 4 * unit.size_bytes)
         assert survey.slowest_group == "slow"
+
+
+async def test_a_limit_holds_before_the_first_measurement_is_complete(tmp_path, monkeypatch):
+    monkeypatch.setattr(unacknowledged, "POSITIONS_PER_STEP", 1)
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=16)
+        await client.send("t", b"x", queue_id=15)
+        limited = replace(broker.store.topic("t"), attributes={BACKLOG_MESSAGES_MAX: "2"})
+        await broker.raft.submit(encode_put_topic(limited))
+        assert "has yet to measure" in (await client.send("t", b"x")).remark
+
+        async def is_accepted():
+            return (await client.send("t", b"x")).code == 0
+
+        await until(is_accepted)
+        assert "would exceed" in (await client.send("t", b"x")).remark
 
 
 async def test_the_event_loop_runs_after_each_queue_that_takes_long(monkeypatch):
