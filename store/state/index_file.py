@@ -27,7 +27,7 @@ import msgspec
 from dledger.checksum import crc32
 from dledger.codes import ResponseCode
 from dledger.errors import RepairPendingError
-from store.durable_io import sync_directory
+from store.durable_io import make_directory, sync_directory
 from store.state import keys
 from store.state.index_buffer import Buffer, IndexBuffer, IndexRange, Queue, Run, message_bytes
 from store.state.lmdb_env import SortedFile, UnusableStateError, store_errors, write_sorted
@@ -85,6 +85,8 @@ def write_index_file(directory: Path, buffer: IndexBuffer) -> Summary:
     path = path_of(directory, buffer.range.first_index)
     temporary = path.with_suffix(".new")
     with store_errors(path):
+        if not directory.exists():
+            make_directory(directory)
         try:
             rows = ((key, _with_crc(value)) for key, value in _rows(buffer, summary))
             # A value wastes at most one page, and a small one at most its own size.

@@ -294,6 +294,8 @@ class Snapshots:
         Durability: synced on return. A crash never leaves a partial data file.
         """
         while (info := self._newest) is not None:
+            if not self.data_file(info).is_file() and not self.verify(info.applied_index):
+                continue
             try:
                 install_file(self.data_file(info), state_directory, info)
             except CorruptRecordError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from tests.integration.broker.test_disks import config, serving, until
 from tests.unit.store.test_page_checksums import flip_at
 
 
-@pytest.mark.parametrize("kind", ["index", "snapshot", "state"])
+@pytest.mark.parametrize("kind", ["index", "index folder", "snapshot", "state"])
 async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeypatch, kind) -> None:
     monkeypatch.setattr(state_repair, "PAUSE_MIN_S", 0.05)
     settings = config(tmp_path)
@@ -33,8 +34,12 @@ async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeyp
         "index": stores.store.index.readers[0].path,
         "snapshot": stores.snapshots.data_file(info),
         "state": settings.data_directory / "state" / "data.mdb",
-    }[kind]
-    flip_at(path, 100)
+    }.get(kind)
+    if path is None:
+        shutil.rmtree(stores.store.index.directory)
+        kind = "index"
+    else:
+        flip_at(path, 100)
     if kind == "state":
         await until(lambda: broker.failure is not None, "the replica stops")
         assert isinstance(broker.failure, DamagedPageError)

@@ -81,6 +81,18 @@ def test_a_lost_snapshot_is_damage_and_no_disk_failure(tmp_path: Path, loss: str
     store.close()
 
 
+def test_a_snapshot_without_its_data_file_is_not_restored(tmp_path: Path) -> None:
+    snapshots = Snapshots(tmp_path / "snapshots")
+    store = opened(tmp_path / "state")
+    add(store, 10)
+    take(snapshots, store)
+    store.close(clean=False)
+    snapshots.data_file(snapshots.newest).unlink()
+    store = opened(tmp_path / "state", "boot-2", Snapshots(tmp_path / "snapshots"))
+    assert store.applied_index == 0
+    store.close()
+
+
 def test_without_an_intact_snapshot_the_state_begins_empty(tmp_path: Path) -> None:
     snapshots = Snapshots(tmp_path / "snapshots")
     store = opened(tmp_path / "state")
