@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
 from typing import Final
 
 from broker import system_topics
 from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
+from broker.disk.trim_check import Minimums, TrimCheck
 from broker.replicated import commands
 from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.consumption import Consumption
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.model import TopicConfig
 from dledger.offset_history import EventKind, OffsetEvent
-from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +30,7 @@ Losses = Counter[tuple[str, str]]  # by topic and consumer group
 
 
 async def trim_queues(
-    context: BrokerContext, minimums: Sequence[tuple[Queue, int]], reason: str
+    context: BrokerContext, minimums: Minimums, reason: str, check: TrimCheck | None = None
 ) -> None:
     """Replicate new minimum offsets. Count and log the messages that were not consumed.
 
@@ -48,7 +47,13 @@ async def trim_queues(
     try:
         for at in range(0, len(minimums), step):
             some = minimums[at : at + step]
+            some = await check.lowered(some) if check else some
             losses, deletions = await _losses(context, consumption, some)
+            while check and len(valid := check.unchanged(some)) < len(some):
+                some = valid
+                losses, deletions = await _losses(context, consumption, some)
+            if not some:
+                continue
             deletions += history.trim_events(some)
             await raft.submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
             reported.update(losses)
@@ -59,7 +64,7 @@ async def trim_queues(
 
 
 async def _losses(
-    context: BrokerContext, consumption: Consumption, minimums: Sequence[tuple[Queue, int]]
+    context: BrokerContext, consumption: Consumption, minimums: Minimums
 ) -> tuple[Losses, list[tuple[GroupQueue, OffsetEvent]]]:
     """Return the counts of unconsumed messages below the minimums, and their history events."""
     losses: Losses = Counter()

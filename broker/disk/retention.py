@@ -37,6 +37,7 @@ from broker.disk.segment_deleter import SegmentDeleter
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.space_reclaimer import SpaceReclaimer
 from broker.disk.stores import Stores
+from broker.disk.trim_check import TrimCheck
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
 from broker.replicated.feature_levels import Level
@@ -51,6 +52,7 @@ from broker.transactions.half_message_preservation import (
 )
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError
+from dledger.model import TopicConfig
 from dledger.retention import FOREVER_MS
 from store.state.index_buffer import Queue
 
@@ -300,7 +302,10 @@ class Retention:
         """Return the minimums as the review lowers them. It omits queues that may lose nothing."""
         if not minimums or self._review is None:
             return minimums
-        return await self._review(list(minimums), lambda q: self._positions.first_from(q, 0))
+        return await self._review(list(minimums), self._first_stored)
+
+    def _first_stored(self, queue: Queue) -> int:
+        return self._positions.first_from(queue, 0)
 
     async def _trim(
         self,
@@ -308,11 +313,16 @@ class Retention:
         policies: Mapping[int, RetentionPolicy],
         reason: str,
     ) -> None:
-        """Raise minimum offsets, except in topics whose policy has changed since `policies`."""
-        if minimums:
-            now = self._policies()
-            valid = [each for each in minimums if now.get(each[0][0]) == policies.get(each[0][0])]
-            await trim_queues(self._context, valid, reason)
+        """Raise minimum offsets, except where the facts have changed since `policies`."""
+
+        def has_same_policy(topic_id: int) -> bool:
+            topic = self._stores.store.topic_by_id(topic_id)
+            return topic is not None and _own_policy(topic) == policies.get(topic_id)
+
+        check = None
+        if self._stores.store.level >= Level.FOURTH_RELEASE:  # else no message is kept or moved
+            check = TrimCheck(self._context, has_same_policy, self._first_stored)
+        await trim_queues(self._context, minimums, reason, check)
 
     async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
         """Empty and delete the segments that end at `ends`. See `Compactor.empty`."""
@@ -328,12 +338,8 @@ class Retention:
         store = self._stores.store
         if store.level < Level.FOURTH_RELEASE:
             return {}
-        policies = ((topic.topic_id, policy_of(topic)) for topic in store.topics.values())
-        return {
-            topic_id: policy
-            for topic_id, policy in policies
-            if policy.keep_until_consumed or policy.retention_ms is not None
-        }
+        topics = store.topics.values()
+        return {topic.topic_id: policy for topic in topics if (policy := _own_policy(topic))}
 
     def _retentions(self, policies: Mapping[int, RetentionPolicy]) -> list[int]:
         """Return the cluster's retention, followed by the topics' own finite retentions, in ms."""
@@ -474,6 +480,12 @@ class Retention:
             )
         if pinned is not None:
             raise _held_by_transactions(pinned)
+
+
+def _own_policy(topic: TopicConfig) -> RetentionPolicy | None:
+    """Return a topic's policy, or None if the cluster's retention applies."""
+    policy = policy_of(topic)
+    return policy if policy.keep_until_consumed or policy.retention_ms is not None else None
 
 
 def _held_by_transactions(physical_offset: int) -> DiskFullError:

@@ -33,7 +33,7 @@ def check_unchanged(context: BrokerContext, topic: TopicConfig) -> None:
         TopicChangingError: `topic` is outdated, or a change of it is in the log but not applied.
             The copy would undo that change.
     """
-    if context.store.topic(topic.name) != topic or _is_changing(context, topic.name):
+    if context.store.topic(topic.name) != topic or topic.name in changing_topics(context):
         raise TopicChangingError(f"topic {topic.name} is being changed; try again")
 
 
@@ -86,13 +86,14 @@ async def adopt_attributes(
         )
 
 
-def _is_changing(context: BrokerContext, name: str) -> bool:
-    index = context.store.applied_index + 1
+def changing_topics(context: BrokerContext) -> set[str]:
+    """Return the topics whose change or deletion is in the log but not applied."""
+    index, names = context.store.applied_index + 1, set()
     while entries := context.log.read_entries(index, _ALL, _ALL):
         for body in (entry.body for entry in entries):
-            if body[0] == CommandType.PUT_TOPIC and commands.decode_entry(body).config.name == name:
-                return True
-            if body[0] == CommandType.DELETE_TOPIC and commands.decode_entry(body).name == name:
-                return True
+            if body[0] == CommandType.PUT_TOPIC:
+                names.add(commands.decode_entry(body).config.name)
+            elif body[0] == CommandType.DELETE_TOPIC:
+                names.add(commands.decode_entry(body).name)
         index += len(entries)
-    return False
+    return names

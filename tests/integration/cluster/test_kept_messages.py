@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import sys
+from importlib import import_module
 
 import pytest
 from celery import Celery
@@ -25,6 +26,7 @@ from dledger.errors import DiskFullError, DLedgerError, PartlyDoneError, StoreEr
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.testing import LocalCluster, server_loader
+from tests.support.stored import bodies_in
 from tests.support.waiting import until, wait_until
 
 OLD_TASK = json.dumps({"headers": {"task": "mail"}, "properties": {"delivery_info": {}}}).encode()
@@ -565,6 +567,39 @@ def test_urgent_sweeps_of_many_parents_run_one_at_a_time(scene, monkeypatch):
         scene.cluster.create_topic(name, lite=True, groups=["broker-a"])
     scene.cluster._hosts["broker-a-0"]._loop.run(ask_about_all())
     assert most == [1, 1, 1]
+
+
+@pytest.mark.parametrize("change", ["keep", "join", "rewind"])
+def test_a_change_during_a_pass_of_retention_protects_the_messages(scene, monkeypatch, change):
+    def make_change():
+        if change == "keep":
+            scene.admin.retention().set(topic, keep_until_consumed=True)
+        else:
+            scene.admin.set_committed("late" if change == "join" else "early", queue, 0)
+
+    async def change_once(minimums):
+        if not changed and any(of == topic_id for (of, _), _ in minimums):
+            changed.append(await asyncio.to_thread(make_change))
+
+    async def lowered(self, minimums):
+        if change == "rewind":
+            await change_once(minimums)
+        found = await original(self, minimums)
+        await change_once(minimums)
+        return found
+
+    topic, changed = f"racing-{change}", []
+    scene.create(topic, keep_until_consumed=change != "keep")
+    scene.fill(topic)
+    if change != "keep":
+        scene.consume_all("early", topic)
+    [queue], topic_id = scene.admin.queues(topic), scene.broker().store.topic(topic).topic_id
+    check = import_module(f"{server_loader.__name__}.broker.disk.trim_check").TrimCheck
+    original = check.lowered
+    monkeypatch.setattr(check, "lowered", lowered)
+    scene.cluster.advance(days=4)
+    assert changed and scene.left(topic) == [3]
+    assert bodies_in(scene.cluster, topic) == [b"x"] * 3
 
 
 def test_a_commit_cannot_acknowledge_kept_messages_before_they_are_sent(scene, monkeypatch):
