@@ -140,7 +140,8 @@ async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> bool:
     """Check that a consumer group's online consumers would get a message from its retry topic.
 
     Returns:
-        False if that is unknown, because none is online or the user may not see them.
+        False if that is unknown, because none is online and the group has never read that topic, or
+        because the user may not see them.
 
     Raises:
         InvalidParameterError: They do not subscribe to it, or their broker would dead-letter it.
@@ -148,7 +149,7 @@ async def check_retry_topic(admin: AsyncAdmin, group: str, remedy: str) -> bool:
     with suppress(PermissionDeniedError):  # the action itself needs no such permission
         online = await admin.consumer_connections(group)
         if online is None:
-            return False
+            return await _has_read_retries(admin, group)
         if online.consume_type == "CONSUME_POP":
             return True  # the broker adds the retry topic
         if RETRY_PREFIX + group not in online.subscriptions:
@@ -179,6 +180,14 @@ async def check_retry(admin: AsyncAdmin, group: str) -> None:
                 f"restart them to retry now, or {remedy}"
             )
     await check_retry_topic(admin, group, remedy)
+
+
+async def _has_read_retries(admin: AsyncAdmin, group: str) -> bool:
+    with suppress(DLedgerError):
+        for queue in await admin.queues(RETRY_PREFIX + group):
+            if await admin.committed(group, queue) is not None:
+                return True
+    return False
 
 
 async def _has_older_leader(admin: AsyncAdmin) -> bool:
