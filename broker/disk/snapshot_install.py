@@ -125,6 +125,7 @@ class Installer:
         self._snapshots = stores.snapshots
         self._maintenance = maintenance
         self._catching_up = stores.catching_up
+        self._last_sent: SnapshotInfo | None = None
         self._task: asyncio.Task[None] | None = None
         log.subscribe_durable(self._on_durable)
         self._on_durable(log.durable_index)
@@ -139,6 +140,9 @@ class Installer:
         newest = self._snapshots.newest
         if newest is None or (level < Level.FOURTH_RELEASE and not self._snapshots.has_old_format):
             return None
+        if newest == self._last_sent:
+            self._stores.snapshot_resent.set()
+        self._last_sent = newest
         try:
             return FileReader(self._snapshots.data_file(newest), newest)
         except FileNotFoundError:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -65,7 +66,7 @@ class StateRepair:
                 self._watch_state(),
                 self._rebuild_index_files(),
                 self._repeat("state-scrub", self.scrub_state),
-                self._repeat("snapshot-scrub", self.scrub_snapshot),
+                self._repeat("snapshot-scrub", self.scrub_snapshot, self._stores.snapshot_resent),
                 self._repeat("index-scrub", self.scrub_index),
                 self._repeat("id-index-scrub", self.scrub_ids),
             )
@@ -77,10 +78,16 @@ class StateRepair:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _repeat(self, name: str, scrub: Callable[[], AsyncIterator[None]]) -> None:
-        steps = 0
+    async def _repeat(
+        self, name: str, scrub: Callable[[], AsyncIterator[None]], due: asyncio.Event | None = None
+    ) -> None:
+        """Run a scrub after each pause, which the event `due` cuts short."""
+        steps, due = 0, due or asyncio.Event()
         while True:
-            await asyncio.sleep(max(PAUSE_MIN_S, PAUSE_FACTOR * steps * STEP_S))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(PAUSE_MIN_S, PAUSE_FACTOR * steps * STEP_S)):
+                    await due.wait()
+            due.clear()
             steps = 0
             with self._health.attempt(name):
                 async for _ in scrub():

@@ -48,6 +48,7 @@ class Stores:
     Attributes:
         catching_up: An installed snapshot, up to whose index the state may be ahead of the log.
         copying: Lock held while the state is copied or the set of snapshots changes.
+        snapshot_resent: Set when a transfer of the snapshot is repeated, so it may be damaged.
     """
 
     log: CommitLog
@@ -55,6 +56,7 @@ class Stores:
     snapshots: Snapshots
     catching_up: Installation | None = None
     copying: asyncio.Lock = field(default_factory=asyncio.Lock)
+    snapshot_resent: asyncio.Event = field(default_factory=asyncio.Event)
 
     def repair_counts(self) -> dict[str, int]:
         """Return how many damaged files were replaced since the start, by kind of file."""

@@ -54,6 +54,21 @@ async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeyp
     await broker.stop()
 
 
+async def test_a_snapshot_that_is_sent_again_is_verified_at_once(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(state_repair, "PAUSE_MIN_S", 3600)
+    broker, client = await serving(config(tmp_path))
+    await until(lambda: broker.store.level >= Level.FIFTH_RELEASE, "the level is raised")
+    stores = broker._services.stores
+    flip_at(stores.snapshots.data_file(await Snapshotter(stores, InlineMaintenance()).take()), 100)
+    for _ in range(2):
+        broker.raft._snapshots.open_newest(Level.FIFTH_RELEASE).close()
+    await until(lambda: stores.repair_counts()["snapshot"] == 1, "the snapshot is removed")
+    await client.close()
+    await broker.stop()
+
+
 async def test_the_scrub_rewrites_a_damaged_mark_but_not_a_removed_one(
     tmp_path: Path, monkeypatch
 ) -> None:

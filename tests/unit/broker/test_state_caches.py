@@ -39,7 +39,10 @@ KEPT = {
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
     "delays/upkeep.py:TimerUpkeep": ("only schedules its work", "_next_scan_s _next_transfer_s"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
-    "disk/snapshot_install.py:Installer": ("installs the snapshot", "_catching_up _task"),
+    "disk/snapshot_install.py:Installer": (
+        "installs the snapshot",
+        "_catching_up _last_sent _task",
+    ),
     "disk/snapshot_scheduler.py:Snapshotter": (
         "its own copies",
         "_idle_index _is_checked _offset_end",
