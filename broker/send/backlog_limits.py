@@ -45,7 +45,7 @@ MEASURE_AGAIN_S: Final = 0.005  # at least; 20 times the cost of a measurement i
 SURVEY_PAUSE_S: Final = 0.02  # between steps; a send needs several loop iterations
 REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last refusal
 LOG_INTERVAL_S: Final = 10.0
-_FIRST_STEPS: Final = 4  # at once for the first measurement, before which sends are refused
+_FIRST_STEPS: Final = 4  # at once for the first measurement, for which sends may have to wait
 _COST_SHARE: Final = 20
 _LITE_MESSAGES_PER_MEASUREMENT: Final = 256  # each may be a new lite topic, which owes much more
 _NO_ROOM: Final = "the disk is nearly full, and unconsumed messages must stay"
@@ -74,7 +74,7 @@ class Backlog:
         resolved_at: The log index at which all unknown outcomes are known, or None if that index
             has yet to be read.
         survey: The measurement in progress, which takes several steps in a large topic.
-        is_known: False until the first measurement is complete.
+        is_known: False until the first measurement is complete. The figures are upper bounds.
     """
 
     count: int = 0
@@ -102,8 +102,6 @@ class Backlog:
 
     def room(self, policy: RetentionPolicy) -> tuple[int, int]:
         """Return how many messages and bytes are left below the limits; at most 0 if none."""
-        if not self.is_known:
-            return 0, 0
         return (
             (policy.backlog_messages_max or sys.maxsize) - self.count - self.sending_count,
             (policy.backlog_bytes_max or sys.maxsize) - self.size_bytes - self.sending_bytes,
@@ -111,8 +109,6 @@ class Backlog:
 
     def exceeded(self, policy: RetentionPolicy, count: int, size_bytes: int) -> str | None:
         """Describe the limit that a send would exceed, if any. An empty backlog takes any send."""
-        if not self.is_known:
-            return "the leader has yet to measure its backlog"
         for name, limit, held, added in (
             (
                 retention.BACKLOG_MESSAGES_MAX,
@@ -128,6 +124,8 @@ class Backlog:
             ),
         ):
             if limit is not None and held and held + added > limit:
+                if not self.is_known:
+                    return "the leader has yet to measure its backlog"
                 return f"its backlog of {held} plus {added} would exceed {name} = {limit}"
         return None
 
@@ -231,7 +229,7 @@ class BacklogLimits:
         """Return a limited topic's backlog, measured again if a send would exceed the estimate."""
         backlog = self._backlogs.get(topic.topic_id)
         if backlog is None:
-            backlog = self._backlogs[topic.topic_id] = Backlog(is_known=False)
+            backlog = self._backlogs[topic.topic_id] = self._upper_bound(topic)
             self._start_refreshing()
             self._measure(topic, backlog, _FIRST_STEPS)
         is_exceeded = backlog.exceeded(policy_of(topic), count, size_bytes)
@@ -306,6 +304,14 @@ class BacklogLimits:
         ended_s = context.clock.monotonic()
         backlog.fresh_until_s = ended_s + max(MEASURE_AGAIN_S, _COST_SHARE * (ended_s - began_s))
         return is_exact
+
+    def _upper_bound(self, topic: TopicConfig) -> Backlog:
+        context = self._context
+        context.raft.apply_deferred()
+        queue_ids = range(max(topic.read_queue_count, topic.write_queue_count))
+        bounds = (context.store.queue_bounds(topic.topic_id, queue_id) for queue_id in queue_ids)
+        count = sum(high - low for low, high in bounds)
+        return Backlog(count, context.log.size_bytes if count else 0, is_known=False)
 
     def _survey(self, topic: TopicConfig, *, has_size: bool = False) -> Survey:
         store = self._context.store

@@ -36,7 +36,10 @@ async def test_a_limit_holds_before_the_first_measurement_is_complete(tmp_path, 
     monkeypatch.setattr(unacknowledged, "POSITIONS_PER_STEP", 1)
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=16)
-        await client.send("t", b"x", queue_id=15)
+        for _ in range(2):
+            await client.send("t", b"x", queue_id=15)
+        ext = {"consumerGroup": "g", "topic": "t", "queueId": 15, "commitOffset": 1}
+        assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, ext)).code == 0
         limited = replace(broker.store.topic("t"), attributes={BACKLOG_MESSAGES_MAX: "2"})
         await broker.raft.submit(encode_put_topic(limited))
         assert "has yet to measure" in (await client.send("t", b"x")).remark
