@@ -193,7 +193,7 @@ class RocketmqMetrics:
 LAGS_MAX = 2000
 # Samples per loop iteration: a few ms of work. A leader that blocks for long is voted out.
 SAMPLES_AT_ONCE = 200
-AGES_AT_ONCE = 20  # each costs a read per queue
+QUEUES_AT_ONCE = 200  # of the backlogs; each costs a few lookups or a read
 Item = TypeVar("Item")
 Labels = TypeVar("Labels", bound=tuple[str, ...])
 Family = Metric
@@ -224,10 +224,9 @@ class BrokerMetrics(Collector):
         metrics = RocketmqMetrics(config.cluster_name, config.replica_id, statistics)
         found: list[tuple[Backlog, float]] = []
         if self._context.raft.is_serving:
-            for backlog in self._backlogs.all(LAGS_MAX):
-                found.append((backlog, self._age_s(backlog)))
-                if len(found) % AGES_AT_ONCE == 0:
-                    yield b""
+            for part in self._by_queues(self._backlogs.all(LAGS_MAX)):
+                found += ((backlog, self._age_s(backlog)) for backlog in part)
+                yield b""
         for family in metrics.collect(found):
             yield generate_latest(_SingleFamily(family))
         self._backlogs.forget([each for backlog, _ in found for each in backlog.waiting])
@@ -448,17 +447,28 @@ class BrokerMetrics(Collector):
         found: list[Backlog] = []
         yield _lags([])
         if self._context.raft.is_serving:
-            for backlog in self._backlogs.all(LAGS_MAX):
-                found.append(backlog)
-                if len(found) % SAMPLES_AT_ONCE == 0:
-                    yield _lags(found[-SAMPLES_AT_ONCE:])
-            yield _lags(found[len(found) // SAMPLES_AT_ONCE * SAMPLES_AT_ONCE :])
+            for part in self._by_queues(self._backlogs.all(LAGS_MAX)):
+                found += part
+                yield _lags(part)
         yield from self._ages(found)
         yield from self._unacked(found)
         yield from self._topic_sizes()
         yield from self._lite_topics()
         yield from self._dead_letters(found)
         yield from self._retention(found)
+
+    def _by_queues(self, backlogs: Iterable[Backlog]) -> Iterator[list[Backlog]]:
+        """Yield the backlogs in parts of about `QUEUES_AT_ONCE` queues; at least one part."""
+        part: list[Backlog] = []
+        count = 0
+        for backlog in backlogs:
+            topic = self._context.store.topic(backlog.topic)
+            part.append(backlog)
+            count += max(1, topic.read_queue_count if topic else 0)
+            if count >= QUEUES_AT_ONCE:
+                yield part
+                part, count = [], 0
+        yield part
 
     def _retention(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the retention of the consumed topics, and what it has deleted and refused."""
@@ -499,7 +509,7 @@ class BrokerMetrics(Collector):
 
     def _ages(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the age of each backlog's oldest message; 0 for an empty backlog."""
-        for part in _parts(backlogs, AGES_AT_ONCE):
+        for part in self._by_queues(backlogs):
             family = GaugeMetricFamily(
                 "dledger_consumer_oldest_unconsumed_seconds",
                 "On the leader: age of a consumer group's oldest unconsumed message.",
@@ -593,10 +603,10 @@ class _SingleFamily(Collector):
         return (self._family,)
 
 
-def _parts(items: Sequence[Item], count: int = SAMPLES_AT_ONCE) -> Iterator[Sequence[Item]]:
-    """Split `items` into chunks of `count`. An empty sequence yields one empty chunk."""
-    for start in range(0, max(1, len(items)), count):
-        yield items[start : start + count]
+def _parts(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
+    """Split `items` into chunks. An empty sequence yields one empty chunk."""
+    for start in range(0, max(1, len(items)), SAMPLES_AT_ONCE):
+        yield items[start : start + SAMPLES_AT_ONCE]
 
 
 def _lags(backlogs: Iterable[Backlog]) -> Family:

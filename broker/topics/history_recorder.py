@@ -34,6 +34,7 @@ CHANGES_MAX: Final = 8  # periods of one queue within `CHANGES_WINDOW_MS`
 CHANGES_WINDOW_MS: Final = 60_000
 FILTER_LENGTH_MAX: Final = 4096
 DELETIONS_MAX: Final = 200  # log entries for one retention pass
+DELETED_QUEUES_MAX: Final = 2000  # events in those entries, which are applied at once
 _PUSH_CONSUMER: Final = "CONSUME_PASSIVELY"
 
 Events = Sequence[tuple[int, OffsetEvent]]  # with their queue IDs
@@ -193,9 +194,12 @@ class HistoryRecorder:
         for queue, event in events:
             if self._context.store.group(queue.group) is not None:
                 by_topic.setdefault((queue.group, queue.topic), []).append((queue.queue_id, event))
+        left = DELETED_QUEUES_MAX
         with self._context.tasks.health.attempt(TASK):
             for (group, topic), some in islice(by_topic.items(), DELETIONS_MAX):
                 self.propose(group, topic, some)
+                if (left := left - len(some)) <= 0:
+                    break
 
 
 def is_skip(context: BrokerContext, group: str, topic_id: int, queue_id: int, target: int) -> bool:

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from broker.monitoring.metrics import SAMPLES_AT_ONCE, BrokerMetrics
+from broker.monitoring.metrics import QUEUES_AT_ONCE, SAMPLES_AT_ONCE, BrokerMetrics
 from broker.monitoring.metrics_server import HEAD_BYTES_MAX, MetricsServer
 from broker.runtime.quotas import MESSAGES
 from dledger.codes import RequestCode
@@ -176,6 +176,17 @@ def test_an_unusable_token_file_prevents_startup(tmp_path, content, mode, why):
 
     with pytest.raises(ConfigError, match=why):
         asyncio.run(run())
+
+
+async def test_the_lags_in_a_topic_with_many_queues_are_rendered_in_chunks(tmp_path):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=QUEUES_AT_ONCE)
+        for group in "abc":
+            ext = {"consumerGroup": group, "topic": "t", "queueId": 0, "commitOffset": 0}
+            assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, ext)).code == 0
+        pieces = list(BrokerMetrics(broker._services.context).pieces())
+    for name in (b"dledger_consumer_lag_messages{", b"dledger_consumer_oldest_unconsumed_seconds{"):
+        assert [piece.count(name) for piece in pieces if name in piece] == [1, 1, 1]
 
 
 def test_metrics_for_many_topics_are_rendered_in_chunks(tmp_path):
