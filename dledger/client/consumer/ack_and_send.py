@@ -471,9 +471,11 @@ class OutputSender:
             response = await self._session.call_leader(
                 name, code, header, encode_body(request), retries_refusals=may_wait
             )
-        except BrokerResponseError as error:
+        except DLedgerError as error:
             if may_wait and _is_passing(error):
                 self._busy.record_failure(queues, asyncio.get_running_loop().time())
+            if not isinstance(error, BrokerResponseError):
+                raise
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise _UnsupportedError(str(unsupported_ids_error(name))) from error
             if error.code == ResponseCode.NO_MESSAGE:
