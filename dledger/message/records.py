@@ -209,11 +209,13 @@ class OutputState(msgspec.Struct, frozen=True):
 
     Attributes:
         call_count: The number of calls so far, which tells two failures apart.
+        refusal: The error, if the call had no effect and can be expected to succeed later.
     """
 
     phase: OutputPhase
     call_count: int
     outputs: tuple[Message, ...] = ()
+    refusal: str = ""
 
 
 class Rejection(msgspec.Struct, frozen=True, kw_only=True):

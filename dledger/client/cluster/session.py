@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import socket
@@ -530,14 +531,14 @@ class ClientSession:
         *,
         timeout_s: float | None = None,
         on_unknown_outcome: Callable[[], object] | None = None,
-        retries_refusals: bool = True,
+        patience_s: float = math.inf,
     ) -> Command:
         """Send a request to a broker group's leader, retrying across failovers.
 
         The request must be idempotent, because attempts with an unknown outcome are retried.
         `on_unknown_outcome` is called for each such attempt. An attempt that the network delays may
-        take effect even after this method has returned. Without `retries_refusals`, the first error
-        response of the leader ends the call.
+        take effect even after this method has returned. `patience_s` limits the time for which
+        the leader's definite refusals are retried.
 
         An error is `definite` only if no attempt can have had an effect.
 
@@ -548,7 +549,8 @@ class ClientSession:
         """
         loop = asyncio.get_running_loop()
         limit = timeout_s if timeout_s is not None else self.config.operation_timeout_s
-        deadline = loop.time() + limit
+        began = loop.time()
+        deadline = began + limit
         ext: dict[str, object] = dict(
             to_ext(header) if isinstance(header, msgspec.Struct) else header or {}
         )
@@ -593,14 +595,16 @@ class ClientSession:
                     and error.code == ResponseCode.SYSTEM_ERROR
                     and not unknown
                 )
-                has_moved = step is Step.FIND_LEADER and self.known_leader(broker_name) != address
-                is_refusal = isinstance(error, BrokerResponseError) and not has_moved
-                if final or (is_refusal and not retries_refusals):
+                if final:
                     raise error
+                has_moved = step is Step.FIND_LEADER and self.known_leader(broker_name) != address
                 hints = hints + 1 if has_moved else 0
                 pause_s = (
                     0.0 if has_moved and failures <= IMMEDIATE_RETRIES_MAX else backoff_s(failures)
                 )
+                is_refusal = isinstance(error, BrokerResponseError) and not has_unknown_outcome
+                if is_refusal and not has_moved and loop.time() + pause_s >= began + patience_s:
+                    raise error
                 # An attempt without enough time would replace this error with a timeout.
                 if loop.time() + pause_s >= deadline - min(_ATTEMPT_MIN_S, limit / 4):
                     raise error

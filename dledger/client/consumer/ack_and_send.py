@@ -77,8 +77,7 @@ class Input(NamedTuple):
         request: The request without outputs.
         lost: The class of the error that reports that the consumer no longer owns the message.
         leased_s: When the message's lease began, on the event loop's clock, if it has one.
-        is_repeated: The application repeats a failed call. It then waits like a first call, so
-            that a loop without pauses does not flood the broker.
+        is_repeated: The application repeats a failed call.
     """
 
     queue: MessageQueue
@@ -183,6 +182,8 @@ class Call:
         except Exception as error:
             if not _is_passing(error):
                 outcome = state(OutputPhase.REJECTED)
+            elif isinstance(error, DLedgerError) and error.definite:
+                outcome = state(OutputPhase.INTERRUPTED, refusal=str(error))
             raise
         finally:
             message.output_state = outcome
@@ -256,7 +257,7 @@ class OutputSender:
         self._hooks = SendHookRunner((), group)
         self._ignored = IgnoredOptions(group)
         self._turns: Counter[str] = Counter()  # by topic
-        self._busy = BusyTopics()
+        self._busy = BusyTopics(session.config.operation_timeout_s)
         self._has_warned = False
 
     async def send(
@@ -466,14 +467,14 @@ class OutputSender:
         code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
         header = {"consumerGroup": self._group, "topic": source.queue.topic}
         queues = [each.queue for each in outputs]
-        may_wait = source.is_repeated or self._busy.may_wait(queues, source.leased_s)
+        patience_s = self._busy.patience_s(queues, source.leased_s, is_repeated=source.is_repeated)
         try:
             response = await self._session.call_leader(
-                name, code, header, encode_body(request), retries_refusals=may_wait
+                name, code, header, encode_body(request), patience_s=patience_s
             )
         except DLedgerError as error:
-            if may_wait and _is_passing(error):
-                self._busy.record_failure(queues, asyncio.get_running_loop().time())
+            if _is_passing(error):
+                self._busy.record_failure(queues, asyncio.get_running_loop().time(), patience_s)
             if not isinstance(error, BrokerResponseError):
                 raise
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

@@ -71,11 +71,11 @@ class Delivery:
         return awaits_outputs(self.message) or self.message.queue_offset in self.window.unsent
 
     @property
-    def is_obstructed(self) -> bool:
-        """Whether its `ack_and_send` has met a passing obstacle, and `nack` was not called."""
-        state = self.message.output_state
-        is_interrupted = state is not None and state.phase is OutputPhase.INTERRUPTED
-        return is_interrupted and self.message.rejection is None and self.ended is None
+    def refusal(self) -> str:
+        """The passing refusal of its `ack_and_send`, if there was one and `nack` was not called."""
+        if self.message.rejection is not None or self.ended is not None:
+            return ""
+        return self.window.unsent.get(self.message.queue_offset, "")
 
     def open(self) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
@@ -94,7 +94,7 @@ class Delivery:
 
     def again(self) -> Delivery:
         """Return a new `Delivery`, with a copy of the message that has no outcome yet."""
-        self.window.unsent.discard(self.message.queue_offset)
+        self.window.unsent.pop(self.message.queue_offset, None)
         return Delivery(self.window, self._restored(), self.ended, waits=self.waits)
 
     def _restored(self) -> ReceivedMessage:
@@ -393,7 +393,7 @@ class DeliveryQueue:
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
         """Fail a delivery, so that the message is redelivered later."""
-        if delivery.is_obstructed:
+        if delivery.refusal:
             self._retry(delivery, UNSENT_REASON)
         elif delivery.is_open:
             delivery.is_open = False
@@ -463,7 +463,7 @@ class DeliveryQueue:
         if not delivery.is_open:
             return
         delivery.is_open = False
-        if delivery.is_obstructed:
+        if delivery.refusal:
             self.call_soon(self._retry_unsent, delivery)
         else:
             self.call_soon(self._schedule_retry, delivery, cause)
@@ -482,8 +482,8 @@ class DeliveryQueue:
             self._schedule_retry(delivery, UNSENT_REASON)
         else:
             self._trace_outcome(delivery, success=False)
-            self.last_error = UNSENT_REASON
-            self._offer_later(delivery, Rejection(reason=UNSENT_REASON), is_failure=False)
+            self.last_error = delivery.refusal or UNSENT_REASON
+            self._offer_later(delivery, Rejection(reason=self.last_error), is_failure=False)
 
     def _schedule_retry(self, delivery: Delivery, cause: str) -> None:
         rejection = delivery.message.rejection

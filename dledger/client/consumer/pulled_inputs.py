@@ -91,7 +91,8 @@ class PulledInputs:
 
     def _failed(self, message: ReceivedMessage, window: ProcessQueue | None) -> None:
         if window is not None and window.is_unfinished(message):
-            window.unsent.add(message.queue_offset)
+            state = message.output_state
+            window.unsent[message.queue_offset] = state.refusal if state else ""
         self._deliveries.outputs_failed(message)
 
     async def _complete(self, call: Call, sender: OutputSender) -> list[SendResult]:

@@ -160,10 +160,10 @@ def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkey
         requests.append(code in (RequestCode.ACK_AND_SEND, RequestCode.ACK_AND_FORWARD))
         return await request_leader(self, name, address, code, *arguments, **options)
 
-    def attempts(message):
+    def attempts(message, to=None):
         requests.clear()
         with pytest.raises(DLedgerError, match="BACKLOG"):
-            consumer.ack_and_send(message, Message(topic, b"out"))
+            consumer.ack_and_send(message, Message(to or topic, b"out"))
         return sum(requests)
 
     def receive():
@@ -180,7 +180,10 @@ def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkey
         assert attempts(first) > 1
         [second] = others or receive()
         assert attempts(second) == 1
-        assert attempts(second) > 1, "a repeated call waits"
+        assert 1 < attempts(second) <= 5, "a repeated call waits briefly"
+        if kind == "simple":
+            stage.fill(stage.second)
+            assert 1 < attempts(second, stage.second) <= 5, "so does a call for another topic"
         if kind == "simple":
             consumer.change_invisible_duration(first, 0)
         [message] = receive()
@@ -191,13 +194,14 @@ def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkey
         assert attempts(receive()[0]) > 1, "the topic has accepted an output since its refusal"
 
 
+@pytest.mark.parametrize("passed", [lambda message: message, replace], ids=["itself", "copy"])
 @pytest.mark.parametrize("way", [run, iterate])
-def test_a_full_topic_makes_no_dead_letters_if_its_error_escapes(stage, way):
+def test_a_full_topic_makes_no_dead_letters_if_its_error_escapes(stage, way, passed):
     def handle(message):
         attempts.append(message.reconsume_times)
         if len(attempts) == 4:
             stage.limit(stage.near, 100)
-        consumer.ack_and_send(message, Message(stage.near, b"out"))
+        consumer.ack_and_send(passed(message), Message(stage.near, b"out"))
         consumer.stop()
 
     attempts = []
