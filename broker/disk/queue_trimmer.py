@@ -2,35 +2,56 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections import Counter
-from typing import Final
+from collections import Counter, deque
+from collections.abc import Callable, Sequence, Set
+from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
-from broker.disk.trim_check import Minimums, TrimCheck
+from broker.messages.retention_policy import policy_of
 from broker.replicated import commands
 from broker.runtime.consumer_activity import GroupQueue
+from broker.topics.automatic_attributes import changing_topics
 from broker.topics.consumption import Consumption
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.model import TopicConfig
 from dledger.offset_history import EventKind, OffsetEvent
+from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
 
 MINIMUMS_PER_COMMAND: Final = 1000
 # A log without space still takes tiny entries (`store.log.preallocation`).
 MINIMUMS_PER_TINY_COMMAND: Final = 40
+POSITIONS_PER_COMMAND: Final = 1024  # of a group in a queue, read in one loop iteration
 COUNTED_MAX: Final = 10_000  # distinct (topic, consumer group) counters
 NO_GROUP: Final = ""  # the consumer group under which the messages of a topic without any count
 _NAMED_MAX: Final = 20  # warnings per retention pass
 
 Losses = Counter[tuple[str, str]]  # by topic and consumer group
+Minimums = Sequence[tuple[Queue, int]]
+
+
+class Decision(NamedTuple):
+    """The basis of new minimums.
+
+    A pass of retention can take seconds. Meanwhile a user may mark a topic as kept, and a consumer
+    group may join it or go back in it. Each command is therefore checked in the loop iteration that
+    proposes it, and whatever such a change protects waits for the next pass.
+
+    Attributes:
+        has_same_policy: Returns whether a topic still has the policy of the decision.
+        first_stored: Returns a queue's first offset whose message the log still has.
+    """
+
+    has_same_policy: Callable[[TopicConfig], bool]
+    first_stored: Callable[[Queue], int]
 
 
 async def trim_queues(
-    context: BrokerContext, minimums: Minimums, reason: str, check: TrimCheck | None = None
+    context: BrokerContext, minimums: Minimums, reason: str, decision: Decision | None = None
 ) -> None:
     """Replicate new minimum offsets. Count and log the messages that were not consumed.
 
@@ -43,17 +64,16 @@ async def trim_queues(
     is_full = raft.is_log_full or raft.full_replicas
     step = min(MINIMUMS_PER_TINY_COMMAND, MINIMUMS_PER_COMMAND) if is_full else MINIMUMS_PER_COMMAND
     reported: Losses = Counter()
-    history, events = HistoryRecorder(context), []
+    history, events, waiting = HistoryRecorder(context), [], deque(minimums)
     try:
-        for at in range(0, len(minimums), step):
-            some = minimums[at : at + step]
-            some = await check.lowered(some) if check else some
-            losses, deletions = await _losses(context, consumption, some)
-            while check and len(valid := check.unchanged(some)) < len(some):
-                some = valid
-                losses, deletions = await _losses(context, consumption, some)
-            if not some:
+        while waiting:
+            some = _take(context, consumption, waiting, step)
+            if decision is not None and not (
+                some := _checked(context, consumption, some, decision)
+            ):
+                await asyncio.sleep(0)
                 continue
+            losses, deletions = _losses(context, consumption, some)
             deletions += history.trim_events(some)
             await raft.submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
             reported.update(losses)
@@ -63,13 +83,48 @@ async def trim_queues(
         history.deleted(events)
 
 
-async def _losses(
+def _take(
+    context: BrokerContext, consumption: Consumption, waiting: deque[tuple[Queue, int]], most: int
+) -> Minimums:
+    """Remove and return the minimums for one command."""
+    some: list[tuple[Queue, int]] = []
+    groups: dict[int, Set[str]] = {}
+    positions = 0
+    while waiting and len(some) < most and positions < POSITIONS_PER_COMMAND:
+        some.append(waiting.popleft())
+        (topic_id, _), _ = some[-1]
+        if topic_id not in groups:
+            topic = context.store.topic_by_id(topic_id)
+            groups[topic_id] = set() if topic is None else consumption.groups_of(topic.name)
+        positions += len(groups[topic_id])
+    return some
+
+
+def _checked(
+    context: BrokerContext, consumption: Consumption, minimums: Minimums, decision: Decision
+) -> Minimums:
+    """Return the minimums, lowered or left out where the facts have changed."""
+    store, changing, found = context.store, changing_topics(context), []
+    for queue, minimum in minimums:
+        topic, first = store.topic_by_id(queue[0]), minimum
+        if topic is None or topic.name in changing or not decision.has_same_policy(topic):
+            continue
+        if policy_of(topic).keep_until_consumed:
+            first = consumption.first_unconsumed(topic, queue[1]).offset
+        if first < minimum:
+            first = max(first, decision.first_stored(queue))  # skip what is lost
+        if (at := min(first, minimum)) > store.queue_bounds(*queue)[0]:
+            found.append((queue, at))
+    return found
+
+
+def _losses(
     context: BrokerContext, consumption: Consumption, minimums: Minimums
 ) -> tuple[Losses, list[tuple[GroupQueue, OffsetEvent]]]:
     """Return the counts of unconsumed messages below the minimums, and their history events."""
     losses: Losses = Counter()
     events = []
-    async for (topic_id, queue_id), minimum in paced(minimums):
+    for (topic_id, queue_id), minimum in minimums:
         topic = context.store.topic_by_id(topic_id)
         if topic is None:
             continue

@@ -30,14 +30,13 @@ from broker.disk.disk_budget import DiskBudget
 from broker.disk.log_start import confirm_log_start
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
-from broker.disk.queue_trimmer import trim_queues
+from broker.disk.queue_trimmer import Decision, trim_queues
 from broker.disk.queue_walk import TASK, paced, skipping_on_error
 from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.segment_deleter import SegmentDeleter
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.space_reclaimer import SpaceReclaimer
 from broker.disk.stores import Stores
-from broker.disk.trim_check import TrimCheck
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
 from broker.replicated.feature_levels import Level
@@ -315,14 +314,13 @@ class Retention:
     ) -> None:
         """Raise minimum offsets, except where the facts have changed since `policies`."""
 
-        def has_same_policy(topic_id: int) -> bool:
-            topic = self._stores.store.topic_by_id(topic_id)
-            return topic is not None and _own_policy(topic) == policies.get(topic_id)
+        def has_same_policy(topic: TopicConfig) -> bool:
+            return _own_policy(topic) == policies.get(topic.topic_id)
 
-        check = None
+        decision = None
         if self._stores.store.level >= Level.FOURTH_RELEASE:  # else no message is kept or moved
-            check = TrimCheck(self._context, has_same_policy, self._first_stored)
-        await trim_queues(self._context, minimums, reason, check)
+            decision = Decision(has_same_policy, self._first_stored)
+        await trim_queues(self._context, minimums, reason, decision)
 
     async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
         """Empty and delete the segments that end at `ends`. See `Compactor.empty`."""

@@ -69,7 +69,6 @@ KEPT = {
     "send/handler.py:SendProcessor": ("warnings that were logged", "_warned"),
     "send/message_ttl.py:TtlTopics": ("its own proposals", "_in_flight"),
     "send/unacknowledged.py:Survey": (LEADER_ONLY, None),
-    "disk/trim_check.py:TrimCheck": (LEADER_ONLY, None),
     "send/reply.py:ReplyProcessor": ("clients that are not connected", "_absent"),
     "topics/task_queues.py:TaskQueues": (
         "topic IDs are never reused",
