@@ -282,7 +282,7 @@ class BacklogLimits:
                 except DLedgerError as error:
                     context.tasks.health.record_failure(TASK, f"topic {topic.name}: {error}")
                     break
-                await asyncio.sleep(SURVEY_PAUSE_S if backlog.survey else 0)
+                await asyncio.sleep(SURVEY_PAUSE_S if backlog.survey and backlog.is_known else 0)
 
     def _measure(self, topic: TopicConfig, backlog: Backlog, steps: int = 1) -> bool:
         """Measure a backlog with bounded work. Return False if it needs further calls."""

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from broker.replicated import pop_table
 from broker.replicated.lite_table import LiteTable
 from dledger.model import TopicConfig
+from store.state.index_buffer import message_bytes
 from store.state.state_store import StateStore
 
 IN_FLIGHT_MAX: Final = 4096  # messages in flight that one survey looks at individually
@@ -136,7 +137,10 @@ class Survey:
         # The undelivered messages of lite topics count with the average size.
         size_bytes = self._size(queue_id, found.start, high) * found.undelivered
         size_bytes //= max(1, high - found.start)
-        size_bytes += sum(self._size(queue_id, at, at + 1) for at in found.in_flight)
+        for at in found.in_flight if self._has_size else ():
+            # Much cheaper for one message than the index's totals.
+            units = self._store.read_unit_bytes(self._topic.topic_id, queue_id, at, 1)
+            size_bytes += message_bytes(units)
         self._count += found.total
         self._size_bytes += size_bytes
         self._ends.append(high)
