@@ -26,22 +26,22 @@ class TopicChangingError(FlowControlError):
     """The topic is being changed or deleted. Nothing took effect; try again."""
 
 
-def check_unchanged(context: BrokerContext, topic: TopicConfig) -> None:
-    """Check that a changed copy of a topic may be proposed in this loop iteration.
+def check_unchanged(context: BrokerContext, name: str, topic: TopicConfig | None) -> None:
+    """Check that a changed copy of a topic, or a new one, may be proposed in this loop iteration.
 
     Raises:
         TopicChangingError: `topic` is outdated, or a change of it is in the log but not applied.
             The copy would undo that change.
     """
-    if context.store.topic(topic.name) != topic or topic.name in changing_topics(context):
-        raise TopicChangingError(f"topic {topic.name} is being changed; try again")
+    if context.store.topic(name) != topic or name in changing_topics(context):
+        raise TopicChangingError(f"topic {name} is being changed; try again")
 
 
 def encode_with_attribute(
     context: BrokerContext, topic: TopicConfig, name: str, value: str
 ) -> bytes:
     """Return the command that adds an attribute to a topic. Raises like `check_unchanged`."""
-    check_unchanged(context, topic)
+    check_unchanged(context, topic.name, topic)
     attributes = {**topic.attributes, name: value}
     return commands.encode_put_topic(msgspec.structs.replace(topic, attributes=attributes))
 

@@ -59,6 +59,7 @@ class TopicChanges:
         """Create or update a topic. Surplus queues are removed once they are consumed.
 
         Raises:
+            TopicChangingError: Another change came first, so `config` may be outdated.
             DLedgerError: As for `RaftNode.submit`. The call can be retried.
 
         Durability: committed on a majority and applied here on return.
@@ -70,7 +71,7 @@ class TopicChanges:
                 self._reset_s[config.name] = self._context.clock.monotonic()
         elif config.is_lite:
             await self._check_alone(config.name)
-        await self._submit(config)
+        await self._submit(config, copy_of=existing)
         try:
             await self._finish(config.name)
         except DLedgerError as error:
@@ -155,7 +156,7 @@ class TopicChanges:
         restored = msgspec.structs.replace(topic, read_queue_count=count, read_queue_goal=goal)
         await self._submit(restored, copy_of=topic)
 
-    async def _submit(self, config: TopicConfig, *, copy_of: TopicConfig | None = None) -> None:
+    async def _submit(self, config: TopicConfig, *, copy_of: TopicConfig | None) -> None:
         """Store a topic, with initial offsets in its new queues for its consumer groups.
 
         Raises:
@@ -163,8 +164,7 @@ class TopicChanges:
         """
 
         async def put_topic() -> None:
-            if copy_of is not None:
-                check_unchanged(self._context, copy_of)
+            check_unchanged(self._context, config.name, copy_of)
             await self._context.raft.submit(commands.encode_put_topic(config))
 
         store = self._context.store

@@ -30,6 +30,7 @@ from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes, check_retention
+from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups
 from broker.topics.queue_changes import TopicChanges
@@ -72,6 +73,7 @@ logger = logging.getLogger(__name__)
 PERMISSION_MAX = 7
 _LEVEL_POLLS, _LEVEL_POLL_S = 20, 0.1
 _FILTER_TYPES = ("SINGLE_TAG", "MULTI_TAG")
+_CHANGE_POLLS, _CHANGE_POLL_S = 100, 0.01
 
 
 class TopicProcessor:
@@ -90,7 +92,7 @@ class TopicProcessor:
 
         Durability: committed on a majority and applied here before the response.
         """
-        await self._put(await self._all_checked([command.header(CreateTopicHeader)]))
+        await self._put([command.header(CreateTopicHeader)])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -112,7 +114,7 @@ class TopicProcessor:
     async def create_many(self, connection: Connection, command: Command) -> None:
         """Create or update several topics. If any is invalid, change none."""
         headers = [_to_header(config) for config in decode_topic_configs(command.body)]
-        await self._put(await self._all_checked(headers))
+        await self._put(headers)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -235,10 +237,19 @@ class TopicProcessor:
 
     # --- helpers ----------------------------------------------------------------------------
 
-    async def _put(self, configs: list[TopicConfig]) -> None:
-        wanted = {config.name: config for config in configs}
+    async def _put(self, headers: list[CreateTopicHeader]) -> None:
+        await self._all_checked(headers)
+        wanted = {header.topic: header for header in headers}
         self._check_capacity(wanted.keys())
-        await change_each(wanted, lambda name: self._put_one(wanted[name]))
+        await change_each(wanted, lambda name: self._put_in_turn(wanted[name]))
+
+    async def _put_in_turn(self, header: CreateTopicHeader) -> None:
+        """Apply a request to the newest configuration, after any change that is in flight."""
+        for _ in range(_CHANGE_POLLS):
+            with suppress(TopicChangingError):
+                return await self._put_one(self._checked(header))
+            await asyncio.sleep(_CHANGE_POLL_S)
+        return await self._put_one(self._checked(header))
 
     async def _put_one(self, config: TopicConfig) -> None:
         self._context.gate.check()
