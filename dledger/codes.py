@@ -267,6 +267,7 @@ class Permission(IntFlag):
 # EXT_UNFINISHED: the pulling member is still processing messages from the queue.
 # EXT_ONLY: makes an offset commit conditional. ONLY_FIRST requires that there is no committed
 # offset; ONLY_HIGHER also accepts a lower committed offset.
+# EXT_BY_HAND: an operator sends this commit, so it is refused instead of ignored during a reset.
 # EXT_KEPT: the offset that remains committed when a conditional commit has no effect.
 # EXT_OFFSET_EPOCH: rises with each reset of a group's offset in a queue. A client reads it with the
 # offset and repeats it in its pulls and commits, which a later reset then fences.
@@ -286,6 +287,7 @@ EXT_DEDUPLICATED = "dlDeduplicated"
 EXT_UNFINISHED = "dlUnfinished"
 EXT_ONLY = "dlOnly"
 ONLY_FIRST, ONLY_HIGHER = "first", "higher"
+EXT_BY_HAND = "dlByHand"
 EXT_KEPT = "dlKept"
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"
 EXT_WALL_MS = "dlWallMs"

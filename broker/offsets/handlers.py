@@ -21,7 +21,7 @@ from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.history_recorder import HistoryRecorder
-from dledger.codes import EXT_KEPT, EXT_OFFSET_EPOCH, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
+from dledger.codes import EXT_BY_HAND, EXT_KEPT, EXT_OFFSET_EPOCH, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -127,6 +127,12 @@ class OffsetProcessor:
                 f"commitOffset must not be negative, got {header.commit_offset}"
             )
 
+        target = self._resets.target((header.consumer_group, topic.topic_id, header.queue_id))
+        if EXT_BY_HAND in command.ext and target not in (None, header.commit_offset):
+            raise InvalidParameterError(
+                f"{header.consumer_group} has yet to follow a reset to offset {target} in queue "
+                f"{header.queue_id} of {topic.name}: replace that reset, as move_offset does"
+            )
         if self._is_outdated(
             header.consumer_group, topic, header.queue_id, header.commit_offset, header.offset_epoch
         ):

@@ -419,9 +419,10 @@ class AsyncAdmin(AsyncLifetime):
     async def set_committed(self, group: str, queue: MessageQueue, offset: int) -> None:
         """Set a consumer group's committed offset for a queue.
 
-        Running consumers may overwrite the offset. Use `move_offset` to move them as well.
+        Running consumers may overwrite the offset. Use `move_offset` to move them as well. The
+        broker refuses the call while the group has yet to follow a reset to another offset.
         """
-        await self._offsets.commit(group, queue, offset)
+        await self._offsets.commit_by_hand(group, queue, offset)
 
     # --- consumer groups ------------------------------------------------------------------------
 

@@ -7,7 +7,15 @@ from functools import partial
 from typing import ClassVar, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_HIGHER, RequestCode, ResponseCode
+from dledger.codes import (
+    EXT_BY_HAND,
+    EXT_KEPT,
+    EXT_ONLY,
+    EXT_WALL_MS,
+    ONLY_HIGHER,
+    RequestCode,
+    ResponseCode,
+)
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.headers import (
@@ -93,14 +101,20 @@ class Offsets:
             On return, a majority of replicas has the offset. After an error, the outcome is
             unknown.
         """
-        header = UpdateConsumerOffsetHeader(
-            consumer_group=group,
-            topic=queue.topic,
-            queue_id=queue.queue_id,
-            commit_offset=offset,
-            offset_epoch=epoch,
-        )
-        ext, code = to_ext(header), RequestCode.UPDATE_CONSUMER_OFFSET
+        await self._commit(_commit_fields(group, queue, offset, epoch), queue, only, timeout_s)
+
+    async def commit_by_hand(self, group: str, queue: MessageQueue, offset: int) -> None:
+        """Commit for an operator, who gets an error if a pending reset would undo the commit."""
+        await self._commit(_commit_fields(group, queue, offset) | {EXT_BY_HAND: "1"}, queue)
+
+    async def _commit(
+        self,
+        ext: dict[str, object],
+        queue: MessageQueue,
+        only: str = "",
+        timeout_s: float | None = None,
+    ) -> None:
+        code = RequestCode.UPDATE_CONSUMER_OFFSET
         request = partial(self._session.call_leader, queue.broker_name, code, timeout_s=timeout_s)
         response = await request(ext | {EXT_ONLY: only or ONLY_HIGHER})
         if not only and EXT_KEPT in response.ext:
@@ -170,3 +184,16 @@ def epoch_ms(time: int | datetime.datetime) -> int:
     if time < 0:
         raise InvalidParameterError(f"invalid time {time} ms: must not be before the epoch")
     return time
+
+
+def _commit_fields(
+    group: str, queue: MessageQueue, offset: int, epoch: int | None = None
+) -> dict[str, object]:
+    header = UpdateConsumerOffsetHeader(
+        consumer_group=group,
+        topic=queue.topic,
+        queue_id=queue.queue_id,
+        commit_offset=offset,
+        offset_epoch=epoch,
+    )
+    return dict(to_ext(header))

@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import sys
+from functools import partial
 from importlib import import_module
 
 import pytest
@@ -13,6 +14,7 @@ from broker.admin import deletion_guard
 from cli.main import run
 from dledger import (
     Admin,
+    AsyncAdmin,
     ConsumeFrom,
     LiteConsumer,
     Message,
@@ -577,16 +579,10 @@ def test_a_change_during_a_pass_of_retention_protects_the_messages(scene, monkey
         else:
             scene.admin.set_committed("late" if change == "join" else "early", queue, 0)
 
-    async def change_once(minimums):
+    async def trim_queues(context, minimums, *others):
         if not changed and any(of == topic_id for (of, _), _ in minimums):
             changed.append(await asyncio.to_thread(make_change))
-
-    async def lowered(self, minimums):
-        if change == "rewind":
-            await change_once(minimums)
-        found = await original(self, minimums)
-        await change_once(minimums)
-        return found
+        await original(context, minimums, *others)
 
     topic, changed = f"racing-{change}", []
     scene.create(topic, keep_until_consumed=change != "keep")
@@ -594,12 +590,38 @@ def test_a_change_during_a_pass_of_retention_protects_the_messages(scene, monkey
     if change != "keep":
         scene.consume_all("early", topic)
     [queue], topic_id = scene.admin.queues(topic), scene.broker().store.topic(topic).topic_id
-    check = import_module(f"{server_loader.__name__}.broker.disk.trim_check").TrimCheck
-    original = check.lowered
-    monkeypatch.setattr(check, "lowered", lowered)
+    retention = import_module(f"{server_loader.__name__}.broker.disk.retention")
+    original = retention.trim_queues
+    monkeypatch.setattr(retention, "trim_queues", trim_queues)
     scene.cluster.advance(days=4)
     assert changed and scene.left(topic) == [3]
     assert bodies_in(scene.cluster, topic) == [b"x"] * 3
+
+
+def test_concurrent_changes_of_different_attributes_all_take_effect(scene):
+    async def change_all():
+        async with AsyncAdmin(nameserver=scene.cluster.nameserver) as admin:
+            change = partial(admin.retention().set, "contended")
+            await asyncio.gather(
+                change(keep_until_consumed=True),
+                change(backlog_messages_max=7),
+                admin.create_topic("contended", queue_count=1, broker_names=["broker-a"]),
+            )
+
+    scene.create("contended")
+    asyncio.run(change_all())
+    policy = scene.admin.retention().get("contended")["broker-a"]
+    assert (policy.keep_until_consumed, policy.backlog_messages_max) == (True, 7)
+
+
+def test_setting_an_offset_is_refused_while_a_reset_is_pending(scene):
+    scene.create("reset-by-mistake", keep_until_consumed=True)
+    scene.fill("reset-by-mistake")
+    [queue] = scene.admin.queues("reset-by-mistake")
+    scene.admin.set_committed("mistaken", queue, 0)
+    scene.admin.reset_offsets("mistaken", queue.topic, ConsumeFrom.LATEST)
+    with pytest.raises(DLedgerError, match="move_offset"):
+        scene.admin.set_committed("mistaken", queue, 0)
 
 
 def test_a_commit_cannot_acknowledge_kept_messages_before_they_are_sent(scene, monkeypatch):
