@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from itertools import groupby, islice
 from typing import Final, NamedTuple
 
 from broker.replicated import pop_table
@@ -19,6 +20,7 @@ from store.state.state_store import StateStore
 
 IN_FLIGHT_MAX: Final = 4096  # messages in flight that one survey looks at individually
 POSITIONS_PER_STEP: Final = 512  # of a group in a queue; about 10 ms
+_IN_FLIGHT_READS: Final = 128  # of runs of consecutive offsets, in one survey
 _POSITIONS_PER_SIZE: Final = 8  # the cost of summing up one queue's messages
 
 
@@ -98,6 +100,7 @@ class Survey:
         self._has_size = has_size
         self._lags = Counter[str]()
         self._in_flight_left = IN_FLIGHT_MAX
+        self._reads_left = _IN_FLIGHT_READS
         self._count = self._size_bytes = 0
         self._ends: list[int] = []  # of each queue, when it was read
 
@@ -137,13 +140,24 @@ class Survey:
         # The undelivered messages of lite topics count with the average size.
         size_bytes = self._size(queue_id, found.start, high) * found.undelivered
         size_bytes //= max(1, high - found.start)
-        for at in found.in_flight if self._has_size else ():
-            # Much cheaper for one message than the index's totals.
-            units = self._store.read_unit_bytes(self._topic.topic_id, queue_id, at, 1)
-            size_bytes += message_bytes(units)
+        if self._has_size and found.in_flight:
+            size_bytes += self._size_in_flight(queue_id, sorted(found.in_flight))
         self._count += found.total
         self._size_bytes += size_bytes
         self._ends.append(high)
+
+    def _size_in_flight(self, queue_id: int, offsets: list[int]) -> int:
+        """Return the size of these messages. If they are very scattered, estimate it."""
+        size_bytes = count = 0
+        runs = groupby(enumerate(offsets), key=lambda each: each[1] - each[0])
+        for _, run in islice(runs, max(1, self._reads_left)):
+            length = len(list(run))
+            units = self._store.read_unit_bytes(
+                self._topic.topic_id, queue_id, offsets[count], length
+            )
+            size_bytes, count = size_bytes + message_bytes(units), count + length
+            self._reads_left -= 1
+        return size_bytes * len(offsets) // count
 
     def _size(self, queue_id: int, start: int, stop: int) -> int:
         queue = self._topic.topic_id, queue_id

@@ -2,12 +2,13 @@
 
 import asyncio
 
+import pytest
 from msgspec.structs import replace
 
 from broker.disk import queue_walk
 from broker.replicated.commands import encode_put_topic
 from broker.send import unacknowledged
-from broker.send.unacknowledged import Survey
+from broker.send.unacknowledged import Survey, Unacknowledged
 from dledger.codes import RequestCode
 from dledger.retention import BACKLOG_MESSAGES_MAX
 from tests.support.brokers import single_broker
@@ -30,6 +31,24 @@ async def test_a_survey_counts_the_messages_that_arrive_between_its_steps(tmp_pa
         [unit] = broker.store.read_units(broker.store.topic("t").topic_id, 0, 0, 1)
         assert survey.totals() == (4, 4 * unit.size_bytes)
         assert survey.slowest_group == "slow"
+
+
+@pytest.mark.parametrize("reads", [1, 2])
+async def test_the_size_of_scattered_messages_in_flight_is_estimated(tmp_path, monkeypatch, reads):
+    monkeypatch.setattr(unacknowledged, "_IN_FLIGHT_READS", reads)
+    monkeypatch.setattr(unacknowledged, "of_group", lambda *_: Unacknowledged(4, 0, [3, 0, 1]))
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1)
+        for size in (10, 10, 5000, 1000):
+            await client.send("t", b"x" * size, queue_id=0)
+        broker.raft.apply_deferred()
+        topic = broker.store.topic("t")
+        small, _, _, large = (
+            u.size_bytes for u in broker.store.read_units(topic.topic_id, 0, 0, 4)
+        )
+        survey = Survey(broker.store, topic, ["g"], has_size=True)
+        assert survey.advance()
+        assert survey.totals() == (3, 2 * small + (small if reads == 1 else large))
 
 
 async def test_a_limit_holds_before_the_first_measurement_is_complete(tmp_path, monkeypatch):
