@@ -68,9 +68,9 @@ async def trim_queues(
     try:
         while waiting:
             some = _take(context, consumption, waiting, step)
-            if decision is not None and not (
-                some := _checked(context, consumption, some, decision)
-            ):
+            if decision is not None:
+                some = _checked(context, consumption, some, decision)
+            if not some:
                 await asyncio.sleep(0)
                 continue
             losses, deletions = _losses(context, consumption, some)

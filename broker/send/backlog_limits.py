@@ -139,9 +139,7 @@ class BacklogLimits:
         self._backlogs: dict[int, Backlog] = {}  # by topic ID
         self._refusals: dict[str, tuple[float, str]] = {}  # by topic: the last time and text
         self._unmeasured_counts = Counter[str]()  # of the messages for each parent of lite topics
-        self._slowest: dict[
-            str, str | None
-        ] = {}  # consumer groups by topic, until the next refresh
+        self._slowest: dict[str, str | None] = {}  # groups by topic, until the next refresh
         self._is_refreshing = False
         self._quiet_until_s = 0.0
 

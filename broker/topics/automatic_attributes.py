@@ -1,4 +1,4 @@
-"""Changes that the leader makes to topics by itself. They never undo a user's change."""
+"""Attributes that the leader sets by itself, and the check that no change undoes another."""
 
 from __future__ import annotations
 

@@ -161,14 +161,19 @@ class TopicChanges:
 
         Raises:
             TopicChangingError: `config` is a changed copy of a configuration that is outdated.
+                Nothing was proposed.
         """
+        is_checked = False
 
-        async def put_topic() -> None:
-            check_unchanged(self._context, config.name, copy_of)
-            await self._context.raft.submit(commands.encode_put_topic(config))
+        async def submit(command: bytes) -> None:
+            nonlocal is_checked
+            if not is_checked:
+                check_unchanged(self._context, config.name, copy_of)
+                is_checked = True
+            await self._context.raft.submit(command)
 
         store = self._context.store
-        offsets: list[bytes] = []
+        wanted = [commands.encode_put_topic(config)]
         queues = new_queues(store, config)
         if queues:
             groups = self._consumers(config.name)
@@ -179,10 +184,9 @@ class TopicChanges:
                 groups |= await remote_consumer_groups(
                     self._client, own.nameservers, config.name, here=own.broker_name
                 )
-            offsets += encode_initial_offsets(store, config.name, queues, groups)
+            wanted += encode_initial_offsets(store, config.name, queues, groups)
         # Propose all in one loop iteration, so that no other entry comes between them.
-        submitted = map(self._context.raft.submit, offsets)
-        put, *begun = await asyncio.gather(put_topic(), *submitted, return_exceptions=True)
+        put, *begun = await asyncio.gather(*map(submit, wanted), return_exceptions=True)
         if isinstance(put, BaseException):
             raise put
         for failure in begun:
