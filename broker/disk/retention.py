@@ -451,7 +451,7 @@ class Retention:
                 boundary = old if own_ms is None else expired.get(own_ms, 0)
                 minimum = positions.first_from(queue, boundary)
                 if minimum > (kept := self._first_kept(queue, policies, unconsumed)):
-                    minimum = max(kept, positions.first_from(queue, 0))  # skip what is lost
+                    minimum = max(kept, self._first_stored(queue))  # skip what is lost
                 if minimum > store.queue_bounds(*queue)[0]:
                     minimums.append((queue, minimum))
         return minimums

@@ -127,12 +127,8 @@ class OffsetProcessor:
                 f"commitOffset must not be negative, got {header.commit_offset}"
             )
 
-        target = self._resets.target((header.consumer_group, topic.topic_id, header.queue_id))
-        if EXT_BY_HAND in command.ext and target not in (None, header.commit_offset):
-            raise InvalidParameterError(
-                f"{header.consumer_group} has yet to follow a reset to offset {target} in queue "
-                f"{header.queue_id} of {topic.name}: replace that reset, as move_offset does"
-            )
+        if EXT_BY_HAND in command.ext:
+            self._check_no_pending_reset(header, topic)
         if self._is_outdated(
             header.consumer_group, topic, header.queue_id, header.commit_offset, header.offset_epoch
         ):
@@ -187,6 +183,17 @@ class OffsetProcessor:
         if self._context.store.group(name) is None and not self._catalog.may_create_group(name):
             raise _unknown_group(name)
         self._catalog.ensure_group(name, with_group)
+
+    def _check_no_pending_reset(
+        self, header: UpdateConsumerOffsetHeader, topic: TopicConfig
+    ) -> None:
+        """Raise `InvalidParameterError` if a pending offset reset would undo a commit."""
+        target = self._resets.target((header.consumer_group, topic.topic_id, header.queue_id))
+        if target not in (None, header.commit_offset):
+            raise InvalidParameterError(
+                f"{header.consumer_group} has yet to follow a reset to offset {target} in queue "
+                f"{header.queue_id} of {topic.name}: replace that reset, as move_offset does"
+            )
 
     def _skips_future_messages(self, topic: TopicConfig, queue_id: int, offset: int) -> bool:
         """Return whether a commit would acknowledge kept messages that have yet to be sent."""

@@ -1,4 +1,4 @@
-"""The topics that have refused a consumer's outputs for a passing reason. No I/O.
+"""The topics that have refused a consumer's outputs with a transient error. No I/O.
 
 An ack-and-send waits for such a topic until its timeout. If every call did, one full topic would
 starve the inputs for all others, and their leases would end unused. After one wait has failed,
@@ -43,7 +43,7 @@ class BusyTopics:
     def record_failure(
         self, queues: Iterable[MessageQueue], now_s: float, patience_s: float
     ) -> None:
-        """Record that a call has failed. One that has hardly waited proves nothing new."""
+        """Record a failed call, unless it was a single attempt at a topic known to be busy."""
         if patience_s >= self._short_s:
             self._failed_s.update(dict.fromkeys(map(_key, queues), now_s))
             self._latest_s = now_s

@@ -72,7 +72,7 @@ class Delivery:
 
     @property
     def refusal(self) -> str:
-        """The passing refusal of its `ack_and_send`, if there was one and `nack` was not called."""
+        """The transient, definite error of its `ack_and_send`; empty if none, or after `nack`."""
         if self.message.rejection is not None or self.ended is not None:
             return ""
         return self.window.unsent.get(self.message.queue_offset, "")
