@@ -19,6 +19,7 @@ from typing import Final
 
 from broker.admin.peer_groups import Heard, PeerGroups, may_span
 from broker.context import BrokerContext
+from broker.disk.queue_trimmer import Minimums
 from broker.disk.queue_walk import paced
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
@@ -32,8 +33,6 @@ from store.state.index_buffer import Queue
 
 TASK: Final = "check-deletions"
 INSPECTION_S: Final = 5.0  # per review; messages that it does not reach stay until the next
-
-Minimums = list[tuple[Queue, int]]
 
 
 class DeletionGuard:

@@ -30,7 +30,7 @@ from broker.disk.disk_budget import DiskBudget
 from broker.disk.log_start import confirm_log_start
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
-from broker.disk.queue_trimmer import Decision, trim_queues
+from broker.disk.queue_trimmer import Decision, Minimums, trim_queues
 from broker.disk.queue_walk import TASK, paced, skipping_on_error
 from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.segment_deleter import SegmentDeleter
@@ -67,9 +67,7 @@ _EXPENDABLE_TOPICS: Final = (
 _AGE: Final = "retention"
 _DISK: Final = "the disk is nearly full"
 
-Review = Callable[
-    [list[tuple[Queue, int]], Callable[[Queue], int]], Awaitable[list[tuple[Queue, int]]]
-]
+Review = Callable[[Minimums, Callable[[Queue], int]], Awaitable[Minimums]]
 
 
 def age_boundary(segments: Sequence[DatedSegment], expired_ms: int) -> int:
@@ -434,7 +432,7 @@ class Retention:
         unconsumed: Mapping[Queue, int],
         expired: Mapping[int, int],
         old: int,
-    ) -> list[tuple[Queue, int]]:
+    ) -> Minimums:
         """Return the new minimum offset of each queue that has expired messages.
 
         Args:

@@ -36,8 +36,7 @@ from dledger.message import (
 )
 from dledger.message.dead_letter_ids import (
     drop_dead_letter_id,
-    drop_foreign_origin,
-    with_dead_letter_id,
+    retry_properties,
 )
 from dledger.model import GroupConfig
 
@@ -103,8 +102,7 @@ def send_back(
     )
     times = min(message.reconsume_times + 1, RECONSUME_TIMES_MAX)
     retry_topic = system_topics.retry_topic(group.name)
-    properties = with_dead_letter_id(message)
-    drop_foreign_origin(properties, message.topic)
+    properties = retry_properties(message, message.topic)
     properties.setdefault(Property.RETRY_TOPIC, message.topic)
     properties.setdefault(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)
     for name in DELAY_PROPERTIES:

@@ -34,15 +34,18 @@ def with_dead_letter_id(message: ReceivedMessage) -> dict[str, str]:
     return properties
 
 
-def drop_foreign_origin(properties: dict[str, str], stored_topic: str) -> None:
-    """Remove the origin that a message names although it is no retry or dead letter.
+def retry_properties(message: ReceivedMessage, stored_topic: str) -> dict[str, str]:
+    """Return the properties from which a message's retries take their identity.
 
-    RocketMQ's 4.x clients keep a received message's properties when they send it on. If
-    `stored_topic` is empty, it is unknown, and nothing is removed.
+    RocketMQ's 4.x clients keep a received message's properties when they send it on, so a message
+    may name an origin although it is no retry or dead letter. That origin is left out, unless
+    `stored_topic` is empty and thus unknown.
     """
+    properties = with_dead_letter_id(message)
     if stored_topic and not stored_topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
         for name in (Property.RETRY_TOPIC, Property.ORIGIN_MESSAGE_ID, Property.DEAD_LETTER_ID):
             properties.pop(name, None)
+    return properties
 
 
 def drop_dead_letter_id(properties: dict[str, str], topic: str) -> None:

@@ -27,7 +27,7 @@ from dledger.message import (
     message_properties,
     validate_topic,
 )
-from dledger.message.dead_letter_ids import dead_letter_id, drop_foreign_origin, with_dead_letter_id
+from dledger.message.dead_letter_ids import dead_letter_id, retry_properties
 from dledger.message.send_rules import CARRIER_TOPICS
 from dledger.model import MessageQueue
 from dledger.remoting.headers import (
@@ -273,7 +273,6 @@ class Interventions:
 
 def _origin_id(message: ReceivedMessage) -> str:
     """Return the `TimerInfo.origin_id` of a message's retries."""
-    named = with_dead_letter_id(message)
-    drop_foreign_origin(named, message.topic)
+    named = retry_properties(message, message.topic)
     letter_id = dead_letter_id(named).offset_message_id
     return letter_id or named.get(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)

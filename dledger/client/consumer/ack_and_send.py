@@ -49,7 +49,7 @@ from dledger.errors import (
     RouteNotFoundError,
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
-from dledger.message.dead_letter_ids import dead_letter_id, drop_foreign_origin, with_dead_letter_id
+from dledger.message.dead_letter_ids import dead_letter_id, retry_properties
 from dledger.message.records import OutputPhase, OutputState, before_hooks
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
@@ -97,8 +97,7 @@ class _Placed(NamedTuple):
 def input_id(message: ReceivedMessage) -> str:
     """Return an id that a stored message shares with its retries, and with no other message."""
     message = before_hooks(message)
-    named, topic = with_dead_letter_id(message), message.topic
-    drop_foreign_origin(named, message.source_topic)
+    named, topic = retry_properties(message, message.source_topic), message.topic
     is_retry = named.get(Property.RETRY_TOPIC) == topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
     if topic.startswith(DEAD_LETTER_PREFIX):  # under its first topic, it is the message that failed

@@ -26,7 +26,7 @@ from dledger.client.tasks import TaskSet
 from dledger.codes import DELAY_LEVELS_MS, RETRY_PREFIX, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.message import Property, ReceivedMessage, Rejection, encode_properties
-from dledger.message.dead_letter_ids import drop_foreign_origin, with_dead_letter_id
+from dledger.message.dead_letter_ids import retry_properties
 from dledger.message.records import before_hooks
 from dledger.model import GroupConfig
 from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2
@@ -189,12 +189,10 @@ class BrokerRedelivery:
         """
         message = before_hooks(message)
         level = delay_level(rejection) or _FIRST_LEVEL + message.reconsume_times
-        own = with_dead_letter_id(message)
-        drop_foreign_origin(own, message.source_topic)
         properties = {
             Property.RETRY_TOPIC: message.topic,
             Property.ORIGIN_MESSAGE_ID: message.offset_message_id,
-            **own,
+            **retry_properties(message, message.source_topic),
             Property.DELAY: str(max(1, min(level, len(DELAY_LEVELS_MS)))),
         }
         header = SendMessageHeaderV2(

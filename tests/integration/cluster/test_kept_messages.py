@@ -9,6 +9,7 @@ from importlib import import_module
 
 import pytest
 from celery import Celery
+from msgspec.structs import replace
 
 from broker.admin import deletion_guard
 from cli.main import run
@@ -24,7 +25,13 @@ from dledger import (
 )
 from dledger.codes import TASK_PROPERTY
 from dledger.codes import RequestCode as Code
-from dledger.errors import DiskFullError, DLedgerError, PartlyDoneError, StoreError
+from dledger.errors import (
+    DiskFullError,
+    DLedgerError,
+    FlowControlError,
+    PartlyDoneError,
+    StoreError,
+)
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.testing import LocalCluster, server_loader
@@ -612,6 +619,19 @@ def test_concurrent_changes_of_different_attributes_all_take_effect(scene):
     asyncio.run(change_all())
     policy = scene.admin.retention().get("contended")["broker-a"]
     assert (policy.keep_until_consumed, policy.backlog_messages_max) == (True, 7)
+
+
+def test_an_outdated_change_of_a_topic_stores_no_initial_offsets(scene):
+    async def widen(broker):
+        current = broker.store.topic("outdated")
+        wider = replace(current, read_queue_count=2, write_queue_count=2)
+        with pytest.raises(FlowControlError, match="is being changed"):
+            await broker._services.topics._submit(wider, copy_of=replace(current, order=True))
+        return broker.store.consumer_offset("widened", "outdated", 1)
+
+    scene.create("outdated", keep_until_consumed=True)
+    scene.consume_all("widened", "outdated")
+    assert scene.on_loop("broker-a", widen) is None
 
 
 def test_setting_an_offset_is_refused_while_a_reset_is_pending(scene):
