@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
-from dledger.message.records import OutputPhase
+from dledger.message.delivery_state import DeliveryState
 
 
 class Watch:
@@ -15,24 +15,26 @@ class Watch:
 
     def __init__(self, message: ReceivedMessage) -> None:
         self._message = message
-        self._outputs = message.output_state  # an earlier failure may be made up for by the outbox
+        self._outputs = self._state.outputs  # an earlier failure may be made up for by the outbox
+
+    @property
+    def _state(self) -> DeliveryState:
+        return self._message.delivery_state or DeliveryState()
 
     @property
     def is_given_back(self) -> bool:
         """Whether the handler has asked for another delivery, or for a dead letter."""
-        lease = self._message.lease
-        is_returned = lease is not None and lease.give_backs > 0
-        return is_returned or self._message.is_nacked
+        return self._state.give_backs > 0 or self._message.is_nacked
 
     def refusal(self) -> InvalidParameterError | None:
         """Return the error that keeps the record from being committed, if there is one."""
-        message, outputs = self._message, self._message.output_state
+        message, state = self._message, self._state
         remedy = "roll back the transaction or a savepoint"
         if message.is_nacked:
             cause = "nack()"
         elif self.is_given_back:
             cause = "suspend(), reject() or change_invisible_duration() without extend=True"
-        elif outputs and outputs.phase is not OutputPhase.DONE and outputs != self._outputs:
+        elif state.awaits_outputs and state.outputs != self._outputs:
             cause, remedy = "an ack_and_send() that has not succeeded", "send through the outbox"
         else:
             return None

@@ -16,6 +16,7 @@ from dledger.message.batch import (
 )
 from dledger.message.batch_decoder import decode_stored_batch
 from dledger.message.compression import compress_body, decompress_body
+from dledger.message.delivery_state import Rejection
 from dledger.message.ids import (
     UniqueKeyGenerator,
     crc31,
@@ -60,7 +61,6 @@ from dledger.message.records import (
     SYS_FLAG_AT,
     Message,
     ReceivedMessage,
-    Rejection,
     StoredTemplate,
     decode_stored,
     encode_stored,

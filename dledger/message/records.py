@@ -20,7 +20,6 @@ topics of more than 127 bytes, because several clients always read one byte. Hos
 from __future__ import annotations
 
 import datetime
-import enum
 import math
 import struct
 from collections.abc import Iterator, Sequence
@@ -33,8 +32,8 @@ from dledger.dedup import check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError, RemoteProtocolError
 from dledger.lite import check_lite_name
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
+from dledger.message.delivery_state import DeliveryState, Rejection
 from dledger.message.ids import format_host, offset_message_id, pack_host
-from dledger.message.lease import Lease
 from dledger.message.properties import RESERVED_PROPERTIES, Property, decode_properties
 
 STORED_SIZE_AT = 0
@@ -195,37 +194,6 @@ class Message(msgspec.Struct):
         return msgspec.structs.replace(self, properties={**self.properties, name: value})
 
 
-class OutputPhase(enum.Enum):
-    """How far `ack_and_send` has got with a received message."""
-
-    INTERRUPTED = "interrupted"  # not started, cancelled, or failed for a passing reason
-    REJECTED = "rejected"  # failed, and would fail again with the same outputs
-    RUNNING = "running"
-    DONE = "done"
-
-
-class OutputState(msgspec.Struct, frozen=True):
-    """The latest call of `ack_and_send` for a received message, with its outputs once done.
-
-    Attributes:
-        call_count: The number of calls so far, which tells two failures apart.
-        refusal: The error, if the call had no effect and can be expected to succeed later.
-    """
-
-    phase: OutputPhase
-    call_count: int
-    outputs: tuple[Message, ...] = ()
-    refusal: str = ""
-
-
-class Rejection(msgspec.Struct, frozen=True, kw_only=True):
-    """A consumer's instructions for a message that it failed to process. See `nack`."""
-
-    delay_ms: int | None = None
-    reason: str = ""
-    dead_letter: bool = False
-
-
 class Content(msgspec.Struct, frozen=True, gc=False):
     """A saved copy of the fields of a received message that a hook or a handler may change."""
 
@@ -281,9 +249,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         body_crc: The checksum of the stored body.
         broker_name: The broker group that stores the message.
         rejection: The instructions given to `nack`, or None if it was not called.
-        output_state: For internal use: the state of `ack_and_send`, or None if it was not called.
         original: For internal use: the content before hooks could change it, or None.
-        lease: For internal use: the state of a simple or lite consumer's delivery.
+        delivery_state: For internal use: the state that the copies of a delivered message share.
         source_topic: For internal use: the topic from which the message was pulled or popped,
             which is the retry topic for a retry. Empty for a pull consumer.
     """
@@ -306,9 +273,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     body_crc: int = 0
     broker_name: str = ""
     rejection: Rejection | None = None
-    output_state: OutputState | None = None
     original: Content | None = None
-    lease: Lease | None = None
+    delivery_state: DeliveryState | None = None
     source_topic: str = ""
 
     def nack(
@@ -321,7 +287,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         """Mark the message as failed, so that a push consumer has it redelivered.
 
         This takes effect when the handler returns or the iterator advances. The message is then
-        sent back to the broker and redelivered to the group later, as after an exception.
+        sent back to the broker and redelivered to the group later, as after an exception. A call
+        on a copy counts too; a copy in another process must be returned to this one first.
 
         Args:
             delay: Seconds, or a timedelta, until redelivery. By default the broker increases the
@@ -338,6 +305,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
             raise InvalidParameterError(f"a delay of {seconds} s is out of range")
         delay_ms = None if seconds is None else round(seconds * 1000)
         self.rejection = Rejection(delay_ms=delay_ms, reason=reason, dead_letter=dead_letter)
+        if self.delivery_state is not None:
+            self.delivery_state.rejection = self.rejection
 
     @property
     def is_nacked(self) -> bool:
@@ -345,7 +314,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
 
         It stays true. A redelivery is a new object, for which it is false.
         """
-        return self.rejection is not None
+        state = self.delivery_state
+        return self.rejection is not None or (state is not None and state.rejection is not None)
 
     @property
     def lite_topic(self) -> str:

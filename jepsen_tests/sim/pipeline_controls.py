@@ -11,8 +11,9 @@ from broker.ack_and_send import handler
 from broker.dedup.admission import Admission
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
-from dledger.client.consumer import leasing_consumer, pulled_inputs
-from dledger.client.consumer.delivery_queue import Delivery
+from dledger.client.consumer import pulled_inputs
+from dledger.client.consumer.leasing_consumer import LeasingConsumer
+from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.message import ReceivedMessage
 from dledger.outbox.rows import Row
 from jepsen_tests.planted_faults.pipelines import decode_without_id
@@ -57,12 +58,12 @@ PIPELINE_FAULTS: dict[str, Regression] = {
     ),
     "failed-input-committed": Regression(
         text="a push consumer acknowledges an input whose ack-and-send failed",
-        patches=patched((Delivery, "awaits_outputs", False)),
+        patches=patched((UnsentInputs, "awaits_outputs", lambda _self, _message: False)),
         aim=_PIPELINE,
     ),
     "failed-input-acked": Regression(
         text="a simple consumer acknowledges an input whose ack-and-send failed",
-        patches=patched((leasing_consumer, "awaits_outputs", lambda _message: False)),
+        patches=patched((LeasingConsumer, "_refusal", lambda _self, _message: None)),
         aim=_PIPELINE,
     ),
     "relay-without-ids": Regression(

@@ -4,8 +4,8 @@ The input's broker group receives all outputs in one request, and forwards those
 groups; see `broker.ack_and_send`. Every output gets a deduplication id that is derived from the
 input, unless it has its own.
 
-A received message records the state of its call. From the call until its success, nothing else can
-acknowledge the message.
+The `DeliveryState` of a received message records its call. From the call until its success, nothing
+else can acknowledge the message.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import hashlib
 import inspect
 import itertools
 import logging
+import math
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -50,7 +51,8 @@ from dledger.errors import (
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
 from dledger.message.dead_letter_ids import dead_letter_id, retry_properties
-from dledger.message.records import OutputPhase, OutputState, before_hooks
+from dledger.message.delivery_state import DeliveryState, OutputPhase, OutputState
+from dledger.message.records import before_hooks
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -76,14 +78,12 @@ class Input(NamedTuple):
         queue: The queue from which the message came, which may be in the retry topic.
         request: The request without outputs.
         lost: The class of the error that reports that the consumer no longer owns the message.
-        leased_s: When the message's lease began, on the event loop's clock, if it has one.
         is_repeated: The application repeats a failed call.
     """
 
     queue: MessageQueue
     request: AckAndSend
     lost: type[DLedgerError]
-    leased_s: float | None = None
     is_repeated: bool = False
 
 
@@ -104,18 +104,6 @@ def input_id(message: ReceivedMessage) -> str:
         topic, origin = dead_letter_id(named)
     text = f"{topic} {origin or message.offset_message_id} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
-
-
-def awaits_outputs(message: ReceivedMessage) -> bool:
-    """Return whether `ack_and_send` was called for a message and has not succeeded."""
-    state = message.output_state
-    return state is not None and state.phase is not OutputPhase.DONE
-
-
-def is_sending(message: ReceivedMessage) -> bool:
-    """Return whether `ack_and_send` is running for a message."""
-    state = message.output_state
-    return state is not None and state.phase is OutputPhase.RUNNING
 
 
 def returns_coroutine(function: _F) -> _F:
@@ -141,11 +129,12 @@ class Call:
         delay: Delay,
         priority: int | None,
     ) -> None:
-        self.is_repeated = awaits_outputs(message)
-        state = message.output_state or OutputState(OutputPhase.INTERRUPTED, 0)
-        self._call_count = state.call_count + 1
-        if state.phase in (OutputPhase.INTERRUPTED, OutputPhase.REJECTED):  # else `run` owns it
-            message.output_state = OutputState(state.phase, self._call_count)
+        self.state = message.delivery_state = message.delivery_state or DeliveryState()
+        self.is_repeated = self.state.awaits_outputs
+        before = self.state.outputs or OutputState(OutputPhase.INTERRUPTED, 0)
+        self._call_count = before.call_count + 1
+        if before.phase in (OutputPhase.INTERRUPTED, OutputPhase.REJECTED):  # else `run` owns it
+            self.state.outputs = OutputState(before.phase, self._call_count)
         self.has_started = False
         self.message = message
         self.shard_key = shard_key
@@ -156,15 +145,15 @@ class Call:
     async def run(
         self, send: Callable[[list[Message]], Awaitable[list[SendResult]]]
     ) -> list[SendResult]:
-        """Pass the outputs to `send`, and record its outcome in the message.
+        """Pass the outputs to `send`, and record the outcome in `state`.
 
         Raises:
             LocalProtocolError: Another call for this delivery is running, or has stored others.
             InvalidParameterError, MessageRejectedError: An argument is invalid.
         """
         self.has_started = True
-        message, before = self.message, self.message.output_state
-        if is_sending(message):
+        message, before = self.message, self.state.outputs
+        if self.state.is_sending:
             raise _second_call_error(message, "is still running")
         if before is not None and before.phase is OutputPhase.DONE:
             messages = self._messages()
@@ -172,7 +161,7 @@ class Call:
                 raise _second_call_error(message, "has stored other outputs")
             return await send(messages)
         state = functools.partial(OutputState, call_count=self._call_count)
-        message.output_state, outcome = state(OutputPhase.RUNNING), state(OutputPhase.INTERRUPTED)
+        self.state.outputs, outcome = state(OutputPhase.RUNNING), state(OutputPhase.INTERRUPTED)
         try:
             messages = self._messages()
             done = state(OutputPhase.DONE, outputs=self._snapshot(messages))
@@ -181,11 +170,11 @@ class Call:
         except Exception as error:
             if not _is_passing(error):
                 outcome = state(OutputPhase.REJECTED)
-            elif isinstance(error, DLedgerError) and error.definite:
+            elif is_refusal(error):
                 outcome = state(OutputPhase.INTERRUPTED, refusal=str(error))
             raise
         finally:
-            message.output_state = outcome
+            self.state.outputs = outcome
         return results
 
     def _messages(self) -> list[Message]:
@@ -229,6 +218,11 @@ def _is_passing(error: Exception) -> bool:
         return False
     is_busy = classify_error(error).step in (Step.WAIT, Step.FIND_LEADER)
     return is_busy or not error.definite or isinstance(error, QueueLostError)
+
+
+def is_refusal(error: Exception) -> bool:
+    """Return whether a call had no effect, and can be expected to succeed later."""
+    return isinstance(error, DLedgerError) and error.definite and _is_passing(error)
 
 
 class _UnsupportedError(MessageRejectedError):
@@ -466,14 +460,19 @@ class OutputSender:
         code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
         header = {"consumerGroup": self._group, "topic": source.queue.topic}
         queues = [each.queue for each in outputs]
-        patience_s = self._busy.patience_s(queues, source.leased_s, is_repeated=source.is_repeated)
+        patience_s = self._busy.patience_s(queues, is_repeated=source.is_repeated)
+        now_s = asyncio.get_running_loop().time
+        started_s = now_s()
         try:
             response = await self._session.call_leader(
                 name, code, header, encode_body(request), patience_s=patience_s
             )
+        except asyncio.CancelledError:
+            self._busy.record_cancellation(queues, now_s() - started_s)
+            raise
         except DLedgerError as error:
-            if _is_passing(error):
-                self._busy.record_failure(queues, asyncio.get_running_loop().time(), patience_s)
+            if _is_passing(error) and patience_s == math.inf:
+                self._busy.record_failure(queues)
             if not isinstance(error, BrokerResponseError):
                 raise
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

@@ -179,7 +179,8 @@ class OrderedBatchCollector:
         """Acknowledge the messages before the first that has failed; requeue the rest."""
         deliveries = batch.deliveries
         for number, delivery in enumerate(deliveries, 1):
-            has_failed = delivery.message.rejection is not None or delivery.awaits_outputs
+            is_unsent = self._deliveries.unsent.awaits_outputs(delivery.message)
+            has_failed = is_unsent or delivery.rejection is not None
             if has_failed or number == len(deliveries):
                 self._deliveries.requeue_following(deliveries[number:])
                 self._deliveries.finish(delivery)
@@ -198,6 +199,6 @@ class OrderedBatchCollector:
         """Requeue the messages, in order, for immediate redelivery."""
         first, *following = batch.deliveries
         # A `nack` counts only if the handler returns.
-        first.message = msgspec.structs.replace(first.message, rejection=None)
+        first.message = msgspec.structs.replace(first.message, rejection=None, delivery_state=None)
         self._deliveries.requeue_following(following)
         self._deliveries.requeue(first)

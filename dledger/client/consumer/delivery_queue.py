@@ -19,16 +19,18 @@ from dataclasses import dataclass
 
 import msgspec
 
-from dledger.client.consumer.ack_and_send import UNSENT_REASON, awaits_outputs
+from dledger.client.consumer.ack_and_send import UNSENT_REASON
 from dledger.client.consumer.admin_handlers import OutcomeCallback
 from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.ordering import OrderedBuffer
 from dledger.client.consumer.process_queue import LocalFailure, ProcessQueue
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
+from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
-from dledger.message.records import Content, OutputPhase
+from dledger.message.delivery_state import DeliveryState, OutputPhase
+from dledger.message.records import Content
 
 logger = logging.getLogger(__name__)
 
@@ -66,22 +68,17 @@ class Delivery:
         return self.message.queue_offset < self.window.skipped_end
 
     @property
-    def awaits_outputs(self) -> bool:
-        """Whether `ack_and_send` is unfinished or has failed, for the message or a copy of it."""
-        return awaits_outputs(self.message) or self.message.queue_offset in self.window.unsent
-
-    @property
-    def refusal(self) -> str:
-        """The transient, definite error of its `ack_and_send`; empty if none, or after `nack`."""
-        if self.message.rejection is not None or self.ended is not None:
-            return ""
-        return self.window.unsent.get(self.message.queue_offset, "")
+    def rejection(self) -> Rejection | None:
+        """The instructions given to `nack`, for the message or a copy of it."""
+        state = self.message.delivery_state
+        return (state and state.rejection) or self.message.rejection
 
     def open(self) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
         message = self.message
         self.is_open = True
         self.stored = Content.of(message)
+        message.delivery_state = DeliveryState()
         if message.sys_flag & _COMPRESSED:
             decompress_body(message)
 
@@ -94,11 +91,10 @@ class Delivery:
 
     def again(self) -> Delivery:
         """Return a new `Delivery`, with a copy of the message that has no outcome yet."""
-        self.window.unsent.pop(self.message.queue_offset, None)
         return Delivery(self.window, self._restored(), self.ended, waits=self.waits)
 
     def _restored(self) -> ReceivedMessage:
-        message = msgspec.structs.replace(self.message, rejection=None, output_state=None)
+        message = msgspec.structs.replace(self.message, rejection=None, delivery_state=None)
         if self.stored is not None:
             self.stored.restore(message)
         return message
@@ -147,6 +143,7 @@ class DeliveryQueue:
         self._paused = False
         self._is_blocked = False  # stopping or paused: one flag for the hot path
         self._reset_checks: deque[None] = deque()  # one per pending check; delivery waits for all
+        self.unsent = UnsentInputs()
         self.last_error = ""  # the reason for the latest failure of any message
 
     def __repr__(self) -> str:
@@ -285,9 +282,7 @@ class DeliveryQueue:
             if delivery.window.dropped:
                 continue
             if self._ordered_buffer is None or self._ordered_buffer.take(delivery):
-                if self._tracer is not None:
-                    delivery.handed = self._tracer.handed(delivery.message)
-                delivery.open()
+                self._hand_out(delivery)
                 return delivery
             self.call_soon(self._lost, delivery.window)
         return None
@@ -300,9 +295,7 @@ class DeliveryQueue:
             else self._ordered_buffer.take_following(delivery, count_max)
         )
         for other in found:
-            if self._tracer is not None:
-                other.handed = self._tracer.handed(other.message)
-            other.open()
+            self._hand_out(other)
         if delivery.window.calls is not None:
             delivery.window.calls.begin_batch([other.message for other in found])
         return found
@@ -348,12 +341,11 @@ class DeliveryQueue:
         if not delivery.is_open:
             return
         delivery.is_open = False
-        rejection = delivery.message.rejection
+        rejection = delivery.rejection
         if rejection is not None:
             self.call_soon(self._reject, delivery, rejection)
             return
-        has_call = delivery.message.output_state is not None or delivery.window.unsent
-        if has_call and delivery.awaits_outputs:
+        if self.unsent.awaits_outputs(delivery.message):
             self.call_soon(self._retry_unsent, delivery)
             return
         self._trace_outcome(delivery, success=True)
@@ -372,7 +364,7 @@ class DeliveryQueue:
         if delivery.ended is not None:
             return True
         is_lost = window.released or (buffer is not None and not buffer.is_held(window.queue))
-        return not (is_lost or delivery.awaits_outputs)
+        return not (is_lost or self.unsent.awaits_outputs(delivery.message))
 
     def outputs_stored(self, message: ReceivedMessage) -> None:
         """Record that `ack_and_send` has acknowledged a message. Call on the event loop."""
@@ -393,12 +385,12 @@ class DeliveryQueue:
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
         """Fail a delivery, so that the message is redelivered later."""
-        if delivery.refusal:
+        if self._refusal(delivery):
             self._retry(delivery, UNSENT_REASON)
         elif delivery.is_open:
             delivery.is_open = False
             reason = Rejection(reason=_text(error))
-            self.call_soon(self._reject, delivery, delivery.message.rejection or reason)
+            self.call_soon(self._reject, delivery, delivery.rejection or reason)
 
     def fail_silently(self, delivery: Delivery) -> None:
         """Fail a delivery whose `for` loop ended with an exception that the client cannot see.
@@ -420,7 +412,7 @@ class DeliveryQueue:
         if not delivery.is_open:
             return
         delivery.is_open = False
-        rejection = delivery.message.rejection
+        rejection = delivery.rejection
         if rejection is not None:
             self.call_soon(self._reject, delivery, rejection)
         else:
@@ -445,6 +437,19 @@ class DeliveryQueue:
 
     # --- internals ----------------------------------------------------------------------------
 
+    def _hand_out(self, delivery: Delivery) -> None:
+        if self._tracer is not None:
+            delivery.handed = self._tracer.handed(delivery.message)
+        delivery.open()
+        self.unsent.discard((delivery.message,))
+
+    def _refusal(self, delivery: Delivery) -> str:
+        """Return the transient, definite error of `ack_and_send`, if `nack` was not called."""
+        if delivery.rejection is not None or delivery.ended is not None:
+            return ""
+        state = self.unsent.state_of(delivery.message)
+        return state.outputs.refusal if state and state.outputs else ""
+
     def _trace_outcome(self, delivery: Delivery, *, success: bool) -> None:
         if self._tracer is not None and delivery.handed is not None:
             self._tracer.finished(delivery.handed, delivery.message, success=success)
@@ -463,7 +468,7 @@ class DeliveryQueue:
         if not delivery.is_open:
             return
         delivery.is_open = False
-        if delivery.refusal:
+        if self._refusal(delivery):
             self.call_soon(self._retry_unsent, delivery)
         else:
             self.call_soon(self._schedule_retry, delivery, cause)
@@ -474,19 +479,20 @@ class DeliveryQueue:
         A passing obstacle, such as a full topic, is no fault of the message. The message then stays
         in this consumer and uses up no retry.
         """
-        state = delivery.message.output_state
+        state = self.unsent.state_of(delivery.message)
+        outputs = state and state.outputs
         if delivery.ended is None and delivery.window.has_finished(delivery.message.queue_offset):
             self._trace_outcome(delivery, success=True)
             self._settle(delivery)  # the call has succeeded meanwhile
-        elif delivery.ended is not None or (state and state.phase is OutputPhase.REJECTED):
+        elif delivery.ended is not None or (outputs and outputs.phase is OutputPhase.REJECTED):
             self._schedule_retry(delivery, UNSENT_REASON)
         else:
             self._trace_outcome(delivery, success=False)
-            self.last_error = delivery.refusal or UNSENT_REASON
+            self.last_error = self._refusal(delivery) or UNSENT_REASON
             self._offer_later(delivery, Rejection(reason=self.last_error), is_failure=False)
 
     def _schedule_retry(self, delivery: Delivery, cause: str) -> None:
-        rejection = delivery.message.rejection
+        rejection = delivery.rejection
         reason = Rejection(reason=cause)
         if rejection is None and delivery.ended is None and not delivery.message.reconsume_times:
             self._trace_outcome(delivery, success=False)

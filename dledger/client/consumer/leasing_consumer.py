@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
-import math
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
 
 from dledger.client.cluster.session import ClientSession
@@ -17,8 +16,8 @@ from dledger.client.consumer.ack_and_send import (
     Input,
     Outputs,
     OutputSender,
-    awaits_outputs,
     input_id,
+    is_refusal,
     returns_coroutine,
 )
 from dledger.client.consumer.pop_requests import (
@@ -39,7 +38,7 @@ from dledger.errors import (
     ReceiptHandleError,
 )
 from dledger.message import Message, Property, ReceivedMessage, Rejection, validate_group
-from dledger.message.lease import Lease
+from dledger.message.delivery_state import DeliveryState
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
@@ -56,13 +55,13 @@ def lease_ms(seconds: float) -> int:
 
 def mark_given_back(message: ReceivedMessage) -> None:
     """Keep an inbox from committing a message's record. Call it before a request that may fail."""
-    if message.lease is not None:
-        message.lease.give_backs += 1
+    if message.delivery_state is not None:
+        message.delivery_state.give_backs += 1
 
 
 def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
-    lease = message.lease
-    if lease is None or not lease.is_rolled_back or lease.is_dead_letter:
+    state = message.delivery_state
+    if state is None or not state.is_rolled_back or state.is_dead_letter:
         return None
     return ReceiptHandleError(
         f"message {message.message_id} cannot be acknowledged, because the inbox rolled its work "
@@ -172,18 +171,20 @@ class LeasingConsumer(AsyncLifetime):
         After an error, `ack` refuses the message, which is redelivered when its lease ends. Until
         then you can repeat the call, shorten the lease, or `reject` the message.
 
+        A transient, `definite` error, such as that of a full topic, uses up no retry. The lease
+        then starts again with a new receipt handle, as after `change_invisible_duration`.
+
         Raises:
             ReceiptHandleError: The message's lease has ended. Nothing took effect if the error is
                 `definite`.
         """
         call = Call(message, outputs, shard_key, delay, priority)
-        if awaits_outputs(message):
-            self._unsent.add(message)
+        self._unsent.add(message, call.state)
         return call.run(functools.partial(self._send, call))
 
     def _refusal(self, message: ReceivedMessage) -> ReceiptHandleError | None:
         """Return the reason why a message, or a copy, must not be acknowledged."""
-        if awaits_outputs(message) or message in self._unsent:
+        if self._unsent.awaits_outputs(message):
             return _unsent_error(message)
         return _rollback_error(message)
 
@@ -200,10 +201,16 @@ class LeasingConsumer(AsyncLifetime):
             input_topic=(message.original or message).topic,
             receipt=message.properties[Property.POP_CHECKPOINT],
         )
-        leased_s = message.lease.received_s if message.lease else math.inf
-        source = Input(queue, request, ReceiptHandleError, leased_s, call.is_repeated)
+        source = Input(queue, request, ReceiptHandleError, call.is_repeated)
         acknowledge = functools.partial(self._popper.ack, message)
-        results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
+        try:
+            results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
+        except DLedgerError as error:
+            if is_refusal(error) and not call.state.is_uncounted:
+                call.state.is_uncounted = True  # even after an error, which may hide a success
+                with suppress(DLedgerError):
+                    await self._popper.uncount(message)
+            raise
         self._unsent.discard([message])
         return results
 
@@ -257,17 +264,16 @@ class LeasingConsumer(AsyncLifetime):
                 f"broker group {broker_name} did not confirm the dead letter; the message "
                 "will be redelivered"
             )
-        if message.lease is not None:
-            message.lease.is_dead_letter = True
+        if message.delivery_state is not None:
+            message.delivery_state.is_dead_letter = True
         await self._popper.ack(message)
 
     def _delivered(self, messages: list[ReceivedMessage]) -> None:
         """Start to follow the messages of a pop."""
         self._nacks.watch(messages)
         self._unsent.discard(messages)
-        now_s = asyncio.get_running_loop().time()
         for message in messages:
-            message.lease = Lease(received_s=now_s)
+            message.delivery_state = DeliveryState()
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:

@@ -6,7 +6,6 @@ import asyncio
 import datetime
 from typing import Any
 
-from dledger.client.consumer.ack_and_send import awaits_outputs, is_sending
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.message import ReceivedMessage
 
@@ -60,7 +59,7 @@ class ManualAckQueue(DeliveryQueue):
 
     def acknowledge(self, message: ReceivedMessage) -> bool:
         """Acknowledge the unacknowledged deliveries of a message; return whether that counts."""
-        if awaits_outputs(message):
+        if message.delivery_state is not None and message.delivery_state.awaits_outputs:
             return False
         is_acknowledged = False
         for delivery in self._forget_all(message):
@@ -71,14 +70,12 @@ class ManualAckQueue(DeliveryQueue):
     def outputs_stored(self, message: ReceivedMessage) -> None:
         """Acknowledge the unacknowledged deliveries of a message."""
         for delivery in self._forget_all(message):
-            delivery.message.output_state = message.output_state
             super().finish(delivery)
 
     def outputs_failed(self, message: ReceivedMessage) -> None:
         """Redeliver a message soon, if it has left its handler or loop."""
         for is_direct in (False, True):
             if (delivery := self._open.get(_key(message, is_direct))) is not None:
-                delivery.message.output_state = message.output_state
                 self._expire_soon(delivery)
 
     def reject(
@@ -94,7 +91,7 @@ class ManualAckQueue(DeliveryQueue):
         delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
         if delivery is None:
             return False
-        delivery.message.rejection = message.rejection  # `message` may be a copy
+        delivery.message.rejection = message.rejection  # `message` may be rebuilt
         if delivery.window.released and delivery.ended is None:
             self._offer_now(delivery)  # the new owner has it, so a retry would be a second copy
             return False
@@ -106,14 +103,14 @@ class ManualAckQueue(DeliveryQueue):
     def finish(self, delivery: Delivery) -> None:
         """Keep the message unacknowledged until `ack`, or reject it if its `nack` was called."""
         key = _key(delivery.message, delivery.ended is not None)
-        if delivery.message.rejection is not None:
+        if delivery.rejection is not None:
             self._forget_this(delivery)
             super().finish(delivery)
         elif self._open.get(key) is delivery:
             self._awaiting_ack[key] = None
             if key not in self._open:  # another thread has just acknowledged it
                 self._forget(key)
-            elif delivery.awaits_outputs:
+            elif self.unsent.awaits_outputs(delivery.message):
                 self.call_soon(self._expire_soon, delivery)
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
@@ -145,7 +142,8 @@ class ManualAckQueue(DeliveryQueue):
         """Redeliver a message whose `ack_and_send` has failed, since `ack` would not end it."""
         key = _key(delivery.message, delivery.ended is not None)
         is_waiting = key in self._awaiting_ack and self._open.get(key) is delivery
-        has_failed = delivery.awaits_outputs and not is_sending(delivery.message)
+        state = self.unsent.state_of(delivery.message)
+        has_failed = state is not None and state.awaits_outputs and not state.is_sending
         if is_waiting and has_failed and self._forget(key) is not None:
             super().finish(delivery)
 

@@ -181,6 +181,12 @@ class Popper:
             return False
         return True
 
+    async def uncount(self, message: ReceivedMessage) -> None:
+        """Undo the count of a delivery and restart its lease, unless its broker group is down."""
+        handle, _ = self._handle(message)
+        if self._session.has_leader(handle.broker_name):
+            await self.release(message, handle.invisible_ms)
+
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)
         header = ChangeInvisibleTimeHeader(

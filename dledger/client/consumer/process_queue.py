@@ -54,8 +54,6 @@ class ProcessQueue:
         self.dropped = False  # revoked: no message may be delivered
         self.moved = False  # the offset was reset: nothing may be committed either
         self.released = False  # revoked, and what finishes from now on is not committed
-        # The deliveries whose `ack_and_send` failed: `OutputState.refusal` by offset.
-        self.unsent: dict[int, str] = {}
         self.calls: CallOrder | None = None  # of an ordered queue, from its first `ack_and_send` on
         self.singles_end = 0  # messages below this offset are no longer batched
         self.skipped_end = 0  # messages below this offset were skipped by an operator
@@ -170,8 +168,6 @@ class ProcessQueue:
         if found is None:
             return False
         self._bytes -= found[1]
-        if self.unsent:
-            self.unsent.pop(queue_offset, None)
         order, unfinished = self._order, self._unfinished
         while order and order[0] not in unfinished:
             order.popleft()

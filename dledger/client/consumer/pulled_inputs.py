@@ -23,9 +23,7 @@ from dledger.client.consumer.ack_and_send import (
     Call,
     Input,
     OutputSender,
-    awaits_outputs,
     input_id,
-    is_sending,
 )
 from dledger.client.consumer.call_order import CallOrder
 from dledger.client.consumer.coordinator import ConsumerCoordinator
@@ -74,26 +72,21 @@ class PulledInputs:
 
         Any thread may call this method, but the result must run on the consumer's event loop.
         """
+        self._deliveries.unsent.add(call.message, call.state)
         self._deliveries.call_soon(self._announce, call)
         return self._complete(call, sender)
 
     def _announce(self, call: Call) -> None:
         """Treat a call as failed until it starts, since its task may be cancelled before that."""
         message = call.message
-        if not call.has_started and awaits_outputs(message) and not is_sending(message):
+        if not call.has_started and call.state.awaits_outputs and not call.state.is_sending:
             try:
-                queue, window = self._queues.source_of(message)
+                queue, _ = self._queues.source_of(message)
             except InvalidParameterError:
                 return  # the call raises it
             if ordered := self._queues.ordered_window(queue):
                 self._order_of(ordered).add(message.queue_offset)
-            self._failed(message, window)
-
-    def _failed(self, message: ReceivedMessage, window: ProcessQueue | None) -> None:
-        if window is not None and window.is_unfinished(message):
-            state = message.output_state
-            window.unsent[message.queue_offset] = state.refusal if state else ""
-        self._deliveries.outputs_failed(message)
+            self._deliveries.outputs_failed(message)
 
     async def _complete(self, call: Call, sender: OutputSender) -> list[SendResult]:
         message = call.message
@@ -111,10 +104,11 @@ class PulledInputs:
             )
             return []
         finally:
-            if not awaits_outputs(message):
+            if not call.state.awaits_outputs:
+                self._deliveries.unsent.discard([message])
                 self._deliveries.outputs_stored(message)
-            elif not is_sending(message):
-                self._failed(message, window)
+            elif not call.state.is_sending:
+                self._deliveries.outputs_failed(message)
 
     async def _in_turn(self, work: _Work, outputs: list[Message]) -> list[SendResult]:
         """Send the outputs; in an ordered queue, only after those of the earlier messages."""

@@ -1,4 +1,4 @@
-"""The leased messages whose `ack_and_send` has not succeeded. No I/O."""
+"""The messages whose `ack_and_send` has not succeeded. No I/O."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dledger.message import ReceivedMessage
+from dledger.message.delivery_state import DeliveryState
 
 COUNT_MAX: Final = 100_000
 
@@ -15,22 +16,35 @@ _Position = tuple[str, int, int, int]
 
 
 class UnsentInputs:
-    """A set that recognizes a message in any copy of its object. Thread-safe.
+    """The calls by their input's position in the log. Thread-safe.
 
-    A message that goes to another consumer is never discarded, so the oldest entries give way.
+    This finds a call for a message that the application has rebuilt from its fields, and that
+    therefore does not share the delivery's state. A message that goes to another consumer is never
+    discarded, so the oldest entries give way.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._positions: OrderedDict[_Position, None] = OrderedDict()
+        self._positions: OrderedDict[_Position, DeliveryState] = OrderedDict()
 
-    def __contains__(self, message: ReceivedMessage) -> bool:
-        return bool(self._positions) and _position(message) in self._positions
+    def state_of(self, message: ReceivedMessage) -> DeliveryState | None:
+        """Return the state that records a message's call, or its own if there was no call."""
+        own = message.delivery_state
+        if not self._positions or (own is not None and own.outputs is not None):
+            return own
+        return self._positions.get(_position(message), own)
 
-    def add(self, message: ReceivedMessage) -> None:
-        """Record a call."""
+    def awaits_outputs(self, message: ReceivedMessage) -> bool:
+        """Return whether a call for a message, or for any copy, has not succeeded."""
+        state = self.state_of(message)
+        return state is not None and state.awaits_outputs
+
+    def add(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Record a call, unless an earlier one for this delivery has succeeded."""
+        if not state.awaits_outputs:
+            return
         with self._lock:
-            self._positions[_position(message)] = None
+            self._positions[_position(message)] = state
             if len(self._positions) > COUNT_MAX:
                 self._positions.popitem(last=False)
 

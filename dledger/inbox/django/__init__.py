@@ -125,8 +125,8 @@ def atomic(
             raise block.error
         if watch.is_given_back:
             transaction.set_rollback(True, using)
-            if message.lease is not None and is_new(affected_rows):
-                message.lease.is_rolled_back = True
+            if message.delivery_state is not None and is_new(affected_rows):
+                message.delivery_state.is_rolled_back = True
         elif is_new(affected_rows) and (refusal := watch.refusal()):
             raise refusal
 

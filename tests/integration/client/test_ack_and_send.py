@@ -57,7 +57,7 @@ def test_outputs_and_acknowledgement_share_a_log_entry(cluster, stage):
     outputs = [Message(stage.near, b"1"), Message(stage.second, b"2"), Message(stage.near, b"3")]
     with stage.simple() as consumer:
         [message] = consumer.receive()
-        copy = replace(message)
+        copy = replace(message, delivery_state=None)  # as another delivery
         results = consumer.ack_and_send(message, outputs)
         cluster.kill_leader()
         again = consumer.ack_and_send(copy, [*outputs, Message(stage.near, b"4")])

@@ -2,8 +2,9 @@
 
 import asyncio
 import dataclasses
+import pickle
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from dledger import (
     Admin,
     AsyncPushConsumer,
+    GroupConfig,
     LiteConsumer,
     Message,
     Producer,
@@ -26,6 +28,13 @@ from tests.support.stages import NEVER_COMMITS, Stage, configured
 from tests.support.waiting import wait_until
 
 IMPATIENT = configured(operation_timeout_s=0.5)
+FORMS = {
+    "itself": lambda message: message,
+    "copy": replace,
+    "pickled": lambda message: pickle.loads(pickle.dumps(message)),
+    "rebuilt": lambda message: replace(message, delivery_state=None),
+}
+in_any_form = pytest.mark.parametrize("passed", FORMS.values(), ids=FORMS)
 
 
 @pytest.fixture(scope="module")
@@ -181,20 +190,111 @@ def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkey
         [second] = others or receive()
         assert attempts(second) == 1
         assert 1 < attempts(second) <= 5, "a repeated call waits briefly"
-        if kind == "simple":
-            stage.fill(stage.second)
-            assert 1 < attempts(second, stage.second) <= 5, "so does a call for another topic"
+        stage.fill(stage.second)
+        assert attempts(second, stage.second) > 5, "another topic gets its own wait"
         if kind == "simple":
             consumer.change_invisible_duration(first, 0)
         [message] = receive()
-        assert (attempts(message) == 1) == (kind == "push")
+        assert attempts(message) == 1
         stage.limit(topic, 2)
         consumer.ack_and_send(message, Message(topic, b"out"))
         stage.put(b"in")
         assert attempts(receive()[0]) > 1, "the topic has accepted an output since its refusal"
 
 
-@pytest.mark.parametrize("passed", [lambda message: message, replace], ids=["itself", "copy"])
+async def test_a_wait_that_the_caller_ends_is_not_repeated(stage):
+    stage.fill(stage.near)
+    stage.put(b"1", b"2")
+    output, config = Message(stage.near, b"out"), configured(operation_timeout_s=5)
+    async with stage.push(AsyncPushConsumer, config=config) as consumer:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(consumer.ack_and_send(await consumer.poll(30), output), 1.5)
+        with pytest.raises(DLedgerError, match="BACKLOG"):
+            await asyncio.wait_for(consumer.ack_and_send(await consumer.poll(30), output), 4)
+
+
+@pytest.mark.parametrize("target", ["near", "far"])
+@pytest.mark.parametrize("kind", ["simple", "lite"])
+def test_a_full_topic_uses_up_no_retry_of_a_leased_input(cluster, stage, kind, target):
+    def receive():
+        cluster.advance(seconds=61)
+        [message] = consumer.receive(invisible_s=60)
+        return message
+
+    topic, session = getattr(stage, target), SessionConfig(operation_timeout_s=0.5)
+    config = SimpleConsumerConfig(session=session)
+    stage.fill(topic)
+    with Admin(**stage.place) as admin, Producer(**stage.place) as producer:
+        admin.create_group(GroupConfig(name=stage.name, retry_max=2))
+        if kind == "simple":
+            stage.put(b"in")
+            consumer = stage.simple(config=config)
+        else:
+            cluster.create_topic(parent := f"{stage.name}-lite", lite=True)
+            producer.send(Message(parent, b"in").with_lite_topic("chat"))
+            place = {"lite_topics": "chat", "config": config, **stage.place}
+            consumer = LiteConsumer(stage.name, topic=parent, **place)
+    with consumer:
+        fail(consumer, receive())
+        for _ in range(3):
+            message = receive()
+            assert message.reconsume_times == 1
+            for _ in range(2):
+                with pytest.raises(DLedgerError, match="BACKLOG"):
+                    consumer.ack_and_send(message, Message(topic, b"out"))
+        stage.limit(topic, 100)
+        consumer.ack_and_send(message, Message(topic, b"out"))
+    assert stage.outputs(topic) == [b"out"]
+
+
+@in_any_form
+@pytest.mark.parametrize("escapes", [False, True])
+def test_a_refusal_during_a_handover_leaves_the_input_to_the_new_owner(stage, passed, escapes):
+    def handle(message):
+        try:
+            stack.enter_context(stage.member("a", ordered=True))
+            wait_until(lambda: not consumer.assignment, "the queue is being handed over")
+            consumer.ack_and_send(passed(message), Message(stage.near, b"out"))
+        except DLedgerError as error:
+            errors.append(str(error))
+            if escapes:
+                raise
+        finally:
+            consumer.stop()
+
+    errors = []
+    stage.fill(stage.near)
+    stage.put(b"in")
+    config = configured(client_id="b", operation_timeout_s=0.5)
+    config = dataclasses.replace(config, reconsume_max=0, drain_timeout_s=30)
+    with ExitStack() as stack, stage.push(ordered=True, config=config) as consumer:
+        consumer.run(handle)
+    assert len(errors) == 1 and "BACKLOG" in errors[0]
+    assert stage.committed() == 0
+
+
+@in_any_form
+async def test_the_loop_does_not_acknowledge_an_input_whose_call_has_not_started(stage, passed):
+    stage.put(b"in")
+    async with stage.push(AsyncPushConsumer) as consumer:
+        call = consumer.ack_and_send(passed(await consumer.poll(30)), Message(stage.near, b"out"))
+        assert not await consumer.commit()
+        call.close()
+    assert stage.committed() == 0
+
+
+@pytest.mark.parametrize("form", ["copy", "pickled"])
+def test_a_nack_of_a_copy_counts(stage, form):
+    stage.put(b"in")
+    with stage.push() as consumer:
+        message = consumer.poll(30)
+        FORMS[form](message).nack(0)
+        assert message.is_nacked
+        again = consumer.poll(30)
+        assert (again.body, again.reconsume_times, again.is_nacked) == (b"in", 1, False)
+
+
+@in_any_form
 @pytest.mark.parametrize("way", [run, iterate])
 def test_a_full_topic_makes_no_dead_letters_if_its_error_escapes(stage, way, passed):
     def handle(message):
@@ -217,13 +317,14 @@ def test_a_full_topic_makes_no_dead_letters_if_its_error_escapes(stage, way, pas
     assert attempts == [0] * 4 and stage.outputs(stage.near) == [b"out"]
 
 
-def test_an_input_whose_outputs_are_always_invalid_becomes_a_dead_letter(stage):
+@in_any_form
+def test_an_input_whose_outputs_are_always_invalid_becomes_a_dead_letter(stage, passed):
     stage.put(b"in")
     config = dataclasses.replace(NEVER_COMMITS, reconsume_max=0)
     with stage.push(config=config) as consumer, Admin(**stage.place) as admin:
         while not admin.dead_letters().queues(stage.name):
             if message := consumer.poll(0.1):
-                fail(consumer, message)
+                fail(consumer, passed(message))
     assert stage.committed() == 1
 
 

@@ -43,6 +43,7 @@ WAYS = {
     "pickled": lambda consumer, message: consumer.suspend(pickle.loads(pickle.dumps(message)), 60),
     "copy": lambda consumer, message: consumer.change_invisible_duration(copy.copy(message), 0),
     "outputs": fail_to_send,
+    "outputs of a copy": lambda consumer, message: fail_to_send(consumer, copy.copy(message)),
 }
 
 
@@ -90,7 +91,7 @@ def test_the_record_is_not_committed(cluster, record, kind, way):
     with delivery(cluster, kind) as (consumer, message):
         with pytest.raises(InvalidParameterError, match="retry would be skipped"):
             record(message, lambda: WAYS[way](consumer, message))
-        assert record(msgspec.structs.replace(message, lease=None))  # as its next delivery
+        assert record(msgspec.structs.replace(message, delivery_state=None))  # as its next delivery
 
 
 @pytest.mark.parametrize("way", ["suspend", "reject", "longer"])

@@ -1,0 +1,95 @@
+"""What the application has done with one delivery of a message. No I/O."""
+
+from __future__ import annotations
+
+import enum
+import uuid
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakValueDictionary
+
+import msgspec
+
+
+class OutputPhase(enum.Enum):
+    """How far `ack_and_send` has got with a received message."""
+
+    INTERRUPTED = "interrupted"  # not started, cancelled, or failed for a passing reason
+    REJECTED = "rejected"  # failed, and would fail again with the same outputs
+    RUNNING = "running"
+    DONE = "done"
+
+
+class OutputState(msgspec.Struct, frozen=True):
+    """The latest call of `ack_and_send` for a received message, with its outputs once done.
+
+    Attributes:
+        call_count: The number of calls so far, which tells two failures apart.
+        outputs: The `Message` objects that were stored.
+        refusal: The error, if the call had no effect and can be expected to succeed later.
+    """
+
+    phase: OutputPhase
+    call_count: int
+    outputs: tuple[Any, ...] = ()
+    refusal: str = ""
+
+
+class Rejection(msgspec.Struct, frozen=True, kw_only=True):
+    """A consumer's instructions for a message that it failed to process. See `nack`."""
+
+    delay_ms: int | None = None
+    reason: str = ""
+    dead_letter: bool = False
+
+
+class DeliveryState(msgspec.Struct, weakref=True):
+    """The state that all copies of a delivered message share within a process, even pickled ones.
+
+    Attributes:
+        id: Identifies the delivery. Empty until the message is first pickled.
+        rejection: The instructions given to `nack`, or None if it was not called.
+        outputs: The state of `ack_and_send`, or None if it was not called.
+        give_backs: The number of calls that ended a lease to get another delivery or a dead letter.
+        is_dead_letter: `reject` has succeeded.
+        is_rolled_back: An inbox has undone the handler's work without raising an error.
+        is_uncounted: The broker no longer counts this delivery toward the retry limit.
+    """
+
+    id: str = ""
+    rejection: Rejection | None = None
+    outputs: OutputState | None = None
+    give_backs: int = 0
+    is_dead_letter: bool = False
+    is_rolled_back: bool = False
+    is_uncounted: bool = False
+
+    @property
+    def awaits_outputs(self) -> bool:
+        """Whether `ack_and_send` was called and has not succeeded."""
+        return self.outputs is not None and self.outputs.phase is not OutputPhase.DONE
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether `ack_and_send` is running."""
+        return self.outputs is not None and self.outputs.phase is OutputPhase.RUNNING
+
+    def __deepcopy__(self, memo: object) -> DeliveryState:
+        return self
+
+    def __reduce__(self) -> tuple[Callable[..., DeliveryState], tuple[Any, ...]]:
+        self.id = self.id or uuid.uuid4().hex
+        _pickled[self.id] = self
+        return _unpickle, msgspec.structs.astuple(self)
+
+
+_pickled: WeakValueDictionary[str, DeliveryState] = WeakValueDictionary()
+
+
+def _unpickle(*fields: Any) -> DeliveryState:
+    """Return this process's state, with what another process has done to the copy."""
+    copy = DeliveryState(*fields)
+    state = _pickled.setdefault(copy.id, copy)
+    state.is_rolled_back |= copy.is_rolled_back
+    state.rejection = state.rejection or copy.rejection
+    return state
