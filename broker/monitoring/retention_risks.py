@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
 from broker import system_topics
 from broker.access.permissions import SEE_ALL, USE, checks, of_topic
 from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.runtime.message_reader import MessageReader
@@ -21,7 +21,6 @@ from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS
 
 SHOWN_MAX: Final = 20
-STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 
 
 def retention_ms(context: BrokerContext, topic: TopicConfig) -> int:
@@ -46,20 +45,19 @@ class RetentionRiskProcessor:
         requires=[checks("lists the topics that the user may see")],
     )
     async def risks(self, connection: Connection, command: Command) -> None:
-        """Report pending losses and the topics that refuse sends."""
-        clock = self._context.clock
+        """Report pending losses and the topics that refuse sends.
+
+        The header field `topic` limits the losses to one topic.
+        """
+        topics, only = self._context.store.topics, command.ext.get("topic")
         consumption = await Consumption.load(self._context)
         losses: list[PendingLoss] = []
-        began_s = clock.monotonic()
-        for topic in list(self._context.store.topics.values()):
+        async for topic in paced(each for each in topics.values() if only in (None, each.name)):
             is_visible = self._may_see(command, topic.name)
-            for group in consumption.groups_of(topic.name) if is_visible else ():
+            async for group in paced(consumption.groups_of(topic.name) if is_visible else ()):
                 loss = self._loss(consumption, topic, group)
                 if loss is not None and loss.left_ms < loss.age_ms:
                     losses.append(loss)
-                if clock.monotonic() - began_s > STEP_S:
-                    await asyncio.sleep(0)
-                    began_s = clock.monotonic()
         losses.sort(key=lambda loss: (loss.left_ms, loss.topic, loss.group))
         refusals = [text for name, text in self._refusals().items() if self._may_see(command, name)]
         risks = RetentionRisks(

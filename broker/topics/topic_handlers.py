@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Set
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Set
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from weakref import WeakValueDictionary
 
 from broker import system_topics as names
 from broker.access.permissions import (
@@ -74,6 +75,7 @@ PERMISSION_MAX = 7
 _LEVEL_POLLS, _LEVEL_POLL_S = 20, 0.1
 _FILTER_TYPES = ("SINGLE_TAG", "MULTI_TAG")
 _CHANGE_POLLS, _CHANGE_POLL_S = 100, 0.01
+_TURN_WAIT_S = 2.0
 
 
 class TopicProcessor:
@@ -85,6 +87,7 @@ class TopicProcessor:
         self._context = context
         self._reader = reader
         self._changes = changes
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by topic
 
     @handles(Code.UPDATE_AND_CREATE_TOPIC, at=HandledBy.LEADER, requires=[on_topic(MAKE)])
     async def create(self, connection: Connection, command: Command) -> None:
@@ -238,13 +241,29 @@ class TopicProcessor:
     # --- helpers ----------------------------------------------------------------------------
 
     async def _put(self, headers: list[CreateTopicHeader]) -> None:
-        await self._all_checked(headers)
         wanted = {header.topic: header for header in headers}
-        self._check_capacity(wanted.keys())
-        await change_each(wanted, lambda name: self._put_in_turn(wanted[name]))
+        async with self._turn(wanted):
+            await self._all_checked(headers)
+            self._check_capacity(wanted.keys())
+            await change_each(wanted, lambda name: self._put_on_newest(wanted[name]))
 
-    async def _put_in_turn(self, header: CreateTopicHeader) -> None:
-        """Apply a request to the newest configuration, after any change that is in flight."""
+    @asynccontextmanager
+    async def _turn(self, topics: Iterable[str]) -> AsyncIterator[None]:
+        """Wait for the earlier requests for these topics.
+
+        A request whose client has given up would otherwise undo a later, acknowledged one.
+        """
+        async with AsyncExitStack() as held:
+            try:
+                async with asyncio.timeout(_TURN_WAIT_S):
+                    for name in sorted(topics):
+                        await held.enter_async_context(self._locks.setdefault(name, asyncio.Lock()))
+            except TimeoutError:
+                raise TopicChangingError(f"topic {name} is being changed; try again") from None
+            yield
+
+    async def _put_on_newest(self, header: CreateTopicHeader) -> None:
+        """Apply a request to the newest configuration, after any automatic change in flight."""
         for _ in range(_CHANGE_POLLS):
             with suppress(TopicChangingError):
                 return await self._put_one(self._checked(header))

@@ -95,7 +95,7 @@ class TopicRetention:
         if not changes:
             return
         for name in names:
-            await self._check_support(name)
+            await self._check_support(name, topic)
 
         async def change(name: str) -> None:
             header = topic_header(configs[name], ",".join(changes))
@@ -148,10 +148,11 @@ class TopicRetention:
 
         return any((await self._session.change_groups(release)).values())
 
-    async def _check_support(self, broker_name: str) -> None:
+    async def _check_support(self, broker_name: str, topic: str) -> None:
         """Reject a broker that would store the attributes but ignore them."""
         try:
-            await self._session.call_leader(broker_name, RequestCode.GET_RETENTION_RISKS)
+            code = RequestCode.GET_RETENTION_RISKS
+            await self._session.call_leader(broker_name, code, {"topic": topic})
         except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise InvalidParameterError(

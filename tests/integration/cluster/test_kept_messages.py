@@ -4,6 +4,8 @@ import asyncio
 import json
 import math
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib import import_module
 
@@ -619,6 +621,25 @@ def test_concurrent_changes_of_different_attributes_all_take_effect(scene):
     asyncio.run(change_all())
     policy = scene.admin.retention().get("contended")["broker-a"]
     assert (policy.keep_until_consumed, policy.backlog_messages_max) == (True, 7)
+
+
+def test_a_slow_change_of_a_topic_cannot_undo_a_later_one(scene, monkeypatch):
+    async def delayed(config):
+        if not started.is_set():
+            started.set()
+            await asyncio.sleep(0.5)
+        await put(config)
+
+    scene.create("overtaken")
+    changes, started = scene.broker()._services.topics, threading.Event()
+    put, change = changes.put, partial(scene.admin.retention().set, "overtaken")
+    monkeypatch.setattr(changes, "put", delayed)
+    with ThreadPoolExecutor(1) as pool:
+        earlier = pool.submit(change, retention_s=1)
+        assert started.wait(30)
+        change(retention_s=3600)
+        earlier.result()
+    assert scene.admin.retention().get("overtaken")["broker-a"].retention_ms == 3_600_000
 
 
 def test_an_outdated_change_of_a_topic_stores_no_initial_offsets(scene):
