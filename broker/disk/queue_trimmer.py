@@ -104,7 +104,7 @@ def _checked(
     context: BrokerContext, consumption: Consumption, minimums: Minimums, decision: Decision
 ) -> Minimums:
     """Return the minimums, lowered or left out where the facts have changed."""
-    store, changing, found = context.store, changing_topics(context), []
+    store, changing, found = context.store, changing_topics(context, with_resets=True), []
     for queue, minimum in minimums:
         topic, first = store.topic_by_id(queue[0]), minimum
         if topic is None or topic.name in changing or not decision.has_same_policy(topic):

@@ -23,7 +23,7 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.replicated.topic_groups import ReleaseTopic
-from broker.runtime.bulk_changes import change_each
+from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
@@ -87,6 +87,7 @@ class ResetProcessor:
         Raises:
             TopicNotFoundError, GroupNotFoundError: The topic or group does not exist.
             InvalidParameterError: The queue or offset is out of range, or the group broadcasts.
+            PartlyDoneError: The message at `offset` was deleted during the call.
 
         Durability: committed on a majority and applied here before the response.
         """
@@ -114,6 +115,8 @@ class ResetProcessor:
             await self._skip(header.group, topic, queue_ids[0], explicit - 1)
         else:
             await self._propose(header.group, topic.name, targets)
+            if explicit is not None:
+                self._check_still_stored(topic, queue_ids[0], explicit)
         name = self._context.config.broker_name
         table = {MessageQueue(topic.name, name, queue_id): offset for queue_id, offset in targets}
         await self._context.raft.apply_barrier()
@@ -258,6 +261,15 @@ class ResetProcessor:
             raise InvalidParameterError(
                 f"cannot set the offsets of consumer group {name}: it broadcasts, so "
                 "its consumers keep their own offsets"
+            )
+
+    def _check_still_stored(self, topic: TopicConfig, queue_id: int, offset: int) -> None:
+        """Raise if a trim that preceded the reset in the log has deleted its target."""
+        offset_min, _ = self._context.store.queue_bounds(topic.topic_id, queue_id)
+        if offset < offset_min:
+            raise PartlyDoneError(
+                f"retention has just deleted offset {offset} of queue {queue_id}: the consumer "
+                f"group continues at {offset_min}"
             )
 
     def _target(

@@ -86,8 +86,8 @@ async def adopt_attributes(
         )
 
 
-def changing_topics(context: BrokerContext) -> set[str]:
-    """Return the topics whose change or deletion is in the log but not applied."""
+def changing_topics(context: BrokerContext, *, with_resets: bool = False) -> set[str]:
+    """Return the topics whose change, deletion or offset reset is in the log but not applied."""
     index, names = context.store.applied_index + 1, set()
     while entries := context.log.read_entries(index, _ALL, _ALL):
         for body in (entry.body for entry in entries):
@@ -95,5 +95,7 @@ def changing_topics(context: BrokerContext) -> set[str]:
                 names.add(commands.decode_entry(body).config.name)
             elif body[0] == CommandType.DELETE_TOPIC:
                 names.add(commands.decode_entry(body).name)
+            elif with_resets and body[0] == CommandType.RESET_OFFSETS:
+                names.add(commands.decode_entry(body).topic)
         index += len(entries)
     return names

@@ -63,7 +63,7 @@ def waits_for(store: StateStore, topic: str, group: str) -> bool:
 
 
 def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
-    """Return the groups of one topic, without the implicit one of a retry or dead-letter topic.
+    """Return the groups of one topic, without its `implicit_groups`.
 
     Cost: a scan of the online groups, and without the table also a seek for each group.
     """
@@ -74,6 +74,14 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
     else:
         groups.update(store.groups_in(topic))
     return _of_users(groups)
+
+
+def implicit_groups(topic: str) -> set[str]:
+    """Return the replay group of a dead-letter topic, or the owner of a retry topic."""
+    if system_topics.is_dead_letter_topic(topic):
+        return {REPLAY_GROUP}
+    owner = system_topics.group_of_retry_topic(topic)
+    return set() if owner is None else {owner}
 
 
 def check_room_for_copy(
@@ -153,11 +161,8 @@ class Consumption:
 
     def groups_of(self, topic: str) -> Set[str]:
         """Return the consumer groups that a topic waits for."""
-        groups = {*topic_groups.groups_of(self._store.rows, topic), *self._unlisted.get(topic, ())}
-        if system_topics.is_dead_letter_topic(topic):
-            return groups | {REPLAY_GROUP}
-        owner = system_topics.group_of_retry_topic(topic)
-        return groups if owner is None else groups | {owner}
+        listed = topic_groups.groups_of(self._store.rows, topic)
+        return {*listed, *self._unlisted.get(topic, ()), *implicit_groups(topic)}
 
     def own_groups_of(self, topic: str) -> Set[str]:
         """Return the consumer groups that have used a topic in this broker group."""

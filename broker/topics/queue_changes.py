@@ -26,7 +26,7 @@ from broker.replicated.topic_generations import generation_of
 from broker.runtime.bulk_changes import PartlyDoneError
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import check_unchanged
-from broker.topics.consumption import awaited_groups, has_group_table
+from broker.topics.consumption import awaited_groups, has_group_table, implicit_groups
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from broker.topics.remote_topics import remote_consumer_groups, topic_route
 from dledger.errors import DLedgerError, InvalidParameterError
@@ -200,7 +200,7 @@ class TopicChanges:
         topic = self._context.store.topic(name)
         if topic is None or not topic.read_queue_goal:
             return
-        groups = self._consumers(name)
+        groups = self._readers(name)
         going = range(topic.read_queue_goal, topic.read_queue_count)
         if self._is_quiet(topic, going) and all(
             self._is_consumed(topic, queue_id, groups) for queue_id in going
@@ -237,7 +237,7 @@ class TopicChanges:
             return False
         if self._consumed.get(queue) == high:
             return self._has_returned_group(topic, queue_id, high)
-        if not self._is_consumed(topic, queue_id, self._consumers(topic.name)):
+        if not self._is_consumed(topic, queue_id, self._readers(topic.name)):
             return True
         self._consumed[queue] = high
         return False
@@ -275,6 +275,10 @@ class TopicChanges:
 
     def _consumers(self, topic: str) -> set[str]:
         return awaited_groups(self._context, topic)
+
+    def _readers(self, topic: str) -> set[str]:
+        """Return the groups that must have consumed a queue before it is removed."""
+        return self._consumers(topic) | implicit_groups(topic)
 
 
 def _with_goal(wanted: TopicConfig, existing: TopicConfig) -> TopicConfig:

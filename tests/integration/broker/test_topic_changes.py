@@ -2,20 +2,25 @@
 
 import asyncio
 import json
+from contextlib import suppress
 from importlib import import_module
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from broker.disk.queue_trimmer import Decision, trim_queues
+from broker.offsets.resets import ResetProcessor
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.topic_groups import ReleaseTopic
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.topics import queue_changes
 from broker.topics.consumption import Consumption
 from dledger import AsyncAdmin, MessageQueue
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import REPLAY_GROUP, RequestCode, ResponseCode
 from dledger.errors import NotLeaderError
 from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.admin_headers import ResetOffsetHeader
 from dledger.remoting.bodies import decode_consume_stats, decode_topic_config
 from dledger.remoting.headers import CreateTopicHeader
 from dledger.retention import KEEP_UNTIL_CONSUMED
@@ -154,6 +159,55 @@ async def test_removed_queues_stay_readable_until_consumed(tmp_path, monkeypatch
         monkeypatch.setattr(queue_changes, "QUIET_S", 0)
         await broker._services.topics.check_queues()
         assert await queue_counts(client) == (2, 2)
+
+
+@pytest.mark.parametrize(("topic", "owner"), [("%DLQ%g", REPLAY_GROUP), ("%RETRY%g", "g")])
+async def test_a_queue_of_failed_messages_waits_for_its_owner(tmp_path, monkeypatch, topic, owner):
+    monkeypatch.setattr(queue_changes, "QUIET_S", 0)
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic(topic, queues=2)
+        assert (await client.send(topic, b"x", queue_id=1)).code == 0
+        await commit(client, "monitor", 1, topic, queue_id=1)
+        await client.create_topic(topic, queues=1)
+        await broker._services.topics.check_queues()
+        assert broker.store.topic(topic).read_queue_count == 2
+        await commit(client, owner, 1, topic, queue_id=1)
+        await broker._services.topics.check_queues()
+        assert broker.store.topic(topic).read_queue_count == 1
+
+
+@pytest.mark.parametrize("first", ["reset", "trim"])
+async def test_a_reset_that_races_a_trim_keeps_its_message_or_fails(tmp_path, monkeypatch, first):
+    async def submit(command):
+        """Start the other operation while the first one's entry is in the log but not applied."""
+        monkeypatch.undo()
+        applied = asyncio.get_running_loop().create_future()
+        broker.raft.propose(command, lambda *_: applied.set_result(None))
+        await second()
+        await applied
+
+    async def trim():
+        decision = Decision(lambda _: True, lambda _: 0)
+        await trim_queues(resets._context, [((topic.topic_id, 0), 1)], "test", decision)
+
+    async def reset():
+        header = ResetOffsetHeader(topic="t", group="g", timestamp_ms=-1, queue_id=0, offset=0)
+        command = Mock(ext={}, header=lambda _: header)
+        with suppress(PartlyDoneError):
+            await resets.reset(connection, command)
+
+    async with single_broker(tmp_path) as (broker, client):
+        config = TopicConfig(name="t", attributes={KEEP_UNTIL_CONSUMED: "true"})
+        await broker.raft.submit(encode_put_topic(config))
+        await client.send("t", b"x", queue_id=0)
+        await commit(client, "g", 1)
+        topic, connection = broker.store.topic("t"), Mock()
+        [resets] = (each for each in broker._services.handlers if type(each) is ResetProcessor)
+        monkeypatch.setattr(broker.raft, "submit", submit)
+        start, second = (reset, trim) if first == "reset" else (trim, reset)
+        await start()
+        is_stored = broker.store.queue_bounds(topic.topic_id, 0) == (0, 1)
+        assert is_stored == connection.reply.called == (first == "reset")
 
 
 @pytest.mark.parametrize("goal", [0, 1], ids=["restoring", "removing"])
