@@ -41,6 +41,9 @@ CHECK_S: Final = 10.0
 QUIET_S: Final = 60.0
 QUEUES_PER_ITERATION: Final = 10_000
 SPREAD_S: Final = 30.0  # an administrator's change reaches all broker groups within this time
+# Changes of a topic take turns. Services that start together must not each wait for a slow lookup
+# of its consumer groups in other broker groups.
+LOOKUP_REUSE_S: Final = 2.0
 
 
 class TopicChanges:
@@ -54,6 +57,7 @@ class TopicChanges:
         # The end offsets of the removed queues that were found consumed, by (topic ID, queue ID).
         self._consumed: dict[tuple[int, int], int] = {}
         self._reset_s: dict[str, float] = {}  # when a topic recently lost an attribute
+        self._informed_s: dict[str, float] = {}  # by topic: until when its last lookup suffices
 
     async def put(self, config: TopicConfig) -> None:
         """Create or update a topic. Surplus queues are removed once they are consumed.
@@ -114,6 +118,8 @@ class TopicChanges:
         self._quiet = {of: at for of, at in self._quiet.items() if store.topic_by_id(of)}
         self._consumed = {q: at for q, at in self._consumed.items() if store.topic_by_id(q[0])}
         self._reset_s = {of: at for of, at in self._reset_s.items() if self.is_being_reset(of)}
+        now_s = self._context.clock.monotonic()
+        self._informed_s = {of: at for of, at in self._informed_s.items() if now_s < at}
         for config in list(store.topics.values()):
             if config.read_queue_goal:
                 await self._reporting(self._finish(config.name))
@@ -174,12 +180,14 @@ class TopicChanges:
 
         store = self._context.store
         wanted = [commands.encode_put_topic(config)]
-        queues = new_queues(store, config)
+        queues, now_s = new_queues(store, config), self._context.clock.monotonic
+        is_informed = copy_of is not None and now_s() < self._informed_s.get(config.name, -math.inf)
+        looks_up = len(queues) == config.read_queue_count and not is_informed
         if queues:
             groups = self._consumers(config.name)
             if store.topic(config.name) is None:
                 groups.update(generation_of(store.rows, config.name).groups)
-            if len(queues) == config.read_queue_count:
+            if looks_up:
                 own = self._context.config
                 groups |= await remote_consumer_groups(
                     self._client, own.nameservers, config.name, here=own.broker_name
@@ -194,6 +202,8 @@ class TopicChanges:
                 raise PartlyDoneError(
                     f"the topic was stored, but not its initial offsets: {failure}"
                 )
+        if looks_up:
+            self._informed_s[config.name] = now_s() + LOOKUP_REUSE_S
 
     async def _finish(self, name: str) -> None:
         """Remove a topic's draining queues if all of them are idle and consumed."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterable, Set
+from collections.abc import AsyncIterator, Set
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
@@ -126,7 +126,8 @@ class TopicProcessor:
         """Delete a topic with its messages and offsets. Succeed if it does not exist."""
         name = command.header(DeleteTopicHeader).topic
         self._check_deletable(name)
-        await self._delete(name)
+        async with self._turn({name}):
+            await self._delete(name)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -138,7 +139,8 @@ class TopicProcessor:
         topics = decode_deleted_topics(command.body)
         for name in topics:
             self._check_deletable(name)
-        await change_each(dict.fromkeys(topics), self._delete)
+        async with self._turn(set(topics)):
+            await change_each(dict.fromkeys(topics), self._delete)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -242,13 +244,13 @@ class TopicProcessor:
 
     async def _put(self, headers: list[CreateTopicHeader]) -> None:
         wanted = {header.topic: header for header in headers}
-        async with self._turn(wanted):
+        async with self._turn(wanted.keys()):
             await self._all_checked(headers)
             self._check_capacity(wanted.keys())
             await change_each(wanted, lambda name: self._put_on_newest(wanted[name]))
 
     @asynccontextmanager
-    async def _turn(self, topics: Iterable[str]) -> AsyncIterator[None]:
+    async def _turn(self, topics: Set[str]) -> AsyncIterator[None]:
         """Wait for the earlier requests for these topics.
 
         A request whose client has given up would otherwise undo a later, acknowledged one.

@@ -35,6 +35,7 @@ class RelayProducer(AsyncProducer):
         self._own_hooks = hooks
         self._global_hooks = EVERYWHERE.send
         self._sender.is_final = _spares_other_sends
+        self.session.creates_topics_cautiously = True  # new queues would reorder the keys
 
     def _hooked(
         self, messages: Sequence[Message], future: asyncio.Future[Any], *, is_half: bool = False

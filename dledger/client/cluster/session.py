@@ -127,6 +127,8 @@ class ClientSession:
             spawn=self._tasks.spawn,
         )
         self.requests: PendingReplies | None = None  # created by the first request message
+        # If set, a send creates no topic while a broker group that may have it is down.
+        self.creates_topics_cautiously = False
         self._fetching: dict[str, asyncio.Task[TopicRoute]] = {}
         # Handlers for requests from brokers, by code. The client's parts register them.
         self.request_handlers: dict[int, Callable[[ClientConnection, Command], None]] = {}
@@ -538,7 +540,7 @@ class ClientSession:
         The request must be idempotent, because attempts with an unknown outcome are retried.
         `on_unknown_outcome` is called for each such attempt. An attempt that the network delays may
         take effect even after this method has returned. `patience_s` limits the time for which
-        the leader's definite refusals are retried.
+        the leader's error responses are retried.
 
         An error is `definite` only if no attempt can have had an effect.
 
@@ -602,7 +604,7 @@ class ClientSession:
                 pause_s = (
                     0.0 if has_moved and failures <= IMMEDIATE_RETRIES_MAX else backoff_s(failures)
                 )
-                is_refusal = isinstance(error, BrokerResponseError) and not has_unknown_outcome
+                is_refusal = isinstance(error, BrokerResponseError)
                 if is_refusal and not has_moved and loop.time() + pause_s >= began + patience_s:
                     raise error
                 # An attempt without enough time would replace this error with a timeout.
@@ -679,6 +681,13 @@ class ClientSession:
         return topic_route(topic, data, queues_max=queues_max or None, guessed=route_topic != topic)
 
     async def _guess_route(self, topic: str, queues_max: int) -> TopicRoute:
+        if self.creates_topics_cautiously and (
+            down := await self.missing_groups(await self.broker_names())
+        ):
+            raise ConnectFailedError(
+                f"no running broker group has topic {topic}, but {', '.join(down)} may: start "
+                "it, or run `dledger broker-group forget` if it is gone for good"
+            )
         try:
             return await self._request_route(topic, AUTO_CREATE_TOPIC, queues_max)
         except BrokerResponseError as error:

@@ -21,6 +21,7 @@ import math
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -41,7 +42,6 @@ from dledger.clock import Clock
 from dledger.codes import DEAD_LETTER_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
-    ConnectFailedError,
     DLedgerError,
     InvalidParameterError,
     LocalProtocolError,
@@ -168,9 +168,9 @@ class Call:
             results = await send(messages)
             outcome = done
         except Exception as error:
-            if not _is_passing(error):
+            if not is_transient(error):
                 outcome = state(OutputPhase.REJECTED)
-            elif is_refusal(error):
+            elif isinstance(error, DLedgerError) and error.definite:
                 outcome = state(OutputPhase.INTERRUPTED, refusal=str(error))
             raise
         finally:
@@ -212,17 +212,12 @@ def _second_call_error(message: ReceivedMessage, state: str) -> LocalProtocolErr
     )
 
 
-def _is_passing(error: Exception) -> bool:
+def is_transient(error: Exception) -> bool:
     """Return whether the same call can be expected to succeed later."""
     if not isinstance(error, DLedgerError):
         return False
     is_busy = classify_error(error).step in (Step.WAIT, Step.FIND_LEADER)
     return is_busy or not error.definite or isinstance(error, QueueLostError)
-
-
-def is_refusal(error: Exception) -> bool:
-    """Return whether a call had no effect, and can be expected to succeed later."""
-    return isinstance(error, DLedgerError) and error.definite and _is_passing(error)
 
 
 class _UnsupportedError(MessageRejectedError):
@@ -240,6 +235,7 @@ class OutputSender:
         unique_keys: UniqueKeyGenerator | None = None,
     ) -> None:
         self._session = session
+        session.creates_topics_cautiously = True
         self._group = group
         self._config = ProducerConfig(
             send_timeout_s=session.config.operation_timeout_s,
@@ -411,16 +407,11 @@ class OutputSender:
         Raises:
             ConnectFailedError: The topic may be in a broker group that is down.
         """
-        session = self._session
         try:
-            return await session.route(topic)
-        except RouteNotFoundError as error:
-            if down := await session.missing_groups(await session.broker_names()):
-                raise ConnectFailedError(
-                    f"no running broker group has topic {topic}, but {', '.join(down)} may: start "
-                    "it, or run `dledger broker-group forget` if it is gone for good"
-                ) from error
-        return await session.route(topic, guess_queues=self._config.default_topic_queue_count)
+            return await self._session.route(topic)
+        except RouteNotFoundError:
+            count = self._config.default_topic_queue_count
+            return await self._session.route(topic, guess_queues=count)
 
     async def _send_directly(self, queue: MessageQueue, item: Pending) -> None:
         item.pinned = True
@@ -459,22 +450,12 @@ class OutputSender:
         is_local = not any(output.broker_name for output in request.outputs)
         code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
         header = {"consumerGroup": self._group, "topic": source.queue.topic}
-        queues = [each.queue for each in outputs]
-        patience_s = self._busy.patience_s(queues, is_repeated=source.is_repeated)
-        now_s = asyncio.get_running_loop().time
-        started_s = now_s()
         try:
-            response = await self._session.call_leader(
-                name, code, header, encode_body(request), patience_s=patience_s
-            )
-        except asyncio.CancelledError:
-            self._busy.record_cancellation(queues, now_s() - started_s)
-            raise
-        except DLedgerError as error:
-            if _is_passing(error) and patience_s == math.inf:
-                self._busy.record_failure(queues)
-            if not isinstance(error, BrokerResponseError):
-                raise
+            with self._waiting(source, [each.queue for each in outputs]) as patience_s:
+                response = await self._session.call_leader(
+                    name, code, header, encode_body(request), patience_s=patience_s
+                )
+        except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise _UnsupportedError(str(unsupported_ids_error(name))) from error
             if error.code == ResponseCode.NO_MESSAGE:
@@ -484,8 +465,23 @@ class OutputSender:
             for each in outputs:  # the topic may have shrunk or moved
                 self._session.refresh_soon(each.queue.topic)
             raise
-        self._busy.record_success(queues)
         result = decode_body(response.body, AckAndSendResult)
         for (queue, item, *_), stored in zip(outputs, result.outputs, strict=True):
             item.future.set_result(stored and result_of(queue.topic, stored, item))
         return result.is_acknowledged
+
+    @contextmanager
+    def _waiting(self, source: Input, queues: list[MessageQueue]) -> Iterator[float]:
+        """Yield how long a request may wait for these queues, and record its outcome."""
+        now_s = asyncio.get_running_loop().time
+        began_s, is_leased = now_s(), bool(source.request.receipt)
+        patience_s = self._busy.take_patience_s(
+            queues, began_s, is_leased=is_leased, is_repeated=source.is_repeated
+        )
+        try:
+            yield patience_s
+        except (DLedgerError, asyncio.CancelledError):
+            if patience_s == math.inf:
+                self._busy.record_failure(queues, began_s, now_s())
+            raise
+        self._busy.record_success(queues)

@@ -4,6 +4,9 @@ An ack-and-send waits for such a topic until its timeout. If every call did, one
 starve the inputs for all others, and their leases would end unused. After one wait has failed,
 further calls for that topic therefore get a single attempt, until it has accepted an output. A
 refused input uses up no retry, so it can be attempted any number of times.
+
+Single attempts can lose each free place in a topic to a producer that waits. One call at a time
+therefore waits again, after a rest. A call with a lease never does, since other leases could end.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ from typing import Final
 
 from dledger.model import MessageQueue
 
-_LONG_SHARE: Final = 0.1  # of the timeout
+_LONG_SHARE: Final = 0.1  # of the timeout: the shortest wait that marks a topic as busy
+_REST_SHARE: Final = 6.0  # of the timeout: the time from a failed wait to the next
 _REPEAT_S: Final = 0.25  # for a repeated call, so that a loop without pauses floods no broker
 
 
@@ -23,22 +27,26 @@ class BusyTopics:
 
     def __init__(self, timeout_s: float) -> None:
         self._long_s = _LONG_SHARE * timeout_s
+        self._rest_s = _REST_SHARE * timeout_s
         self._busy: set[tuple[str, str]] = set()  # topic and broker group
+        self._next_wait_s = -math.inf
 
-    def patience_s(self, queues: Iterable[MessageQueue], *, is_repeated: bool) -> float:
-        """Return how long a call may wait for these queues."""
+    def take_patience_s(
+        self, queues: Iterable[MessageQueue], now_s: float, *, is_leased: bool, is_repeated: bool
+    ) -> float:
+        """Return how long a call that starts now may wait for these queues."""
         if self._busy.isdisjoint(map(_key, queues)):
+            return math.inf
+        if now_s >= self._next_wait_s and not is_leased:
+            self._next_wait_s = now_s + self._rest_s
             return math.inf
         return min(_REPEAT_S, self._long_s) if is_repeated else 0.0
 
-    def record_failure(self, queues: Iterable[MessageQueue]) -> None:
-        """Record a call that has waited in vain until its timeout."""
-        self._busy.update(map(_key, queues))
-
-    def record_cancellation(self, queues: Iterable[MessageQueue], waited_s: float) -> None:
-        """Record a cancelled call. After a long wait, the caller's own deadline has ended it."""
-        if waited_s > max(self._long_s, _REPEAT_S):
-            self.record_failure(queues)
+    def record_failure(self, queues: Iterable[MessageQueue], began_s: float, now_s: float) -> None:
+        """Record a wait that has ended without success, be it by a cancellation or a lost lease."""
+        if now_s - began_s > self._long_s:
+            self._busy.update(map(_key, queues))
+            self._next_wait_s = now_s + self._rest_s
 
     def record_success(self, queues: Iterable[MessageQueue]) -> None:
         """Record that all the queues have accepted an output."""

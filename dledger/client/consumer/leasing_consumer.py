@@ -17,7 +17,7 @@ from dledger.client.consumer.ack_and_send import (
     Outputs,
     OutputSender,
     input_id,
-    is_refusal,
+    is_transient,
     returns_coroutine,
 )
 from dledger.client.consumer.pop_requests import (
@@ -171,8 +171,8 @@ class LeasingConsumer(AsyncLifetime):
         After an error, `ack` refuses the message, which is redelivered when its lease ends. Until
         then you can repeat the call, shorten the lease, or `reject` the message.
 
-        A transient, `definite` error, such as that of a full topic, uses up no retry. The lease
-        then starts again with a new receipt handle, as after `change_invisible_duration`.
+        A transient error, such as that of a full topic, uses up no retry while the input's broker
+        group responds. The lease then starts again, as after `change_invisible_duration`.
 
         Raises:
             ReceiptHandleError: The message's lease has ended. Nothing took effect if the error is
@@ -206,7 +206,7 @@ class LeasingConsumer(AsyncLifetime):
         try:
             results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
         except DLedgerError as error:
-            if is_refusal(error) and not call.state.is_uncounted:
+            if is_transient(error) and not call.state.is_uncounted:
                 call.state.is_uncounted = True  # even after an error, which may hide a success
                 with suppress(DLedgerError):
                     await self._popper.uncount(message)

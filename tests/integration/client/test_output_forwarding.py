@@ -111,7 +111,7 @@ async def test_members_that_race_store_one_of_their_sets(stage):
     async with stage.push(AsyncPushConsumer, manual_ack=True) as consumer:
         for _ in range(30):
             message = await consumer.poll(30)
-            copy = replace(message)
+            copy = replace(message, delivery_state=None)  # as another member has it
             sets = [[stage.near, stage.far], [stage.second], [stage.far, stage.far]]
             turn = int(message.body) % 3
             await asyncio.gather(

@@ -58,6 +58,19 @@ def test_a_broker_group_that_takes_nothing_does_not_delay_the_keys_of_another(ne
             limit_backlog(cluster, shop.topic, 1000)
 
 
+def test_rows_wait_for_the_only_broker_group_of_their_topic(new_shop):
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        shop = new_shop(cluster)
+        cluster.create_topic(lone := f"{shop.topic}-lone", groups=["broker-b"])
+        cluster.stop("broker-b-0")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            wait_until(lambda: lone not in admin.topics())
+        shop.fill(["k"], lone)
+        with shop.relay(config=ProducerConfig(send_timeout_s=1)) as relay:
+            assert relay.drain() == 0
+        assert "broker-b may" in shop.rows()[0].error
+
+
 def test_drain_passes_refused_rows_and_gives_up_on_a_full_topic(shop):
     shop.cluster.create_topic(full := f"{shop.topic}-full")
     fill_topic(shop.cluster, full)
