@@ -298,7 +298,7 @@ def make_services(
     timer_comparison = TimerComparison(context, client)
     transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
-    topics = TopicChanges(context, client)
+    topics = TopicChanges(context, client, lambda: peer_groups.unknown)
     pops, pop_acks, holds, pop_dead_letters, letter_writer = _make_pop_handlers(
         context, catalog, reader, resets.pending, store_host=store_host, redirect=redirect
     )
@@ -307,7 +307,7 @@ def make_services(
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
-    peer_groups = PeerGroups(context, catalog, topics, other_groups)
+    peer_groups: PeerGroups = PeerGroups(context, catalog, topics, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 import msgspec
@@ -49,7 +49,14 @@ LOOKUP_REUSE_S: Final = 2.0
 class TopicChanges:
     """Writer of topic configurations, which also drains removed queues."""
 
-    def __init__(self, context: BrokerContext, client: RemotingClient) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        client: RemotingClient,
+        held_topics: Callable[[], Collection[str]],
+    ) -> None:
+        """`held_topics` returns the topics whose consumer groups may not all be known here."""
+        self._held_topics = held_topics
         self._context = context
         self._client = client
         # By topic ID: the sum of the draining queues' end offsets, and when it last changed.
@@ -281,7 +288,8 @@ class TopicChanges:
         store = self._context.store
         low, high = store.queue_bounds(topic.topic_id, queue_id)
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
-        return low == high or (bool(groups) and all((at or 0) >= high for at in positions))
+        is_known = bool(groups) and topic.name not in self._held_topics()
+        return low == high or (is_known and all((at or 0) >= high for at in positions))
 
     def _consumers(self, topic: str) -> set[str]:
         return awaited_groups(self._context, topic)

@@ -147,7 +147,10 @@ async def copy_topics(
     for start in range(0, len(configs), _TOPICS_PER_REPORT):
         if start:
             report(f"{target}: has {start:,} of {len(configs):,} topics")
-        created += await topology.extend(target, configs[start : start + _TOPICS_PER_REPORT])
+        some = {config.name: config for config in configs[start : start + _TOPICS_PER_REPORT]}
+        if names := await topology.extend(target, some.values()):
+            await _copy_later_changes(admin, sources, target, [some[name] for name in names])
+            created += names
     with _optional("request modes were not copied", report, ResponseCode.NO_PERMISSION):
         there = await migration.metadata(target)
         known = {(mode.group, mode.topic) for mode in there.request_modes}
@@ -199,6 +202,26 @@ async def _model_topics(admin: AsyncAdmin, sources: Iterable[str]) -> dict[str, 
     return found
 
 
+async def _copy_later_changes(
+    admin: AsyncAdmin, sources: Iterable[str], target: str, copied: Iterable[TopicConfig]
+) -> None:
+    """Give new topics the attributes that were changed after `copied` was read.
+
+    Such a change was acknowledged without `target`, which did not have the topic yet.
+    """
+    models, there = await _model_topics(admin, sources), await admin.topology().topics(target)
+    for config in copied:
+        if (model := models.get(config.name)) and (own := there.get(config.name)):
+            old, new = config.attributes, model.attributes
+            changes = {
+                name: new.get(name)
+                for name in sorted({*old, *new})
+                if new.get(name) != old.get(name) == own.attributes.get(name)
+            }
+            if changes:
+                await admin.topology().change(target, own, changes)
+
+
 async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None:
     migration = admin.migration()
     there = await migration.metadata(target)
@@ -223,7 +246,7 @@ async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:
     for name, config in (await _user_topics(admin, target)).items():
         if name in models and is_writable(models[name]) and not is_writable(config):
             permission = config.permission | Permission.WRITE.value
-            await admin.topology().update(target, replace(config, permission=permission))
+            await admin.topology().change(target, replace(config, permission=permission), {})
 
 
 async def _report_differences(admin: AsyncAdmin, report: Report) -> None:

@@ -320,7 +320,7 @@ class Retirement:
             await self._copy_sole_topics(succession)  # created since the last round
             for topic in (opened := succession.open_topics()):
                 closed = replace(topic, permission=topic.permission & ~Permission.WRITE.value)
-                await self._admin.topology().update(self._name, closed)
+                await self._admin.topology().change(self._name, closed, {})
             remaining = await self._migration.remaining(self._name, succession.consumers())
             empty_checks = empty_checks + 1 if remaining.is_empty and not opened else 0
             if empty_checks == _CONCLUSIVE_CHECKS:

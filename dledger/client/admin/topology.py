@@ -58,6 +58,14 @@ class Topology:
         header = header_with_attributes(config)
         await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
+    async def change(
+        self, broker_name: str, config: TopicConfig, attributes: Mapping[str, str | None]
+    ) -> None:
+        """Like `update`, but set only the given attributes, or remove those that are `None`."""
+        parts = (f"-{of}" if to is None else f"+{of}={to}" for of, to in attributes.items())
+        header = topic_header(config, ",".join(parts))
+        await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+
     async def extend(self, broker_name: str, configs: Iterable[TopicConfig]) -> list[str]:
         """Create topics with their attributes in a broker group, leaving existing ones unchanged.
 

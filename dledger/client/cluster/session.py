@@ -13,6 +13,7 @@ import os
 import secrets
 import socket
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -25,6 +26,7 @@ from dledger.client.cluster.nameservers import Nameservers
 from dledger.client.cluster.pending_replies import PendingReplies, handle_push
 from dledger.client.cluster.replica_monitor import ReplicaMonitor
 from dledger.client.cluster.routes import RouteCache, TopicRoute, topic_route
+from dledger.client.cluster.topic_owners import possible_owners
 from dledger.client.config import SessionConfig
 from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error
 from dledger.client.tasks import TaskSet
@@ -76,6 +78,7 @@ _ATTEMPT_MIN_S = 0.2
 SILENCE_S = 0.5  # time without a response before the other replicas are probed
 _DISCOVERY_INTERVAL_MS = 5000  # minimum interval between checks for new broker groups
 _UNLISTED_POLLS = 10  # poll intervals after which an unlisted and unused route expires
+_LISTING_PAUSES_S = (0.02, 0.08, 0.4)  # the nameservers learn of a topic after its broker
 _GUESS_REFRESH_S = 1.0  # refresh interval of a guessed route
 
 
@@ -661,7 +664,8 @@ class ClientSession:
                 return known  # keep the cached route; see `routes`
             if not guess_queues:
                 raise RouteNotFoundError(f"no broker has topic {topic}") from error
-            route = await self._guess_route(topic, guess_queues)
+            found = await self._unlisted_route(topic) if self.creates_topics_cautiously else None
+            route = found or await self._guess_route(topic, guess_queues)
         except DLedgerError:
             if known is not None:
                 return known
@@ -680,14 +684,28 @@ class ClientSession:
         data = decode_topic_route(response.body)
         return topic_route(topic, data, queues_max=queues_max or None, guessed=route_topic != topic)
 
-    async def _guess_route(self, topic: str, queues_max: int) -> TopicRoute:
-        if self.creates_topics_cautiously and (
-            down := await self.missing_groups(await self.broker_names())
-        ):
+    async def _unlisted_route(self, topic: str) -> TopicRoute | None:
+        """Return the route of a topic that the nameserver did not list, or None if it is new.
+
+        Raises:
+            ConnectFailedError: A broker group may have the topic, but is not in its route.
+        """
+        names = await self.broker_names()
+        doubtful = [*await self.missing_groups(names)]
+        if not doubtful and self.routes.route(topic) is None:  # else this session is creating it
+            doubtful = await possible_owners(self.call_leader, names, topic)
+            for pause_s in _LISTING_PAUSES_S if doubtful else ():
+                await asyncio.sleep(pause_s)
+                with suppress(BrokerResponseError):
+                    return await self._request_route(topic, topic)
+        if doubtful:
             raise ConnectFailedError(
-                f"no running broker group has topic {topic}, but {', '.join(down)} may: start "
+                f"no running broker group has topic {topic}, but {', '.join(doubtful)} may: start "
                 "it, or run `dledger broker-group forget` if it is gone for good"
             )
+        return None
+
+    async def _guess_route(self, topic: str, queues_max: int) -> TopicRoute:
         try:
             return await self._request_route(topic, AUTO_CREATE_TOPIC, queues_max)
         except BrokerResponseError as error:

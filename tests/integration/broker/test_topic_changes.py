@@ -4,7 +4,7 @@ import asyncio
 import json
 from contextlib import suppress
 from importlib import import_module
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -174,6 +174,20 @@ async def test_a_queue_of_failed_messages_waits_for_its_owner(tmp_path, monkeypa
         await commit(client, owner, 1, topic, queue_id=1)
         await broker._services.topics.check_queues()
         assert broker.store.topic(topic).read_queue_count == 1
+
+
+async def test_a_queue_stays_while_another_broker_group_may_know_more_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr(queue_changes, "QUIET_S", 0)
+    async with single_broker(tmp_path) as (broker, client):
+        monkeypatch.setattr(broker._services.peer_groups, "ask", AsyncMock())
+        await client.create_topic("t", queues=2)
+        await client.send("t", b"x", queue_id=1)
+        await client.create_topic("t", queues=1)
+        await commit(client, "g", 1, queue_id=1)
+        for unknown, counts in ({"t"}, (2, 1)), ((), (1, 1)):
+            broker._services.peer_groups.unknown = unknown
+            await broker._services.topics.check_queues()
+            assert await queue_counts(client) == counts
 
 
 @pytest.mark.parametrize("first", ["reset", "trim"])

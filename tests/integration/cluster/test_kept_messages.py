@@ -14,6 +14,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from broker.admin import deletion_guard
+from cli.cluster.extend import copy_topics
 from cli.main import run
 from dledger import (
     Admin,
@@ -640,6 +641,20 @@ def test_a_slow_change_of_a_topic_cannot_undo_a_later_one(scene, monkeypatch):
         change(retention_s=3600)
         earlier.result()
     assert scene.admin.retention().get("overtaken")["broker-a"].retention_ms == 3_600_000
+
+
+def test_a_topic_that_changes_while_it_is_copied_gets_its_new_attributes(scene):
+    async def copy():
+        async with AsyncAdmin(nameserver=scene.cluster.nameserver) as admin:
+            await copy_topics(admin, ["broker-a"], "broker-b", [outdated], lambda _: None)
+            return [(await admin.topology().topics(each))["copied"] for each in groups]
+
+    groups = ("broker-a", "broker-b")
+    scene.create("copied", retention_s=30, ttl_s=10)
+    outdated = scene.admin.topic("copied")["broker-a"]
+    scene.admin.retention().set("copied", retention_s=3600, ttl_s=0, keep_until_consumed=True)
+    source, target = asyncio.run(copy())
+    assert target.attributes == source.attributes != outdated.attributes
 
 
 def test_an_outdated_change_of_a_topic_stores_no_initial_offsets(scene):

@@ -58,13 +58,18 @@ def test_a_broker_group_that_takes_nothing_does_not_delay_the_keys_of_another(ne
             limit_backlog(cluster, shop.topic, 1000)
 
 
-def test_rows_wait_for_the_only_broker_group_of_their_topic(new_shop):
-    with LocalCluster(replicas=1, groups=2) as cluster:
+@pytest.mark.parametrize("running", [0, 1], ids=["down", "without a leader"])
+def test_rows_wait_for_the_only_broker_group_of_their_topic(new_shop, running):
+    with LocalCluster(groups=[1, 3]) as cluster:
         shop = new_shop(cluster)
         cluster.create_topic(lone := f"{shop.topic}-lone", groups=["broker-b"])
-        cluster.stop("broker-b-0")
+        for number in range(3):
+            cluster.stop(f"broker-b-{number}")
         with Admin(nameserver=cluster.nameserver) as admin:
             wait_until(lambda: lone not in admin.topics())
+            if running:
+                cluster.restart("broker-b-0")
+                wait_until(lambda: "broker-b" in admin.cluster().brokers)
         shop.fill(["k"], lone)
         with shop.relay(config=ProducerConfig(send_timeout_s=1)) as relay:
             assert relay.drain() == 0
