@@ -54,6 +54,7 @@ class DeliveryState(msgspec.Struct, weakref=True):
         is_dead_letter: `reject` has succeeded.
         is_rolled_back: An inbox has undone the handler's work without raising an error.
         is_uncounted: The broker no longer counts this delivery toward the retry limit.
+        receipt_change: The receipt handle that this has replaced, and the new one.
     """
 
     id: str = ""
@@ -63,6 +64,7 @@ class DeliveryState(msgspec.Struct, weakref=True):
     is_dead_letter: bool = False
     is_rolled_back: bool = False
     is_uncounted: bool = False
+    receipt_change: tuple[str, str] | None = None
 
     @property
     def awaits_outputs(self) -> bool:
@@ -73,6 +75,16 @@ class DeliveryState(msgspec.Struct, weakref=True):
     def is_sending(self) -> bool:
         """Whether `ack_and_send` is running."""
         return self.outputs is not None and self.outputs.phase is OutputPhase.RUNNING
+
+    def merge(self, other: DeliveryState) -> None:
+        """Add what another process has done with its copy of the message."""
+        self.rejection = self.rejection or other.rejection
+        self.outputs = max(self.outputs, other.outputs, key=_precedence)
+        self.give_backs = max(self.give_backs, other.give_backs)
+        self.is_dead_letter |= other.is_dead_letter
+        self.is_rolled_back |= other.is_rolled_back
+        self.is_uncounted |= other.is_uncounted
+        self.receipt_change = self.receipt_change or other.receipt_change
 
     def __deepcopy__(self, memo: object) -> DeliveryState:
         return self
@@ -90,6 +102,12 @@ def _unpickle(*fields: Any) -> DeliveryState:
     """Return this process's state, with what another process has done to the copy."""
     copy = DeliveryState(*fields)
     state = _pickled.setdefault(copy.id, copy)
-    state.is_rolled_back |= copy.is_rolled_back
-    state.rejection = state.rejection or copy.rejection
+    state.merge(copy)
     return state
+
+
+def _precedence(outputs: OutputState | None) -> tuple[bool, int]:
+    """Rank a success above any other call, and a later call above an earlier one."""
+    if outputs is None:
+        return False, 0
+    return outputs.phase is OutputPhase.DONE, outputs.call_count

@@ -273,6 +273,11 @@ class OutputSender:
         results: list[SendResult] = done.result()
         return results
 
+    def redelivery_delay_s(self, messages: Sequence[Message]) -> float:
+        """Return how long an input should wait after these outputs were refused."""
+        topics = {each.topic for each in messages}
+        return self._busy.redelivery_delay_s(topics, asyncio.get_running_loop().time())
+
     async def _send(
         self,
         source: Input,

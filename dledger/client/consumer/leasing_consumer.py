@@ -22,6 +22,7 @@ from dledger.client.consumer.ack_and_send import (
 )
 from dledger.client.consumer.pop_requests import (
     Popper,
+    receipt_of,
 )
 from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.consumer.unsent_inputs import UnsentInputs
@@ -37,7 +38,7 @@ from dledger.errors import (
     InvalidParameterError,
     ReceiptHandleError,
 )
-from dledger.message import Message, Property, ReceivedMessage, Rejection, validate_group
+from dledger.message import Message, ReceivedMessage, Rejection, validate_group
 from dledger.message.delivery_state import DeliveryState
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
@@ -172,7 +173,7 @@ class LeasingConsumer(AsyncLifetime):
         then you can repeat the call, shorten the lease, or `reject` the message.
 
         A transient error, such as that of a full topic, uses up no retry while the input's broker
-        group responds. The lease then starts again, as after `change_invisible_duration`.
+        group responds. The lease then starts again, and is longer if the topic has long been full.
 
         Raises:
             ReceiptHandleError: The message's lease has ended. Nothing took effect if the error is
@@ -199,17 +200,17 @@ class LeasingConsumer(AsyncLifetime):
             queue_offset=message.queue_offset,
             input_id=input_id(message),
             input_topic=(message.original or message).topic,
-            receipt=message.properties[Property.POP_CHECKPOINT],
+            receipt=receipt_of(message),
         )
         source = Input(queue, request, ReceiptHandleError, call.is_repeated)
         acknowledge = functools.partial(self._popper.ack, message)
         try:
             results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
         except DLedgerError as error:
-            if is_transient(error) and not call.state.is_uncounted:
-                call.state.is_uncounted = True  # even after an error, which may hide a success
+            if is_transient(error):
                 with suppress(DLedgerError):
-                    await self._popper.uncount(message)
+                    delay_ms = round(1000 * self._outputs.redelivery_delay_s(outputs))
+                    await self._popper.uncount(message, call.state, delay_ms)
             raise
         self._unsent.discard([message])
         return results

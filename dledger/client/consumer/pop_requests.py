@@ -36,6 +36,7 @@ from dledger.message import (
     decode_start_offsets,
     retry_mark,
 )
+from dledger.message.delivery_state import DeliveryState
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
 from dledger.remoting.commands import Command
@@ -181,11 +182,16 @@ class Popper:
             return False
         return True
 
-    async def uncount(self, message: ReceivedMessage) -> None:
-        """Undo the count of a delivery and restart its lease, unless its broker group is down."""
-        handle, _ = self._handle(message)
-        if self._session.has_leader(handle.broker_name):
-            await self.release(message, handle.invisible_ms)
+    async def uncount(self, message: ReceivedMessage, state: DeliveryState, least_ms: int) -> None:
+        """Undo the count of a delivery once, unless its broker group is down.
+
+        The lease starts again, for at least `least_ms`. All copies of the message stay valid.
+        """
+        (handle, _), receipt = self._handle(message), receipt_of(message)
+        if not state.is_uncounted and self._session.has_leader(handle.broker_name):
+            state.is_uncounted = True  # even after an error, which may hide a success
+            await self.release(message, max(handle.invisible_ms, least_ms))
+            state.receipt_change = receipt, receipt_of(message)
 
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)
@@ -275,14 +281,20 @@ class Popper:
         return found
 
     def _handle(self, message: ReceivedMessage) -> tuple[ReceiptHandle, str]:
-        text = message.properties.get(Property.POP_CHECKPOINT)
-        if text is None:
-            raise InvalidParameterError("the message was not received by a simple consumer")
-        handle = decode_receipt(text, message.queue_offset)
+        handle = decode_receipt(receipt_of(message), message.queue_offset)
         topic = message.topic
         if handle.retry_mark != NORMAL_MARK:
             topic = RETRY_PREFIX + self._group
         return handle, topic
+
+
+def receipt_of(message: ReceivedMessage) -> str:
+    """Return a message's receipt handle, or the one that `Popper.uncount` has replaced it with."""
+    text = message.properties.get(Property.POP_CHECKPOINT)
+    if text is None:
+        raise InvalidParameterError("the message was not received by a simple consumer")
+    change = message.delivery_state and message.delivery_state.receipt_change
+    return change[1] if change and change[0] == text else text
 
 
 def subscribe_unfiltered(topic: str, version: int) -> Subscription:

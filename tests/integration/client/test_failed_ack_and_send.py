@@ -3,6 +3,8 @@
 import asyncio
 import dataclasses
 import pickle
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, suppress
 
@@ -245,6 +247,38 @@ def test_a_full_topic_uses_up_no_retry_of_a_leased_input(cluster, stage, kind, t
         stage.limit(topic, 100)
         consumer.ack_and_send(message, Message(topic, b"out"))
     assert stage.outputs(topic) == [b"out"]
+
+
+def test_a_refusal_of_a_copy_leaves_the_message_valid(stage):
+    stage.fill(stage.near)
+    stage.put(b"in")
+    config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=0.5))
+    with stage.simple(config=config) as consumer:
+        [message] = consumer.receive()
+        with pytest.raises(DLedgerError, match="BACKLOG"):
+            consumer.ack_and_send(FORMS["pickled"](message), Message(stage.near, b"out"))
+        consumer.change_invisible_duration(message, 60, extend=True)
+        consumer.ack_and_send(message, Message(stage.second, b"out"))
+    assert stage.committed() == 1
+
+
+def test_a_call_that_has_failed_in_another_process_counts_when_its_copy_returns(stage):
+    program = """if True:
+        import contextlib, pickle, sys
+        from dledger import DLedgerError, Message, SimpleConsumer
+        message, place = pickle.load(sys.stdin.buffer)
+        with SimpleConsumer(message.topic, subscriptions={message.topic: "*"}, **place) as worker:
+            with contextlib.suppress(DLedgerError):
+                worker.ack_and_send(message, Message("no such topic", b""))
+        pickle.dump(message, sys.stdout.buffer)
+    """
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [message] = consumer.receive()
+        job = pickle.dumps((message, stage.place))
+        returned = pickle.loads(subprocess.check_output([sys.executable, "-c", program], input=job))
+        outcomes = consumer.ack_all([message, returned])
+    assert [type(each) for each in outcomes] == [ReceiptHandleError] * 2
 
 
 @in_any_form

@@ -22,8 +22,18 @@ def test_only_a_long_wait_marks_its_own_topics_until_they_accept_an_output():
     assert patience_s(busy, FULL, 5) == math.inf
 
 
-def test_one_call_a_minute_waits_again_unless_it_has_a_lease():
+def test_one_call_waits_again_after_a_rest():
     busy = BusyTopics(10)
     busy.record_failure(FULL + OTHER, 0, 10)
-    assert patience_s(busy, FULL, 69) == patience_s(busy, FULL, 70, is_leased=True) == 0
+    assert patience_s(busy, FULL, 69) == 0
     assert (patience_s(busy, FULL, 70), patience_s(busy, OTHER, 70)) == (math.inf, 0)
+    found = [patience_s(busy, FULL, now_s, is_leased=True) for now_s in (129, 130, 135, 136)]
+    assert found == [0, 1, 0, 1]
+
+
+def test_the_delay_of_a_leased_input_grows_with_the_time_that_its_topic_is_busy():
+    busy = BusyTopics(10)
+    busy.record_failure(FULL, 0, 10)
+    busy.record_failure(FULL, 70, 80)
+    assert [busy.redelivery_delay_s({"full"}, now_s) for now_s in (110, 9999)] == [50, 300]
+    assert busy.redelivery_delay_s({"other"}, 110) == 0
