@@ -12,6 +12,7 @@ from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.handler import AckAndSendProcessor
 from broker.ack_and_send.ownership import Ownership
 from broker.ack_and_send.writer import OutputWriter
+from broker.admin.creation_guard import CreationGuard
 from broker.admin.dead_letters import DeadLetterProcessor
 from broker.admin.peer_groups import PeerGroups
 from broker.admin.replicas import ReplicaProcessor
@@ -308,6 +309,7 @@ def make_services(
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
     peer_groups: PeerGroups = PeerGroups(context, catalog, topics, other_groups)
+    creations = CreationGuard(context, client, peer_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(
@@ -319,6 +321,7 @@ def make_services(
         lock_clock,
         ids,
         admission,
+        check_creation=creations.check_for_send,
         store_host=store_host,
         redirect=redirect,
     )
@@ -337,7 +340,7 @@ def make_services(
         producers,
         offsets,
         clients,
-        TopicProcessor(context, reader, topics),
+        TopicProcessor(context, reader, topics, creations.check),
         GroupProcessor(context),
         ReleaseProcessor(context),
         subscribers,

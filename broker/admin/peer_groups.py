@@ -105,7 +105,7 @@ class PeerGroups:
     async def answer(self, connection: Connection, command: Command) -> None:
         """Respond with the consumer groups of the requested topics and of all kept ones.
 
-        Other topics that have protections or bindings are listed without their groups.
+        Parents of lite topics, and topics with protections or bindings, are listed without groups.
         """
         self._others.check_target(command)
         wanted = set(decode_body(command.body, list[str]))
@@ -203,6 +203,23 @@ class PeerGroups:
                 rules[name] = found.bindings[queue]
         return rules
 
+    @property
+    def has_listed_groups(self) -> bool:
+        """Whether a nameserver has listed the broker groups since this replica started."""
+        return self._kept is not None
+
+    def possible_keepers(self, topic: str) -> set[str]:
+        """Return the broker groups that last reported a topic, or have never responded."""
+        return {
+            name
+            for name, kept in (self._kept or {}).items()
+            if kept is None or topic in self._answers.get(name, ())
+        }
+
+    def has_parent(self, topic: str) -> bool:
+        """Return whether a broker group last reported a topic as a parent of lite topics."""
+        return any(each[topic].is_lite for each in self._answers.values() if topic in each)
+
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
         if self._kept is None or None in self._kept.values():
@@ -297,7 +314,9 @@ def _describe(
     is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)
     if may_span(topic) and (is_kept or topic.name in wanted):
         return TopicGroups(is_kept, sorted(groups_of(topic.name)), own, routed)
-    return TopicGroups(False, [], own, routed) if (own or routed) and not topic.is_lite else None
+    if topic.is_lite:
+        return TopicGroups(False, [], is_lite=True)
+    return TopicGroups(False, [], own, routed) if own or routed else None
 
 
 def _stalled(name: str, error: DLedgerError) -> str:

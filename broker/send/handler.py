@@ -156,16 +156,19 @@ class SendProcessor:
         ids: IdTable,
         admission: Admission,
         *,
+        check_creation: Callable[[str, Callable[[DLedgerError | None], None]], None],
         store_host: bytes,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
         """Create the handler and its remoting fast path.
 
+        `check_creation` reports whether a topic may be created; see `CreationGuard.check_for_send`.
         `store_host` is the packed address used in message IDs. `redirect` receives requests that
         had no effect because this replica lost leadership.
         """
         self._context = context
         self._catalog = catalog
+        self._check_creation = check_creation
         self._encoder = encoder
         self._delays = delays
         self._transactions = transactions
@@ -251,7 +254,19 @@ class SendProcessor:
             except DLedgerError as rejected:
                 self._fail(connection, command, rejected)
 
-        self._catalog.ensure_topic(self._new_topic(header, _batch_of(command, header)), created)
+        def checked(refusal: DLedgerError | None) -> None:
+            if refusal is not None:
+                created(None, refusal)
+                return
+            try:
+                self._catalog.ensure_topic(config, created)
+            except InvariantError:
+                raise
+            except DLedgerError as rejected:
+                created(None, rejected)
+
+        config = self._new_topic(header, _batch_of(command, header))
+        self._check_creation(name, checked)
 
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Set
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
@@ -82,8 +82,14 @@ class TopicProcessor:
     """Handlers for the administration of topics."""
 
     def __init__(
-        self, context: BrokerContext, reader: MessageReader, changes: TopicChanges
+        self,
+        context: BrokerContext,
+        reader: MessageReader,
+        changes: TopicChanges,
+        check_creation: Callable[[str, bool], Awaitable[None]],
     ) -> None:
+        """`check_creation` raises if a topic that does not exist here must not be created."""
+        self._check_creation = check_creation
         self._context = context
         self._reader = reader
         self._changes = changes
@@ -245,8 +251,10 @@ class TopicProcessor:
     async def _put(self, headers: list[CreateTopicHeader]) -> None:
         wanted = {header.topic: header for header in headers}
         async with self._turn(wanted.keys()):
-            await self._all_checked(headers)
+            configs = await self._all_checked(headers)
             self._check_capacity(wanted.keys())
+            for config in configs:
+                await self._check_creation(config.name, config.is_lite)
             await change_each(wanted, lambda name: self._put_on_newest(wanted[name]))
 
     @asynccontextmanager

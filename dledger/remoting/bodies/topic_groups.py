@@ -26,9 +26,11 @@ class TopicGroups(Struct, frozen=True):
         groups: The consumer groups that have used the topic there.
         protections: The topic's own attributes there with which a higher value keeps more.
         bindings: For an exchange, the rules of each task queue there, or None if they are unknown.
+        is_lite: Whether the topic is a parent of lite topics there.
     """
 
     is_kept: bool
     groups: list[str]
     protections: dict[str, int] = {}
     bindings: dict[str, list[BindingRule] | None] = {}
+    is_lite: bool = False

@@ -28,6 +28,7 @@ LEADER_ONLY = (
 )
 
 KEPT = {
+    "admin/creation_guard.py:CreationGuard": (LEADER_ONLY, None),
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
     "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
     "dedup/admission.py:Admission": (LEADER_ONLY, None),

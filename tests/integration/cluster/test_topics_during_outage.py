@@ -1,0 +1,48 @@
+"""A topic whose only broker group is down is not created in another one, if that loses messages."""
+
+import pytest
+
+from dledger import Admin, AdminConfig, Message, Producer, ProducerConfig, SessionConfig
+from dledger.errors import DLedgerError
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+
+def send(cluster, topic):
+    config = ProducerConfig(send_timeout_s=1)
+    with Producer(nameserver=cluster.nameserver, config=config) as producer:
+        return producer.send(Message(topic, b"x")).queue.broker_name
+
+
+def create(cluster, topic, **options):
+    config = AdminConfig(session=SessionConfig(operation_timeout_s=1))
+    with Admin(nameserver=cluster.nameserver, config=config) as admin:
+        admin.create_topic(topic, broker_names=["broker-b"], **options)
+
+
+@pytest.mark.parametrize("is_cold", [False, True], ids=["last answer", "no answer"])
+def test_a_topic_that_an_unavailable_broker_group_may_keep_is_not_created(is_cold):
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("kept", groups=["broker-a"])
+        admin.create_topic("parent", lite=True, broker_names=["broker-a"])
+        admin.retention().set("kept", keep_until_consumed=True)
+        host = cluster._hosts["broker-b-0"]
+        host._loop.run(host._broker._services.peer_groups.ask())
+        cluster.stop("broker-a-0")
+        if is_cold:
+            cluster.stop("broker-b-0")
+            cluster.restart("broker-b-0")
+        wait_until(lambda: "kept" not in admin.topics() and "TBW102" in admin.topics())
+        for topic in ("kept", "parent", *["new"] * is_cold):
+            for attempt in (send, create):
+                with pytest.raises(DLedgerError, match="broker-a may have it"):
+                    attempt(cluster, topic)
+        with pytest.raises(DLedgerError, match="broker-a may have it"):
+            create(cluster, "new-parent", lite=True)
+        if is_cold:
+            cluster.restart("broker-a-0")
+            cluster.wait_until_serving()
+        send(cluster, "new")
