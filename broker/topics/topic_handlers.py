@@ -254,7 +254,8 @@ class TopicProcessor:
             configs = await self._all_checked(headers)
             self._check_capacity(wanted.keys())
             for config in configs:
-                await self._check_creation(config.name, config.is_lite)
+                if config.is_lite or not wanted[config.name].force:
+                    await self._check_creation(config.name, config.is_lite)
             await change_each(wanted, lambda name: self._put_on_newest(wanted[name]))
 
     @asynccontextmanager

@@ -86,6 +86,10 @@ def create(
     ttl: options.Ttl = None,
     dead_letter_expired: options.DeadLetterExpired = None,
     dedup_window: options.DedupWindow = None,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Create it even if a broker group that is down may have it."),
+    ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -141,6 +145,7 @@ def create(
             permission=PERMISSIONS.get(permission or ""),
             broker_names=targets,
             lite=lite,
+            force=force,
         )
         if minutes is not None:
             await admin.inspector().change_topic(name, {EXPIRATION: str(minutes or -1)})

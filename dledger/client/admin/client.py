@@ -194,6 +194,7 @@ class AsyncAdmin(AsyncLifetime):
         broker_names: Sequence[str] | None = None,
         wait_visible: bool = True,
         lite: bool = False,
+        force: bool = False,
     ) -> None:
         """Create a topic, or change only the given settings of an existing topic.
 
@@ -207,6 +208,8 @@ class AsyncAdmin(AsyncLifetime):
             wait_visible: Wait up to 5 s for a nameserver to list the topic in all these broker
                 groups, so that the next send finds every queue.
             lite: Create a parent of lite topics. It has one queue, in one broker group.
+            force: Create an ordinary topic even if a broker group that is down may have it.
+                Consumers that start at the latest offset can then skip its messages.
 
         Durability:
             On return, a majority of each broker group has committed the topic.
@@ -229,11 +232,9 @@ class AsyncAdmin(AsyncLifetime):
 
         async def create(group: str) -> None:
             if group not in known:  # with the attributes that it has in other broker groups
-                await self.topology().update(group, configs[group])
+                await self.topology().update(group, configs[group], force=force)
             elif given:
-                header = (topic_header if group in known else header_with_attributes)(
-                    configs[group]
-                )
+                header = topic_header(configs[group])
                 await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
         await fan_out(groups, create)

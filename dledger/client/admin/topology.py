@@ -53,9 +53,12 @@ class Topology:
         response = await self._session.call_leader(broker_name, code)
         return dict(decode_group_table(response.body).groups)
 
-    async def update(self, broker_name: str, config: TopicConfig) -> None:
-        """Create or change a topic in one broker group. Its other attributes are kept."""
-        header = header_with_attributes(config)
+    async def update(self, broker_name: str, config: TopicConfig, *, force: bool = False) -> None:
+        """Create or change a topic in one broker group. Its other attributes are kept.
+
+        `force` is as for `AsyncAdmin.create_topic`.
+        """
+        header = replace(header_with_attributes(config), force=force)
         await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
     async def change(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -89,11 +90,13 @@ class WorkQueueClient:
             return
         async with self._declaring:
             if topic not in self._topics and not await self.has_topic(topic):
+                # Workers start at the earliest offset, so they skip nothing after an outage.
+                create = functools.partial(self.admin.create_topic, topic, force=True)
                 if is_ordered:
                     names = sorted((await self.admin.cluster()).brokers)[:1] or None
-                    await self.admin.create_topic(topic, queue_count=1, broker_names=names)
+                    await create(queue_count=1, broker_names=names)
                 else:
-                    await self.admin.create_topic(topic)
+                    await create()
                 logger.info("topic created: topic=%s", topic)
             self._topics.add(topic)
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from cli.main import run
 from dledger import Admin, AdminConfig, Message, Producer, ProducerConfig, SessionConfig
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
@@ -41,7 +42,10 @@ def test_a_topic_that_an_unavailable_broker_group_may_keep_is_not_created(is_col
                 with pytest.raises(DLedgerError, match="broker-a may have it"):
                     attempt(cluster, topic)
         with pytest.raises(DLedgerError, match="broker-a may have it"):
-            create(cluster, "new-parent", lite=True)
+            create(cluster, "new-parent", lite=True, force=True)
+        place = ["--nameserver", cluster.nameserver]
+        run(["topic", "create", "forced", "--force", "--broker-group", "broker-b", *place])
+        assert send(cluster, "forced") == "broker-b" and "forced" in admin.topics()
         if is_cold:
             cluster.restart("broker-a-0")
             cluster.wait_until_serving()
