@@ -194,6 +194,25 @@ class LeasingConsumer(AsyncLifetime):
         message = call.message
         if refusal := _rollback_error(message):
             raise refusal
+        receipt = receipt_of(message)
+        try:
+            try:
+                results = await self._store(call, outputs)
+            except ReceiptHandleError as error:
+                if not error.definite or receipt_of(message) == receipt:
+                    raise
+                results = await self._store(call, outputs)  # the lease was extended meanwhile
+        except DLedgerError as error:
+            if is_transient(error):
+                with suppress(DLedgerError):
+                    delay_ms = round(1000 * self._outputs.redelivery_delay_s(outputs))
+                    await self._popper.uncount(message, call.state, delay_ms)
+            raise
+        self._unsent.discard([message])
+        return results
+
+    async def _store(self, call: Call, outputs: list[Message]) -> list[SendResult]:
+        message = call.message
         queue = self._popper.source_of(message)
         request = AckAndSend(
             queue_id=queue.queue_id,
@@ -204,16 +223,7 @@ class LeasingConsumer(AsyncLifetime):
         )
         source = Input(queue, request, ReceiptHandleError, call.is_repeated)
         acknowledge = functools.partial(self._popper.ack, message)
-        try:
-            results = await self._outputs.send(source, outputs, call.shard_key, acknowledge)
-        except DLedgerError as error:
-            if is_transient(error):
-                with suppress(DLedgerError):
-                    delay_ms = round(1000 * self._outputs.redelivery_delay_s(outputs))
-                    await self._popper.uncount(message, call.state, delay_ms)
-            raise
-        self._unsent.discard([message])
-        return results
+        return await self._outputs.send(source, outputs, call.shard_key, acknowledge)
 
     @functools.cached_property
     def _outputs(self) -> OutputSender:

@@ -344,7 +344,10 @@ class AsyncLiteConsumer(LeasingConsumer):
         errors are those of `ack`.
         """
         mark_given_back(message)
-        await self._popper.release(message, lease_ms(seconds))
+        if message.delivery_state is not None and message.delivery_state.receipt_change:
+            await self._popper.change(message, lease_ms(seconds))  # it is uncounted already
+        else:
+            await self._popper.release(message, lease_ms(seconds))
 
 
 def _offset_option(start: Start | None, last: int | None) -> OffsetOption | None:

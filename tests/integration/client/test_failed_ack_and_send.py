@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from dledger import (
     Admin,
     AsyncPushConsumer,
+    AsyncSimpleConsumer,
     GroupConfig,
     LiteConsumer,
     Message,
@@ -244,6 +245,8 @@ def test_a_full_topic_uses_up_no_retry_of_a_leased_input(cluster, stage, kind, t
             for _ in range(2):
                 with pytest.raises(DLedgerError, match="BACKLOG"):
                     consumer.ack_and_send(message, Message(topic, b"out"))
+            if kind == "lite":
+                consumer.suspend(message, 60)
         stage.limit(topic, 100)
         consumer.ack_and_send(message, Message(topic, b"out"))
     assert stage.outputs(topic) == [b"out"]
@@ -260,6 +263,22 @@ def test_a_refusal_of_a_copy_leaves_the_message_valid(stage):
         consumer.change_invisible_duration(message, 60, extend=True)
         consumer.ack_and_send(message, Message(stage.second, b"out"))
     assert stage.committed() == 1
+
+
+async def test_a_waiting_call_survives_the_extension_of_its_lease(stage, monkeypatch):
+    async def extend_first(session, *arguments, **options):
+        monkeypatch.undo()
+        await consumer.change_invisible_duration(message, 60, extend=True)
+        return await session.call_leader(*arguments, **options)
+
+    stage.put(b"in")
+    subscriptions = {stage.name: "*"}
+    async with AsyncSimpleConsumer(
+        stage.name, subscriptions=subscriptions, **stage.place
+    ) as consumer:
+        [message] = await consumer.receive()
+        monkeypatch.setattr(ClientSession, "call_leader", extend_first)
+        assert await consumer.ack_and_send(message, Message(stage.near, b"out"))
 
 
 def test_a_call_that_has_failed_in_another_process_counts_when_its_copy_returns(stage):
