@@ -2,7 +2,7 @@
 
 A topic whose broker groups are all down has no route, and so looks new to every client. Created
 here, it would lack its attributes and the offsets of its consumer groups, which would skip its
-first messages. A parent of lite topics would be split.
+first messages. Its keys would move, and a parent of lite topics would be split.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from dledger.errors import DLedgerError, RequestError, TopicNotFoundError
 from dledger.remoting.client import RemotingClient
 
 TASK: Final = "check-new-topic"
+_LISTING_PAUSES_S: Final = (0.05, 0.25)  # the nameservers learn of a topic after its broker
 
 Checked = Callable[[DLedgerError | None], None]
 
@@ -34,7 +35,7 @@ class TopicElsewhereError(RequestError):
 
 
 class CreationGuard:
-    """Refuses to create a topic that an unavailable broker group may keep."""
+    """Refuses to create a topic that an unavailable broker group may have."""
 
     def __init__(self, context: BrokerContext, client: RemotingClient, peers: PeerGroups) -> None:
         self._context = context
@@ -50,22 +51,24 @@ class CreationGuard:
 
         A parent of lite topics must be unique, so it needs a new answer from every broker group.
         """
-        if not self._is_doubtful(name, is_lite):
+        if not self._is_doubtful(name, is_lite) or await self._has_route(name):
             return
-        config, now_s = self._context.config, self._context.clock.monotonic
-        route = await topic_route(self._client, config.nameservers, name)
-        if route is not None and route.queue_datas:
-            return  # those broker groups report its attributes and consumer groups
+        now_s = self._context.clock.monotonic
         arrived_s = now_s()
         async with self._asking:
             if self._asked_s <= arrived_s:
                 self._silent, self._asked_s = (await self._peers.ask()).silent, now_s()
-        if keepers := self._peers.possible_keepers(name).union(self._silent if is_lite else ()):
-            raise TopicElsewhereError(
-                f"topic {name} is not created, because broker group {min(keepers)} may have it and "
-                "is unavailable: start it, or run `dledger broker-group forget` if it is gone "
-                "for good"
-            )
+        owners = self._peers.possible_owners(name).union(self._silent if is_lite else ())
+        if not owners:
+            return
+        for pause_s in _LISTING_PAUSES_S if owners - self._silent else ():
+            await asyncio.sleep(pause_s)
+            if await self._has_route(name):
+                return
+        raise TopicElsewhereError(
+            f"topic {name} is not created, because broker group {min(owners)} may have it and is "
+            "unavailable: start it, or run `dledger broker-group forget` if it is gone for good"
+        )
 
     def check_for_send(self, name: str, then: Checked) -> None:
         """Pass the outcome of the check to `then`. A topic's sends continue in their order."""
@@ -92,10 +95,15 @@ class CreationGuard:
         for then in waiting:
             then(refusal)
 
+    async def _has_route(self, name: str) -> bool:
+        """Return whether running broker groups list a topic, so that they can be asked about it."""
+        route = await topic_route(self._client, self._context.config.nameservers, name)
+        return route is not None and bool(route.queue_datas)
+
     def _is_doubtful(self, name: str, is_lite: bool = False) -> bool:
         store, peers = self._context.store, self._peers
         if store.topic(name) or name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             return False
         if store.level < Level.FOURTH_RELEASE or not self._context.config.nameservers:
             return False
-        return is_lite or not peers.has_listed_groups or bool(peers.possible_keepers(name))
+        return is_lite or not peers.has_listed_groups or bool(peers.possible_owners(name))

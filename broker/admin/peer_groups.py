@@ -40,7 +40,7 @@ from dledger.errors import DLedgerError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
-from dledger.remoting.bodies.topic_groups import TopicGroups
+from dledger.remoting.bodies.topic_groups import TopicGroups, TopicReport
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS, RETENTION_MS
@@ -94,6 +94,7 @@ class PeerGroups:
         self._topics = topics
         self._others = others
         self._answers: dict[str, Answer] = {}  # the last one of each other broker group
+        self._names: dict[str, frozenset[str]] = {}  # all topics that each had then
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
         # By other broker group: the kept topics that it did not have when it last responded.
         self._absent: dict[str, set[str]] = {}
@@ -112,7 +113,7 @@ class PeerGroups:
         await self._context.raft.read_barrier()
         consumption, answer = await Consumption.load(self._context), Answer()
         rows = self._context.store.rows
-        for number, topic in enumerate(self._context.store.topics.values(), 1):
+        for number, topic in enumerate(list(self._context.store.topics.values()), 1):
             routed: _Routed = {
                 queue: bindings.rules_of(rows, topic.topic_id, queue) or []
                 for queue in bindings.queues_of(rows, topic.topic_id)
@@ -121,7 +122,8 @@ class PeerGroups:
                 answer[topic.name] = found
             if number % TOPICS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        connection.reply(command, body=encode_body(answer))
+        report = TopicReport(answer, frozenset(self._context.store.topics))
+        connection.reply(command, body=encode_body(report))
 
     async def run(self) -> None:
         """Ask periodically, and as leader also when a topic has been added, until cancelled."""
@@ -208,12 +210,12 @@ class PeerGroups:
         """Whether a nameserver has listed the broker groups since this replica started."""
         return self._kept is not None
 
-    def possible_keepers(self, topic: str) -> set[str]:
+    def possible_owners(self, topic: str) -> set[str]:
         """Return the broker groups that last reported a topic, or have never responded."""
         return {
             name
             for name, kept in (self._kept or {}).items()
-            if kept is None or topic in self._answers.get(name, ())
+            if kept is None or topic in self._names.get(name, ())
         }
 
     def has_parent(self, topic: str) -> bool:
@@ -234,6 +236,7 @@ class PeerGroups:
         names = await self._others.names()
         self._absent = {name: self._absent[name] for name in names if name in self._absent}
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
+        self._names = {name: self._names[name] for name in names if name in self._names}
         answers = await asyncio.gather(*(self._ask_one(name, topics) for name in names))
         return dict(zip(names, answers, strict=True))
 
@@ -242,16 +245,18 @@ class PeerGroups:
         try:
             try:
                 code = Code.EXCHANGE_TOPIC_GROUPS
-                return decode_body(
-                    await call(name, code, sorted(topics), timeout_s=TIMEOUT_S), Answer
-                )
+                body = await call(name, code, sorted(topics), timeout_s=TIMEOUT_S)
+                report = decode_body(body, TopicReport)
             except OlderVersionError:
                 body = await call(name, Code.GET_METADATA, None, timeout_s=TIMEOUT_S)
-                return _answer_from(decode_body(body, Metadata), topics)
+                metadata = decode_body(body, Metadata)
+                report = TopicReport(_answer_from(metadata, topics), frozenset(metadata.topics))
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
             return error
+        self._names[name] = report.names
+        return report.topics
 
     async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:
         context, store = self._context, self._context.store

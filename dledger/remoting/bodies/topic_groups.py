@@ -34,3 +34,15 @@ class TopicGroups(Struct, frozen=True):
     protections: dict[str, int] = {}
     bindings: dict[str, list[BindingRule] | None] = {}
     is_lite: bool = False
+
+
+class TopicReport(Struct, frozen=True):
+    """Response body of EXCHANGE_TOPIC_GROUPS.
+
+    Attributes:
+        topics: The topics about which there is more to say than that they exist.
+        names: All topics of the responding broker group.
+    """
+
+    topics: dict[str, TopicGroups]
+    names: frozenset[str]

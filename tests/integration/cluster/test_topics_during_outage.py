@@ -1,4 +1,4 @@
-"""A topic whose only broker group is down is not created in another one, if that loses messages."""
+"""A topic whose only broker group is down is not created in another one."""
 
 import pytest
 
@@ -22,22 +22,21 @@ def create(cluster, topic, **options):
 
 
 @pytest.mark.parametrize("is_cold", [False, True], ids=["last answer", "no answer"])
-def test_a_topic_that_an_unavailable_broker_group_may_keep_is_not_created(is_cold):
+def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_cold):
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
     ):
-        cluster.create_topic("kept", groups=["broker-a"])
+        cluster.create_topic("plain", groups=["broker-a"])
         admin.create_topic("parent", lite=True, broker_names=["broker-a"])
-        admin.retention().set("kept", keep_until_consumed=True)
         host = cluster._hosts["broker-b-0"]
         host._loop.run(host._broker._services.peer_groups.ask())
         cluster.stop("broker-a-0")
         if is_cold:
             cluster.stop("broker-b-0")
             cluster.restart("broker-b-0")
-        wait_until(lambda: "kept" not in admin.topics() and "TBW102" in admin.topics())
-        for topic in ("kept", "parent", *["new"] * is_cold):
+        wait_until(lambda: "plain" not in admin.topics() and "TBW102" in admin.topics())
+        for topic in ("plain", "parent", *["new"] * is_cold):
             for attempt in (send, create):
                 with pytest.raises(DLedgerError, match="broker-a may have it"):
                     attempt(cluster, topic)

@@ -77,7 +77,7 @@ KEPT = {
     ),
     "admin/peer_groups.py:PeerGroups": (
         "what other broker groups say",
-        "_absent _answers _kept unknown",
+        "_absent _answers _kept _names unknown",
     ),
     "topics/subscribers.py:Subscribers": ("what clients have said", "_pending"),
     "lite/sweeper.py:LiteSweeper": (LEADER_ONLY, None),
