@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -24,7 +25,7 @@ from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import attributes_to_adopt, policy_of, protections
-from broker.other_groups import OlderVersionError, OtherGroups
+from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
@@ -32,7 +33,7 @@ from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import adopt_attributes, is_undecided, keep_until_consumed
 from broker.topics.catalog import Catalog
-from broker.topics.consumption import Consumption, has_group_table
+from broker.topics.consumption import Consumption, awaited_groups, has_group_table
 from broker.topics.queue_changes import TopicChanges
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
@@ -40,7 +41,7 @@ from dledger.errors import DLedgerError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
-from dledger.remoting.bodies.topic_groups import TopicGroups, TopicReport
+from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS, RETENTION_MS
@@ -109,8 +110,12 @@ class PeerGroups:
         Parents of lite topics, and topics with protections or bindings, are listed without groups.
         """
         self._others.check_target(command)
-        wanted = set(decode_body(command.body, list[str]))
+        query = decode_body(command.body, TopicQuery)
         await self._context.raft.read_barrier()
+        if query.is_narrow:
+            connection.reply(command, body=encode_body(self._narrow_report(query.topics)))
+            return
+        wanted = set(query.topics)
         consumption, answer = await Consumption.load(self._context), Answer()
         rows = self._context.store.rows
         for number, topic in enumerate(list(self._context.store.topics.values()), 1):
@@ -124,6 +129,14 @@ class PeerGroups:
                 await asyncio.sleep(0)
         report = TopicReport(answer, frozenset(self._context.store.topics))
         connection.reply(command, body=encode_body(report))
+
+    def _narrow_report(self, names: Iterable[str]) -> TopicReport:
+        context, answer = self._context, Answer()
+        for topic in filter(None, map(context.store.topic, names)):
+            groups = sorted(awaited_groups(context, topic.name))
+            is_kept = policy_of(topic).keep_until_consumed
+            answer[topic.name] = TopicGroups(is_kept, groups, is_lite=topic.is_lite)
+        return TopicReport(answer, frozenset())
 
     async def run(self) -> None:
         """Ask periodically, and as leader also when a topic has been added, until cancelled."""
@@ -218,6 +231,29 @@ class PeerGroups:
             if kept is None or topic in self._names.get(name, ())
         }
 
+    async def locate(
+        self, topic: str, *, asks_all: bool
+    ) -> tuple[dict[str, TopicGroups], set[str]]:
+        """Ask the possible owners of a topic. Return it by broker group, and the silent ones."""
+        names, found, silent = self.possible_owners(topic), {}, set()
+        if asks_all or not self.has_listed_groups:
+            with suppress(TargetUnavailableError):  # no nameserver responds
+                names.update(await self._others.names())
+
+        async def ask(name: str) -> None:
+            code, query = Code.EXCHANGE_TOPIC_GROUPS, TopicQuery([topic], is_narrow=True)
+            try:
+                body = await self._others.call(name, code, query, timeout_s=TIMEOUT_S)
+                if (there := decode_body(body, TopicReport).topics.get(topic)) is not None:
+                    found[name] = there
+            except OlderVersionError:
+                return  # it runs, so it is in the topic's route
+            except DLedgerError:
+                silent.add(name)
+
+        await asyncio.gather(*map(ask, sorted(names)))
+        return found, silent
+
     def has_parent(self, topic: str) -> bool:
         """Return whether a broker group last reported a topic as a parent of lite topics."""
         return any(each[topic].is_lite for each in self._answers.values() if topic in each)
@@ -245,7 +281,7 @@ class PeerGroups:
         try:
             try:
                 code = Code.EXCHANGE_TOPIC_GROUPS
-                body = await call(name, code, sorted(topics), timeout_s=TIMEOUT_S)
+                body = await call(name, code, TopicQuery(sorted(topics)), timeout_s=TIMEOUT_S)
                 report = decode_body(body, TopicReport)
             except OlderVersionError:
                 body = await call(name, Code.GET_METADATA, None, timeout_s=TIMEOUT_S)

@@ -8,7 +8,7 @@ possibly before this replica applies it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from functools import partial
 
 from msgspec import field
@@ -156,7 +156,7 @@ class SendProcessor:
         ids: IdTable,
         admission: Admission,
         *,
-        check_creation: Callable[[str, Callable[[DLedgerError | None], None]], None],
+        check_creation: Callable[[str, Callable[[Set[str], DLedgerError | None], None]], None],
         store_host: bytes,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
@@ -254,12 +254,12 @@ class SendProcessor:
             except DLedgerError as rejected:
                 self._fail(connection, command, rejected)
 
-        def checked(refusal: DLedgerError | None) -> None:
+        def checked(groups: Set[str], refusal: DLedgerError | None) -> None:
             if refusal is not None:
                 created(None, refusal)
                 return
             try:
-                self._catalog.ensure_topic(config, created)
+                self._catalog.ensure_topic(config, created, groups)
             except InvariantError:
                 raise
             except DLedgerError as rejected:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Generic, TypeVar
 
 from broker import system_topics as names
@@ -132,8 +132,12 @@ class Catalog:
             return None
         return topic
 
-    def ensure_topic(self, config: TopicConfig, callback: Created[TopicConfig]) -> None:
+    def ensure_topic(
+        self, config: TopicConfig, callback: Created[TopicConfig], groups: Iterable[str] = ()
+    ) -> None:
         """Create a topic unless it exists, and pass its stored configuration to `callback`.
+
+        `groups` are its consumer groups in other broker groups, which get initial offsets.
 
         Raises:
             DLedgerError: The creation was rejected immediately. `callback` is not called.
@@ -151,7 +155,7 @@ class Catalog:
         if self._topics.join(config.name, callback):
             command = commands.encode_put_topic(config, only_create=True)
             self._propose(command, config.name, self._topics, TopicConfig)
-            self._commit_initial_offsets(config)
+            self._commit_initial_offsets(config, groups)
 
     def may_create_group(self, name: str) -> bool:
         """Return whether a consumer group may be created automatically on first use."""
@@ -201,11 +205,11 @@ class Catalog:
                 "cannot create a topic automatically: topic=%s reason=%s", config.name, error
             )
 
-    def _commit_initial_offsets(self, config: TopicConfig) -> None:
+    def _commit_initial_offsets(self, config: TopicConfig, remote: Iterable[str]) -> None:
         """Commit initial offsets for a new topic's subscribers and former consumer groups."""
         if config.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             return
-        groups = set(self._clients.groups_of_topic(config.name, sharing_only=True))
+        groups = {*remote, *self._clients.groups_of_topic(config.name, sharing_only=True)}
         groups.update(generation_of(self._store.rows, config.name).groups)
         groups.update(topic_groups.groups_of(self._store.rows, config.name))
         queues = new_queues(self._store, config)

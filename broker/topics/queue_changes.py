@@ -66,8 +66,10 @@ class TopicChanges:
         self._reset_s: dict[str, float] = {}  # when a topic recently lost an attribute
         self._informed_s: dict[str, float] = {}  # by topic: until when its last lookup suffices
 
-    async def put(self, config: TopicConfig) -> None:
+    async def put(self, config: TopicConfig, remote_groups: Collection[str] = ()) -> None:
         """Create or update a topic. Surplus queues are removed once they are consumed.
+
+        `remote_groups` are consumer groups that it is known to have in other broker groups.
 
         Raises:
             TopicChangingError: Another change came first, so `config` may be outdated.
@@ -82,7 +84,7 @@ class TopicChanges:
                 self._reset_s[config.name] = self._context.clock.monotonic()
         elif config.is_lite:
             await self._check_alone(config.name)
-        await self._submit(config, copy_of=existing)
+        await self._submit(config, remote_groups, copy_of=existing)
         try:
             await self._finish(config.name)
         except DLedgerError as error:
@@ -169,7 +171,13 @@ class TopicChanges:
         restored = msgspec.structs.replace(topic, read_queue_count=count, read_queue_goal=goal)
         await self._submit(restored, copy_of=topic)
 
-    async def _submit(self, config: TopicConfig, *, copy_of: TopicConfig | None) -> None:
+    async def _submit(
+        self,
+        config: TopicConfig,
+        remote_groups: Collection[str] = (),
+        *,
+        copy_of: TopicConfig | None,
+    ) -> None:
         """Store a topic, with initial offsets in its new queues for its consumer groups.
 
         Raises:
@@ -191,7 +199,7 @@ class TopicChanges:
         is_informed = copy_of is not None and now_s() < self._informed_s.get(config.name, -math.inf)
         looks_up = len(queues) == config.read_queue_count and not is_informed
         if queues:
-            groups = self._consumers(config.name)
+            groups = self._consumers(config.name).union(remote_groups)
             if store.topic(config.name) is None:
                 groups.update(generation_of(store.rows, config.name).groups)
             if looks_up:

@@ -86,9 +86,9 @@ class TopicProcessor:
         context: BrokerContext,
         reader: MessageReader,
         changes: TopicChanges,
-        check_creation: Callable[[str, bool], Awaitable[None]],
+        check_creation: Callable[[str, bool, bool], Awaitable[Set[str]]],
     ) -> None:
-        """`check_creation` raises if a topic that does not exist here must not be created."""
+        """`check_creation` is `CreationGuard.check`."""
         self._check_creation = check_creation
         self._context = context
         self._reader = reader
@@ -253,10 +253,11 @@ class TopicProcessor:
         async with self._turn(wanted.keys()):
             configs = await self._all_checked(headers)
             self._check_capacity(wanted.keys())
-            for config in configs:
-                if config.is_lite or not wanted[config.name].force:
-                    await self._check_creation(config.name, config.is_lite)
-            await change_each(wanted, lambda name: self._put_on_newest(wanted[name]))
+            groups = {
+                each.name: await self._check_creation(each.name, each.is_lite, header.force)
+                for each, header in zip(configs, headers, strict=True)
+            }
+            await change_each(wanted, lambda name: self._put_on_newest(wanted[name], groups[name]))
 
     @asynccontextmanager
     async def _turn(self, topics: Set[str]) -> AsyncIterator[None]:
@@ -273,18 +274,18 @@ class TopicProcessor:
                 raise TopicChangingError(f"topic {name} is being changed; try again") from None
             yield
 
-    async def _put_on_newest(self, header: CreateTopicHeader) -> None:
+    async def _put_on_newest(self, header: CreateTopicHeader, groups: Set[str]) -> None:
         """Apply a request to the newest configuration, after any automatic change in flight."""
         for _ in range(_CHANGE_POLLS):
             with suppress(TopicChangingError):
-                return await self._put_one(self._checked(header))
+                return await self._put_one(self._checked(header), groups)
             await asyncio.sleep(_CHANGE_POLL_S)
-        return await self._put_one(self._checked(header))
+        return await self._put_one(self._checked(header), groups)
 
-    async def _put_one(self, config: TopicConfig) -> None:
+    async def _put_one(self, config: TopicConfig, groups: Set[str]) -> None:
         self._context.gate.check()
         self._check_capacity({config.name})
-        await self._changes.put(config)
+        await self._changes.put(config, groups)
         logger.info(
             "topic created or updated: topic=%s queues=%d", config.name, config.write_queue_count
         )

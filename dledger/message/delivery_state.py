@@ -5,10 +5,19 @@ from __future__ import annotations
 import enum
 import uuid
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import msgspec
+
+_SET_ONCE: Final = (
+    "rejection",
+    "give_backs",
+    "is_dead_letter",
+    "is_rolled_back",
+    "is_uncounted",
+    "receipt_change",
+)
 
 
 class OutputPhase(enum.Enum):
@@ -77,14 +86,15 @@ class DeliveryState(msgspec.Struct, weakref=True):
         return self.outputs is not None and self.outputs.phase is OutputPhase.RUNNING
 
     def merge(self, other: DeliveryState) -> None:
-        """Add what another process has done with its copy of the message."""
-        self.rejection = self.rejection or other.rejection
-        self.outputs = max(self.outputs, other.outputs, key=_precedence)
-        self.give_backs = max(self.give_backs, other.give_backs)
-        self.is_dead_letter |= other.is_dead_letter
-        self.is_rolled_back |= other.is_rolled_back
-        self.is_uncounted |= other.is_uncounted
-        self.receipt_change = self.receipt_change or other.receipt_change
+        """Add what another process has done with its copy of the message.
+
+        Only news are written, so an outdated copy cannot undo what another thread records now.
+        """
+        if _precedence(other.outputs) > _precedence(self.outputs):
+            self.outputs = other.outputs
+        for name in _SET_ONCE:
+            if getattr(other, name) and not getattr(self, name):
+                setattr(self, name, getattr(other, name))
 
     def __deepcopy__(self, memo: object) -> DeliveryState:
         return self

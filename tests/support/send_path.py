@@ -160,7 +160,7 @@ class Side:
             SimpleNamespace(any_held=lambda _group: has_queue_locks),  # type: ignore[arg-type]
             nothing,
             nothing,
-            check_creation=lambda _topic, then: then(None),
+            check_creation=lambda _topic, then: then(set(), None),
             store_host=HOST,
             redirect=dispatcher.redirect,
         )

@@ -690,8 +690,9 @@ class ClientSession:
         Raises:
             ConnectFailedError: A broker group may have the topic, but is not in its route.
         """
-        names = await self.broker_names()
-        doubtful = [*await self.missing_groups(names)]
+        brokers = (await self.cluster_info()).brokers
+        names = sorted(name for name, data in brokers.items() if 0 in data.addresses)  # a leader
+        doubtful = sorted({*brokers, *await self.missing_groups(brokers)} - {*names})
         if not doubtful and self.routes.route(topic) is None:  # else this session is creating it
             doubtful = await possible_owners(self.call_leader, names, topic)
             for pause_s in _LISTING_PAUSES_S if doubtful else ():

@@ -32,7 +32,10 @@ class UnsentInputs:
         own = message.delivery_state
         if not self._positions or (own is not None and own.outputs is not None):
             return own
-        return self._positions.get(_position(message), own)
+        found = self._positions.get(_position(message))
+        # A worker process sees no `receive`, but the ids of pickled deliveries tell them apart.
+        is_other_delivery = found and own and found.id and own.id and found.id != own.id
+        return own if found is None or is_other_delivery else found
 
     def awaits_outputs(self, message: ReceivedMessage) -> bool:
         """Return whether a call for a message, or for any copy, has not succeeded."""

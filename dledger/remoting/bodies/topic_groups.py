@@ -36,12 +36,24 @@ class TopicGroups(Struct, frozen=True):
     is_lite: bool = False
 
 
+class TopicQuery(Struct, frozen=True):
+    """Request body of EXCHANGE_TOPIC_GROUPS.
+
+    Attributes:
+        topics: The topics whose consumer groups are wanted.
+        is_narrow: Report no other topic, and include the groups known from other broker groups.
+    """
+
+    topics: list[str]
+    is_narrow: bool = False
+
+
 class TopicReport(Struct, frozen=True):
     """Response body of EXCHANGE_TOPIC_GROUPS.
 
     Attributes:
         topics: The topics about which there is more to say than that they exist.
-        names: All topics of the responding broker group.
+        names: All topics of the responding broker group. Empty for a narrow query.
     """
 
     topics: dict[str, TopicGroups]

@@ -281,6 +281,17 @@ async def test_a_waiting_call_survives_the_extension_of_its_lease(stage, monkeyp
         assert await consumer.ack_and_send(message, Message(stage.near, b"out"))
 
 
+def test_a_failed_call_does_not_block_a_later_delivery_in_a_worker(stage):
+    stage.put(b"in")
+    with stage.simple() as dispatcher, stage.simple() as worker:
+        [message] = dispatcher.receive()
+        fail(worker, FORMS["pickled"](message))
+        dispatcher.change_invisible_duration(message, 0)
+        [again] = dispatcher.receive()
+        worker.ack(FORMS["pickled"](again))
+    assert stage.committed() == 1
+
+
 def test_a_call_that_has_failed_in_another_process_counts_when_its_copy_returns(stage):
     program = """if True:
         import contextlib, pickle, sys

@@ -625,11 +625,11 @@ def test_concurrent_changes_of_different_attributes_all_take_effect(scene):
 
 
 def test_a_slow_change_of_a_topic_cannot_undo_a_later_one(scene, monkeypatch):
-    async def delayed(config):
+    async def delayed(*arguments):
         if not started.is_set():
             started.set()
             await asyncio.sleep(0.5)
-        await put(config)
+        await put(*arguments)
 
     scene.create("overtaken")
     changes, started = scene.broker()._services.topics, threading.Event()

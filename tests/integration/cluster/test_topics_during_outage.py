@@ -3,7 +3,16 @@
 import pytest
 
 from cli.main import run
-from dledger import Admin, AdminConfig, Message, Producer, ProducerConfig, SessionConfig
+from dledger import (
+    Admin,
+    AdminConfig,
+    Message,
+    MessageQueue,
+    Producer,
+    ProducerConfig,
+    SessionConfig,
+)
+from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -49,3 +58,23 @@ def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_col
             cluster.restart("broker-a-0")
             cluster.wait_until_serving()
         send(cluster, "new")
+
+
+def test_a_send_with_an_outdated_route_creates_a_topic_with_its_consumer_groups():
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("plain", groups=["broker-a"])
+        admin.create_topic("parent", lite=True, broker_names=["broker-a"])
+        admin.set_committed("offline", admin.queues("plain")[0], 0)
+        host = cluster._hosts["broker-b-0"]
+        host._loop.run(host._broker._services.peer_groups.ask())
+        header = {"a": "p", "b": "plain", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0}
+        call = admin._inner._session.call_leader
+        admin._loop.run(call("broker-b", RequestCode.SEND_MESSAGE_V2, header, b"x"))
+        assert admin.committed("offline", MessageQueue("plain", "broker-b", 0)) == 0
+        with pytest.raises(DLedgerError, match="one broker group only"):
+            admin._loop.run(
+                call("broker-b", RequestCode.SEND_MESSAGE_V2, header | {"b": "parent"}, b"x")
+            )
