@@ -30,6 +30,16 @@ class DLedgerError(Exception):
     retryable: ClassVar[bool] = False
     response_code: ClassVar[ResponseCode] = ResponseCode.SYSTEM_ERROR
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Pickle the text and attributes, since subclasses have constructors of their own."""
+        return _unpickle, (type(self), self.args), vars(self)
+
+
+def _unpickle(kind: type[DLedgerError], arguments: tuple[object, ...]) -> DLedgerError:
+    error = kind.__new__(kind)
+    error.args = arguments
+    return error
+
 
 class ConfigError(DLedgerError):
     """A setting is missing, unknown or invalid.

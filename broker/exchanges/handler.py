@@ -97,8 +97,8 @@ class BindingProcessor:
         known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
         if bindings.changed(known or (), change.add, change.remove) == known:
             return change
+        is_copy = change.from_start  # of rules that were bound earlier
         for name, rules in (await self._unreachable_bindings(source.name, queue)).items():
-            is_copy = change.from_start  # of rules that were bound earlier
             if rules is None or not (
                 is_copy or bindings.changed(rules, change.add, change.remove) == rules
             ):
@@ -107,8 +107,8 @@ class BindingProcessor:
                     f"{name}, which may route by them, does not respond; if it is gone for good, "
                     "run `dledger broker-group forget`"
                 )
-            if known is None:
-                change = msgspec.structs.replace(change, add=[*rules, *change.add])
+            if known is None:  # the binding is older than the messages that arrived here
+                change = msgspec.structs.replace(change, add=[*rules, *change.add], from_start=True)
         return change
 
     def _may_start(

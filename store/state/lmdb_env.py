@@ -313,14 +313,18 @@ class LmdbEnvironment:
             raise UnusableStateError(f"{path}: {exc}") from exc
         except lmdb.Error as exc:
             raise _translated(exc, path) from exc
-        self._pages = MappedPages(data_file)
-        self._allocated_bytes = data_file.stat().st_size
         self._open = True
-        # A new lock file holds the space for the next start. Room for the first write comes first.
-        with contextlib.suppress(DiskFullError):
-            self._reserve_space(_HEADROOM_BYTES_MIN)
-        with contextlib.suppress(OSError):
-            _allocate_lock_file(path)
+        try:
+            self._pages = MappedPages(data_file)
+            self._allocated_bytes = data_file.stat().st_size
+            # A new lock file holds the space for the next start. The first write has priority.
+            with contextlib.suppress(DiskFullError):
+                self._reserve_space(_HEADROOM_BYTES_MIN)
+            with contextlib.suppress(OSError):
+                _allocate_lock_file(path)
+        except BaseException:
+            self.close()
+            raise
 
     def _open_database(self, name: bytes) -> Database:
         self._checksums.pages.leaf(None, name)

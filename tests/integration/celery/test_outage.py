@@ -67,6 +67,27 @@ def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_do
         bind("order.*")
 
 
+def test_tasks_that_are_published_before_a_worker_binds_again_reach_its_queue():
+    queue = Queue("mail", Exchange("events", type="topic"), "user.*")
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        url = f"dledger://{cluster.nameserver}"
+        cluster.create_topic("events%exchange", groups=["broker-b"])
+        with Connection(url) as connection:
+            queue(connection).declare()
+        host = cluster._hosts["broker-a-0"]
+        host._loop.run(host._broker._services.peer_groups.ask())
+        cluster.stop("broker-b-0")
+        wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        with Connection(url) as connection:
+            connection.Producer().publish("task", exchange=queue.exchange, routing_key="user.new")
+            queue(connection).declare()
+            assert wait_until(lambda: queue(connection).get(no_ack=True)).payload == "task"
+
+
 def test_a_new_binding_is_refused_while_a_broker_group_of_an_earlier_release_is_down(monkeypatch):
     def bind(key):
         with Connection(f"dledger://{cluster.nameserver}") as connection:
