@@ -79,12 +79,14 @@ class Input(NamedTuple):
         request: The request without outputs.
         lost: The class of the error that reports that the consumer no longer owns the message.
         is_repeated: The application repeats a failed call.
+        left_s: What is left of a wait that the extension of a lease has interrupted, or 0.
     """
 
     queue: MessageQueue
     request: AckAndSend
     lost: type[DLedgerError]
     is_repeated: bool = False
+    left_s: float = 0.0
 
 
 class _Placed(NamedTuple):
@@ -480,13 +482,13 @@ class OutputSender:
         """Yield how long a request may wait for these queues, and record its outcome."""
         now_s = asyncio.get_running_loop().time
         began_s, is_leased = now_s(), bool(source.request.receipt)
-        patience_s = self._busy.take_patience_s(
+        patience_s = source.left_s or self._busy.take_patience_s(
             queues, began_s, is_leased=is_leased, is_repeated=source.is_repeated
         )
         try:
             yield patience_s
         except (DLedgerError, asyncio.CancelledError):
-            if patience_s == math.inf:
+            if patience_s == math.inf or source.left_s:
                 self._busy.record_failure(queues, began_s, now_s())
             raise
         self._busy.record_success(queues)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
@@ -194,14 +195,8 @@ class LeasingConsumer(AsyncLifetime):
         message = call.message
         if refusal := _rollback_error(message):
             raise refusal
-        receipt = receipt_of(message)
         try:
-            try:
-                results = await self._store(call, outputs)
-            except ReceiptHandleError as error:
-                if not error.definite or receipt_of(message) == receipt:
-                    raise
-                results = await self._store(call, outputs)  # the lease was extended meanwhile
+            results = await self._store_following_lease(call, outputs)
         except DLedgerError as error:
             if is_transient(error):
                 with suppress(DLedgerError):
@@ -211,7 +206,20 @@ class LeasingConsumer(AsyncLifetime):
         self._unsent.discard([message])
         return results
 
-    async def _store(self, call: Call, outputs: list[Message]) -> list[SendResult]:
+    async def _store_following_lease(self, call: Call, outputs: list[Message]) -> list[SendResult]:
+        """Store the outputs. If the lease is extended meanwhile, go on with the new handle."""
+        now_s = asyncio.get_running_loop().time
+        deadline_s, left_s = now_s() + self.config.session.operation_timeout_s, 0.0
+        while True:
+            receipt = receipt_of(call.message)
+            try:
+                return await self._store(call, outputs, left_s)
+            except ReceiptHandleError as error:
+                left_s = deadline_s - now_s()
+                if not error.definite or receipt_of(call.message) == receipt or left_s <= 0:
+                    raise
+
+    async def _store(self, call: Call, outputs: list[Message], left_s: float) -> list[SendResult]:
         message = call.message
         queue = self._popper.source_of(message)
         request = AckAndSend(
@@ -221,7 +229,7 @@ class LeasingConsumer(AsyncLifetime):
             input_topic=(message.original or message).topic,
             receipt=receipt_of(message),
         )
-        source = Input(queue, request, ReceiptHandleError, call.is_repeated)
+        source = Input(queue, request, ReceiptHandleError, call.is_repeated, left_s)
         acknowledge = functools.partial(self._popper.ack, message)
         return await self._outputs.send(source, outputs, call.shard_key, acknowledge)
 

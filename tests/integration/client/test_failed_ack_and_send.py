@@ -265,19 +265,24 @@ def test_a_refusal_of_a_copy_leaves_the_message_valid(stage):
     assert stage.committed() == 1
 
 
-async def test_a_waiting_call_survives_the_extension_of_its_lease(stage, monkeypatch):
-    async def extend_first(session, *arguments, **options):
-        monkeypatch.undo()
-        await consumer.change_invisible_duration(message, 60, extend=True)
-        return await session.call_leader(*arguments, **options)
+async def test_a_waiting_call_survives_extensions_of_its_lease(stage, monkeypatch):
+    async def request(session, name, address, code, *arguments, **options):
+        if code is RequestCode.ACK_AND_SEND:
+            attempts.append(code)
+            if len(attempts) in (9, 12):  # after more than a second, so the topic counts as busy
+                await consumer.change_invisible_duration(message, 60, extend=True)
+            if len(attempts) == 15:
+                await asyncio.to_thread(stage.limit, stage.near, 100)
+        return await request_leader(session, name, address, code, *arguments, **options)
 
+    attempts, request_leader = [], ClientSession.request_leader
+    stage.fill(stage.near)
     stage.put(b"in")
-    subscriptions = {stage.name: "*"}
-    async with AsyncSimpleConsumer(
-        stage.name, subscriptions=subscriptions, **stage.place
-    ) as consumer:
+    config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=15))
+    settings = {"subscriptions": {stage.name: "*"}, "config": config, **stage.place}
+    async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
         [message] = await consumer.receive()
-        monkeypatch.setattr(ClientSession, "call_leader", extend_first)
+        monkeypatch.setattr(ClientSession, "request_leader", request)
         assert await consumer.ack_and_send(message, Message(stage.near, b"out"))
 
 
