@@ -341,11 +341,14 @@ class DeliveryQueue:
         if not delivery.is_open:
             return
         delivery.is_open = False
-        rejection = delivery.rejection
+        message = delivery.message
+        state = message.delivery_state
+        rejection = (state and state.rejection) or message.rejection  # inlined for speed
         if rejection is not None:
             self.call_soon(self._reject, delivery, rejection)
             return
-        if self.unsent.awaits_outputs(delivery.message):
+        has_call = self.unsent.is_used or (state is not None and state.outputs is not None)
+        if has_call and self.unsent.awaits_outputs(message):
             self.call_soon(self._retry_unsent, delivery)
             return
         self._trace_outcome(delivery, success=True)
@@ -441,7 +444,8 @@ class DeliveryQueue:
         if self._tracer is not None:
             delivery.handed = self._tracer.handed(delivery.message)
         delivery.open()
-        self.unsent.discard((delivery.message,))
+        if self.unsent.is_used:
+            self.unsent.discard((delivery.message,))
 
     def _refusal(self, delivery: Delivery) -> str:
         """Return the transient, definite error of `ack_and_send`, if `nack` was not called."""

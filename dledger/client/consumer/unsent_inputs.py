@@ -21,9 +21,13 @@ class UnsentInputs:
     This finds a call for a message that the application has rebuilt from its fields, and that
     therefore does not share the delivery's state. A message that goes to another consumer is never
     discarded, so the oldest entries give way.
+
+    Attributes:
+        is_used: Whether a call was ever added. If not, a consumer's hot path skips this table.
     """
 
     def __init__(self) -> None:
+        self.is_used = False
         self._lock = threading.Lock()
         self._positions: OrderedDict[_Position, DeliveryState] = OrderedDict()
 
@@ -46,6 +50,7 @@ class UnsentInputs:
         """Record a call, unless an earlier one for this delivery has succeeded."""
         if not state.awaits_outputs:
             return
+        self.is_used = True
         with self._lock:
             self._positions[_position(message)] = state
             if len(self._positions) > COUNT_MAX:
