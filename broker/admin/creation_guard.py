@@ -16,6 +16,7 @@ from broker.admin.peer_groups import PeerGroups
 from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
+from broker.topics.queue_changes import split_parent_error
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, RequestError, TopicNotFoundError
 
@@ -52,11 +53,8 @@ class CreationGuard:
         found, silent = await self._peers.locate(name, asks_all=is_lite)
         for owner, topic in found.items():
             if is_lite or topic.is_lite:
-                raise InvalidParameterError(
-                    f"topic {name} exists in broker group {owner}, and a parent of lite topics "
-                    "lives in one broker group only: name that one, not the cluster"
-                )
-        if silent and (is_lite or self._peers.has_parent(name) or not (found or force)):
+                raise split_parent_error(name, owner)
+        if silent and (is_lite or self._peers.is_lite_parent(name) or not (found or force)):
             raise TopicElsewhereError(
                 f"topic {name} is not created, because broker group {min(silent)} may have it and "
                 "is unavailable: start it, or run `dledger broker-group forget` if it is gone "

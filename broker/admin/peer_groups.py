@@ -254,7 +254,7 @@ class PeerGroups:
         await asyncio.gather(*map(ask, sorted(names)))
         return found, silent
 
-    def has_parent(self, topic: str) -> bool:
+    def is_lite_parent(self, topic: str) -> bool:
         """Return whether a broker group last reported a topic as a parent of lite topics."""
         return any(each[topic].is_lite for each in self._answers.values() if topic in each)
 

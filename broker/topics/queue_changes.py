@@ -41,8 +41,8 @@ CHECK_S: Final = 10.0
 QUIET_S: Final = 60.0
 QUEUES_PER_ITERATION: Final = 10_000
 SPREAD_S: Final = 30.0  # an administrator's change reaches all broker groups within this time
-# Changes of a topic take turns. Services that start together must not each wait for a slow lookup
-# of its consumer groups in other broker groups.
+# A topic's changes are serialized. Services that start together must not each wait for a slow
+# lookup of its consumer groups in other broker groups.
 LOOKUP_REUSE_S: Final = 2.0
 
 
@@ -108,10 +108,7 @@ class TopicChanges:
         route = await topic_route(self._client, own.nameservers, name)
         others = {data.broker_name for data in route.queue_datas} if route else set()
         if others := others - {own.broker_name}:
-            raise InvalidParameterError(
-                f"topic {name} exists in broker group {min(others)}, and a parent of lite topics "
-                "lives in one broker group only: name that one, not the cluster"
-            )
+            raise split_parent_error(name, min(others))
 
     async def run(self) -> None:
         """Check the removed and draining queues periodically, until cancelled."""
@@ -305,6 +302,14 @@ class TopicChanges:
     def _readers(self, topic: str) -> set[str]:
         """Return the groups that must have consumed a queue before it is removed."""
         return self._consumers(topic) | implicit_groups(topic)
+
+
+def split_parent_error(name: str, owner: str) -> InvalidParameterError:
+    """Return the error for a change that would put a parent of lite topics in two broker groups."""
+    return InvalidParameterError(
+        f"topic {name} exists in broker group {owner}, and a parent of lite topics "
+        "lives in one broker group only: name that one, not the cluster"
+    )
 
 
 def _with_goal(wanted: TopicConfig, existing: TopicConfig) -> TopicConfig:

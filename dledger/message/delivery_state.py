@@ -23,7 +23,7 @@ _SET_ONCE: Final = (
 class OutputPhase(enum.Enum):
     """How far `ack_and_send` has got with a received message."""
 
-    INTERRUPTED = "interrupted"  # not started, cancelled, or failed for a passing reason
+    INTERRUPTED = "interrupted"  # not started, cancelled, or failed with a transient error
     REJECTED = "rejected"  # failed, and would fail again with the same outputs
     RUNNING = "running"
     DONE = "done"
@@ -63,7 +63,7 @@ class DeliveryState(msgspec.Struct, weakref=True):
         is_dead_letter: `reject` has succeeded.
         is_rolled_back: An inbox has undone the handler's work without raising an error.
         is_uncounted: The broker no longer counts this delivery toward the retry limit.
-        receipt_change: The receipt handle that this has replaced, and the new one.
+        receipt_change: The receipt handles before and after the delivery was uncounted.
     """
 
     id: str = ""
@@ -88,7 +88,7 @@ class DeliveryState(msgspec.Struct, weakref=True):
     def merge(self, other: DeliveryState) -> None:
         """Add what another process has done with its copy of the message.
 
-        Only news are written, so an outdated copy cannot undo what another thread records now.
+        Only newer values are written, so a stale copy cannot undo a concurrent update.
         """
         if _precedence(other.outputs) > _precedence(self.outputs):
             self.outputs = other.outputs

@@ -6,7 +6,7 @@ further calls for that topic therefore get a single attempt, until it has accept
 refused input uses up no retry, so it can be attempted any number of times.
 
 Single attempts can lose each free place in a topic to a producer that waits. One call at a time
-therefore waits again, after a rest. With a lease it waits briefly, since other leases could end.
+therefore waits again at intervals. With a lease it waits briefly, since other leases could end.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class BusyTopics:
         return min(_DELAY_SHARE * (now_s - min(since_s, default=now_s)), _DELAY_MAX_S)
 
     def record_failure(self, queues: Iterable[MessageQueue], began_s: float, now_s: float) -> None:
-        """Record a wait that has ended without success, be it by a cancellation or a lost lease."""
+        """Record a failed wait, including one that a cancellation or a lost lease has ended."""
         if now_s - began_s > self._long_s:
             self._since_s = dict.fromkeys(map(_key, queues), now_s) | self._since_s
             self._next_wait_s = now_s + self._rest_s
