@@ -12,7 +12,7 @@ from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError, RequestError
 from dledger.remoting.bodies import decode_cluster_info
 from dledger.remoting.bodies.migration import encode_body
-from dledger.remoting.broker_groups import remembered_groups
+from dledger.remoting.broker_groups import forgotten_groups, remembered_groups
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
@@ -42,9 +42,12 @@ class OtherGroups:
         self._context = context
         self._client = client
         self._leaders: dict[str, str] = {}  # the address that responded last, by broker group
+        self._remembered: set[str] = set()  # by a nameserver at any time, and not forgotten since
 
     async def names(self) -> list[str]:
-        """Return the other broker groups that any nameserver knows, including those that are down.
+        """Return the other broker groups, including those that are down.
+
+        Nameservers can lose their tables, so one that they listed stays until it is forgotten.
 
         Raises:
             TargetUnavailableError: No nameserver responds.
@@ -54,7 +57,7 @@ class OtherGroups:
         known = [names for names in found if names is not None]
         if found and not known:
             raise TargetUnavailableError("no nameserver lists the broker groups")
-        return sorted(set[str]().union(*known) - {config.broker_name})
+        return sorted(self._remembered.union(*known) - {config.broker_name})
 
     def check_target(self, command: Command) -> None:
         """Raise `RequestError` if another broker group's request is not meant for this one.
@@ -112,7 +115,12 @@ class OtherGroups:
         request = partial(self._request_nameserver, nameserver)
         with suppress(DLedgerError):
             running = decode_cluster_info((await request(RequestCode.GET_BROKER_CLUSTER_INFO)).body)
-            return {*running.brokers, *await remembered_groups(request)}
+            remembered = await remembered_groups(request)
+            self._remembered |= remembered
+            if unlisted := self._remembered - remembered:
+                forgotten = await forgotten_groups(request)
+                self._remembered -= unlisted & forgotten
+            return {*running.brokers, *remembered}
         return None
 
     async def _request_nameserver(

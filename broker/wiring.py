@@ -309,7 +309,7 @@ def make_services(
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
     peer_groups: PeerGroups = PeerGroups(context, catalog, topics, other_groups)
-    creations = CreationGuard(context, peer_groups)
+    creations = CreationGuard(context, peer_groups.owners, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(

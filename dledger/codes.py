@@ -323,9 +323,10 @@ DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
 # The user property that marks a message as a task, so that its topic is kept until consumed.
 TASK_PROPERTY = "DL_TASK"
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
-# registered, and the broker groups whose queues are left out of producers' routes.
+# registered, those that were then forgotten, and those whose queues are not in producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"
 BROKER_GROUPS_NAMESPACE = "DLEDGER_BROKER_GROUPS"
+FORGOTTEN_GROUPS_NAMESPACE = "DLEDGER_FORGOTTEN_BROKER_GROUPS"
 WRITE_WIPED_NAMESPACE = "DLEDGER_WRITE_WIPED"
 # RocketMQ's default table of delay levels 1 to 18.
 DELAY_LEVELS_MS = tuple(

@@ -7,7 +7,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger.access.policies import Kind
-from dledger.codes import BROKER_GROUPS_NAMESPACE, ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE
+from dledger.codes import (
+    BROKER_GROUPS_NAMESPACE,
+    FORGOTTEN_GROUPS_NAMESPACE,
+    ORDER_TOPIC_NAMESPACE,
+    WRITE_WIPED_NAMESPACE,
+)
 from dledger.errors import DLedgerError, NotFoundError
 from dledger.remoting import bodies
 from dledger.remoting import nameserver_headers as headers
@@ -24,7 +29,9 @@ logger = logging.getLogger(__name__)
 Reply = tuple[Mapping[str, object] | None, bytes]
 DONE: Final[Reply] = (None, b"")
 # Any user may read the names of the broker groups.
-_FOR_ALL_USERS: Final = frozenset({BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE})
+_FOR_ALL_USERS: Final = frozenset(
+    {BROKER_GROUPS_NAMESPACE, FORGOTTEN_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE}
+)
 
 
 class KeyValueHandlers:
@@ -62,9 +69,15 @@ class KeyValueHandlers:
         return to_ext(headers.GetKvConfigResponse(value=value)), b""
 
     def delete(self, connection: Connection, command: Command) -> Reply:
-        """Handle DELETE_KV_CONFIG."""
+        """Handle DELETE_KV_CONFIG.
+
+        A broker group leaves a tombstone, by which brokers tell `forget` from a lost table.
+        """
         header = command.header(headers.DeleteKvConfigHeader)
-        if self._table.delete(header.namespace, header.key):
+        is_group = header.namespace == BROKER_GROUPS_NAMESPACE
+        if is_group:
+            self._table.put(FORGOTTEN_GROUPS_NAMESPACE, header.key, "true")
+        if self._table.delete(header.namespace, header.key) or is_group:
             self._save()
         return DONE
 
@@ -142,6 +155,7 @@ class KeyValueHandlers:
         if self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) == cluster:
             return
         try:
+            self._table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
             self._table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
             self._save()
         except DLedgerError as error:

@@ -4,23 +4,31 @@ A topic whose broker groups are all down has no route, and so looks new to every
 here, it would lack its attributes and the offsets of its consumer groups, which would skip its
 first messages. Its keys would move, and a parent of lite topics would be split.
 
-Routes can be incomplete or outdated, so the guard asks the leaders that may have the topic.
+Routes can be incomplete or outdated, so the guard asks the leaders that may have the topic. The
+request also announces the topic, so the guard sends it to all other leaders that respond.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Set
+from contextlib import suppress
 from typing import Final
 
-from broker.admin.peer_groups import PeerGroups
+from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
+from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
 from broker.topics.queue_changes import split_parent_error
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, ResponseCode
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, RequestError, TopicNotFoundError
+from dledger.remoting.bodies.migration import decode_body
+from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
 
 TASK: Final = "check-new-topic"
+OWNER_TIMEOUT_S: Final = 2.0
+ANNOUNCE_TIMEOUT_S: Final = 0.5
 
 Checked = Callable[[Set[str], DLedgerError | None], None]
 
@@ -35,9 +43,10 @@ class TopicElsewhereError(RequestError):
 class CreationGuard:
     """Refuses to create a topic that an unavailable broker group may have."""
 
-    def __init__(self, context: BrokerContext, peers: PeerGroups) -> None:
+    def __init__(self, context: BrokerContext, owners: TopicOwners, others: OtherGroups) -> None:
         self._context = context
-        self._peers = peers
+        self._owners = owners
+        self._others = others
         self._waiting: dict[str, list[Checked]] = {}  # sends, by topic
 
     async def check(self, name: str, is_lite: bool = False, force: bool = False) -> Set[str]:
@@ -48,13 +57,13 @@ class CreationGuard:
                 A parent of lite topics must be unique, so it needs an answer from all of them.
             InvalidParameterError: It would be a parent of lite topics in two broker groups.
         """
-        if not self._is_doubtful(name, is_lite):
+        if not self._needs_check(name, is_lite):
             return set()
-        found, silent = await self._peers.locate(name, asks_all=is_lite)
+        found, silent = await self._locate(name, is_lite)
         for owner, topic in found.items():
             if is_lite or topic.is_lite:
                 raise split_parent_error(name, owner)
-        if silent and (is_lite or self._peers.is_lite_parent(name) or not (found or force)):
+        if silent and (is_lite or self._owners.is_lite_parent(name) or not (found or force)):
             raise TopicElsewhereError(
                 f"topic {name} is not created, because broker group {min(silent)} may have it and "
                 "is unavailable: start it, or run `dledger broker-group forget` if it is gone "
@@ -66,7 +75,7 @@ class CreationGuard:
         """Pass the result or the error of `check` to `then`. A topic's sends keep their order."""
         if name in self._waiting:
             self._waiting[name].append(then)
-        elif self._is_doubtful(name):
+        elif self._needs_check(name):
             self._waiting[name] = [then]
             self._context.tasks.spawn(self._check_and_continue(name), TASK)
         else:
@@ -88,10 +97,37 @@ class CreationGuard:
         for then in waiting:
             then(groups, refusal)
 
-    def _is_doubtful(self, name: str, is_lite: bool = False) -> bool:
-        store, peers = self._context.store, self._peers
+    async def _locate(self, topic: str, is_lite: bool) -> tuple[dict[str, TopicGroups], set[str]]:
+        """Announce a topic. Return it by broker group, and the possible owners that are silent."""
+        owners, found, silent = self._owners, dict[str, TopicGroups](), set[str]()
+        required = owners.possible_owners(topic)
+        if is_lite or not owners.has_listed_groups:
+            with suppress(TargetUnavailableError):  # no nameserver responds
+                required.update(await self._others.names())
+        code, own = RequestCode.EXCHANGE_TOPIC_GROUPS, self._context.config.broker_name
+        query = TopicQuery(own, [topic], is_creating=True, is_lite=is_lite)
+
+        async def ask(name: str) -> None:
+            timeout_s = OWNER_TIMEOUT_S if name in required else ANNOUNCE_TIMEOUT_S
+            try:
+                body = await self._others.call(name, code, query, timeout_s=timeout_s)
+                if (there := decode_body(body, TopicReport).topics.get(topic)) is not None:
+                    found[name] = there
+            except OlderVersionError:
+                return  # it runs, so it is in the topic's route
+            except DLedgerError:
+                owners.responsive.discard(name)
+                silent.add(name)
+
+        await asyncio.gather(*map(ask, sorted(required | owners.responsive)))
+        return found, silent & (required | owners.possible_owners(topic))
+
+    def _needs_check(self, name: str, is_lite: bool = False) -> bool:
+        store, owners = self._context.store, self._owners
         if store.topic(name) or name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             return False
         if store.level < Level.FOURTH_RELEASE or not self._context.config.nameservers:
             return False
-        return is_lite or not peers.has_listed_groups or bool(peers.possible_owners(name))
+        if is_lite or not owners.has_listed_groups:
+            return True
+        return bool(owners.responsive or owners.possible_owners(name))

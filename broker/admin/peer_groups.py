@@ -16,16 +16,16 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from broker.access.permissions import SERVERS
+from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import attributes_to_adopt, policy_of, protections
-from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
+from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
@@ -84,18 +84,19 @@ class PeerGroups:
 
     Attributes:
         unknown: `Heard.unknown` of the latest exchange. These topics lose no messages.
+        owners: The topics of the other broker groups.
     """
 
     def __init__(
         self, context: BrokerContext, catalog: Catalog, topics: TopicChanges, others: OtherGroups
     ) -> None:
         self.unknown: Collection[str] = ()
+        self.owners = TopicOwners()
         self._context = context
         self._catalog = catalog
         self._topics = topics
         self._others = others
         self._answers: dict[str, Answer] = {}  # the last one of each other broker group
-        self._names: dict[str, frozenset[str]] = {}  # all topics that each had then
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
         # By other broker group: the kept topics that it did not have when it last responded.
         self._absent: dict[str, set[str]] = {}
@@ -111,8 +112,12 @@ class PeerGroups:
         """
         self._others.check_target(command)
         query = decode_body(command.body, TopicQuery)
+        self.owners.responsive.add(query.source)
+        for name in query.topics if query.is_creating else ():
+            now_s = self._context.clock.monotonic()
+            self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
-        if query.is_narrow:
+        if query.is_creating:
             connection.reply(command, body=encode_body(self._narrow_report(query.topics)))
             return
         wanted = set(query.topics)
@@ -218,46 +223,6 @@ class PeerGroups:
                 rules[name] = found.bindings[queue]
         return rules
 
-    @property
-    def has_listed_groups(self) -> bool:
-        """Whether a nameserver has listed the broker groups since this replica started."""
-        return self._kept is not None
-
-    def possible_owners(self, topic: str) -> set[str]:
-        """Return the broker groups that last reported a topic, or have never responded."""
-        return {
-            name
-            for name, kept in (self._kept or {}).items()
-            if kept is None or topic in self._names.get(name, ())
-        }
-
-    async def locate(
-        self, topic: str, *, asks_all: bool
-    ) -> tuple[dict[str, TopicGroups], set[str]]:
-        """Ask the possible owners of a topic. Return it by broker group, and the silent ones."""
-        names, found, silent = self.possible_owners(topic), {}, set()
-        if asks_all or not self.has_listed_groups:
-            with suppress(TargetUnavailableError):  # no nameserver responds
-                names.update(await self._others.names())
-
-        async def ask(name: str) -> None:
-            code, query = Code.EXCHANGE_TOPIC_GROUPS, TopicQuery([topic], is_narrow=True)
-            try:
-                body = await self._others.call(name, code, query, timeout_s=TIMEOUT_S)
-                if (there := decode_body(body, TopicReport).topics.get(topic)) is not None:
-                    found[name] = there
-            except OlderVersionError:
-                return  # it runs, so it is in the topic's route
-            except DLedgerError:
-                silent.add(name)
-
-        await asyncio.gather(*map(ask, sorted(names)))
-        return found, silent
-
-    def is_lite_parent(self, topic: str) -> bool:
-        """Return whether a broker group last reported a topic as a parent of lite topics."""
-        return any(each[topic].is_lite for each in self._answers.values() if topic in each)
-
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
         if self._kept is None or None in self._kept.values():
@@ -272,16 +237,16 @@ class PeerGroups:
         names = await self._others.names()
         self._absent = {name: self._absent[name] for name in names if name in self._absent}
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
-        self._names = {name: self._names[name] for name in names if name in self._names}
+        self.owners.set_groups(names)
         answers = await asyncio.gather(*(self._ask_one(name, topics) for name in names))
         return dict(zip(names, answers, strict=True))
 
     async def _ask_one(self, name: str, topics: Collection[str]) -> Answer | DLedgerError:
-        call = self._others.call
+        call, requested_s = self._others.call, self._context.clock.monotonic()
+        query = TopicQuery(self._context.config.broker_name, sorted(topics))
         try:
             try:
-                code = Code.EXCHANGE_TOPIC_GROUPS
-                body = await call(name, code, TopicQuery(sorted(topics)), timeout_s=TIMEOUT_S)
+                body = await call(name, Code.EXCHANGE_TOPIC_GROUPS, query, timeout_s=TIMEOUT_S)
                 report = decode_body(body, TopicReport)
             except OlderVersionError:
                 body = await call(name, Code.GET_METADATA, None, timeout_s=TIMEOUT_S)
@@ -290,8 +255,9 @@ class PeerGroups:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
+            self.owners.responsive.discard(name)
             return error
-        self._names[name] = report.names
+        self.owners.record_report(name, report, requested_s)
         return report.topics
 
     async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:

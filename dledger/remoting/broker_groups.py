@@ -4,20 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode, ResponseCode
+from dledger.codes import (
+    BROKER_GROUPS_NAMESPACE,
+    FORGOTTEN_GROUPS_NAMESPACE,
+    RequestCode,
+    ResponseCode,
+)
 from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies import decode_kv_table
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.headers import to_ext
 from dledger.remoting.nameserver_headers import GetKvListHeader
 
+# Sends a request to a nameserver, and raises the error of an unsuccessful response.
+Request = Callable[[RequestCode, Ext], Awaitable[Command]]
 
-async def remembered_groups(request: Callable[[RequestCode, Ext], Awaitable[Command]]) -> set[str]:
-    """Return the broker groups that ever registered. Apache's nameservers report none.
 
-    `request` sends a request to a nameserver, and raises the error of an unsuccessful response.
-    """
-    header = to_ext(GetKvListHeader(namespace=BROKER_GROUPS_NAMESPACE))
+async def remembered_groups(request: Request) -> set[str]:
+    """Return the broker groups that ever registered. Apache's nameservers report none."""
+    return await _keys(request, BROKER_GROUPS_NAMESPACE)
+
+
+async def forgotten_groups(request: Request) -> set[str]:
+    """Return the broker groups that an administrator has removed with `forget`."""
+    return await _keys(request, FORGOTTEN_GROUPS_NAMESPACE)
+
+
+async def _keys(request: Request, namespace: str) -> set[str]:
+    header = to_ext(GetKvListHeader(namespace=namespace))
     try:
         response = await request(RequestCode.GET_KVLIST_BY_NAMESPACE, header)
     except BrokerResponseError as error:

@@ -40,12 +40,17 @@ class TopicQuery(Struct, frozen=True):
     """Request body of EXCHANGE_TOPIC_GROUPS.
 
     Attributes:
+        source: The requesting broker group.
         topics: The topics whose consumer groups are wanted.
-        is_narrow: Report no other topic, and include the groups known from other broker groups.
+        is_creating: The source is about to create these topics. The report has no other topic,
+            and includes the consumer groups that are known from other broker groups.
+        is_lite: The source creates them as parents of lite topics.
     """
 
+    source: str
     topics: list[str]
-    is_narrow: bool = False
+    is_creating: bool = False
+    is_lite: bool = False
 
 
 class TopicReport(Struct, frozen=True):
@@ -53,7 +58,7 @@ class TopicReport(Struct, frozen=True):
 
     Attributes:
         topics: The topics about which there is more to say than that they exist.
-        names: All topics of the responding broker group. Empty for a narrow query.
+        names: All topics of the responding broker group. Empty for a query with `is_creating`.
     """
 
     topics: dict[str, TopicGroups]

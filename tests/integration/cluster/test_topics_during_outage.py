@@ -1,5 +1,7 @@
 """A topic whose only broker group is down is not created in another one."""
 
+from importlib import import_module
+
 import pytest
 
 from cli.main import run
@@ -15,7 +17,15 @@ from dledger import (
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
+from nameserver.kv_store import KeyValueTable
 from tests.support.waiting import wait_until
+
+peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
+
+
+def exchange(cluster, group):
+    host = cluster._hosts[f"{group}-0"]
+    host._loop.run(host._broker._services.peer_groups.ask())
 
 
 def send(cluster, topic):
@@ -38,8 +48,7 @@ def test_a_topic_that_an_unavailable_broker_group_may_have_is_not_created(is_col
     ):
         cluster.create_topic("plain", groups=["broker-a"])
         admin.create_topic("parent", lite=True, broker_names=["broker-a"])
-        host = cluster._hosts["broker-b-0"]
-        host._loop.run(host._broker._services.peer_groups.ask())
+        exchange(cluster, "broker-b")
         cluster.stop("broker-a-0")
         if is_cold:
             cluster.stop("broker-b-0")
@@ -68,8 +77,7 @@ def test_a_send_with_an_outdated_route_creates_a_topic_with_its_consumer_groups(
         cluster.create_topic("plain", groups=["broker-a"])
         admin.create_topic("parent", lite=True, broker_names=["broker-a"])
         admin.set_committed("offline", admin.queues("plain")[0], 0)
-        host = cluster._hosts["broker-b-0"]
-        host._loop.run(host._broker._services.peer_groups.ask())
+        exchange(cluster, "broker-b")
         header = {"a": "p", "b": "plain", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0}
         call = admin._inner._session.call_leader
         admin._loop.run(call("broker-b", RequestCode.SEND_MESSAGE_V2, header, b"x"))
@@ -78,3 +86,36 @@ def test_a_send_with_an_outdated_route_creates_a_topic_with_its_consumer_groups(
             admin._loop.run(
                 call("broker-b", RequestCode.SEND_MESSAGE_V2, header | {"b": "parent"}, b"x")
             )
+
+
+def test_a_topic_is_known_to_the_other_leaders_as_soon_as_it_exists(monkeypatch):
+    monkeypatch.setattr(peer_groups, "POLL_S", 3600)  # no periodic exchange
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        exchange(cluster, "broker-b")
+        admin.create_topic("plain", broker_names=["broker-a"])
+        admin.create_topic("parent", lite=True, broker_names=["broker-a"])
+        cluster.stop("broker-a-0")
+        with pytest.raises(DLedgerError, match="broker-a may have it"):
+            create(cluster, "plain")
+        with pytest.raises(DLedgerError, match="broker-a may have it"):
+            create(cluster, "parent", force=True)
+        create(cluster, "new")
+
+
+def test_a_broker_group_counts_until_it_is_forgotten_though_the_nameserver_lost_its_table():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("plain", groups=["broker-a"])
+        exchange(cluster, "broker-b")
+        cluster.stop("broker-a-0")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            wait_until(lambda: "broker-a" not in admin.cluster().brokers)
+        cluster._nameserver._server.processor._key_values._table = KeyValueTable()
+        exchange(cluster, "broker-b")
+        with pytest.raises(DLedgerError, match="broker-a may have it"):
+            create(cluster, "plain")
+        run(["broker-group", "forget", "broker-a", "--nameserver", cluster.nameserver])
+        exchange(cluster, "broker-b")
+        create(cluster, "plain")

@@ -36,7 +36,7 @@ KEPT = {
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
-    "other_groups.py:OtherGroups": ("addresses of other broker groups", "_leaders"),
+    "other_groups.py:OtherGroups": ("other broker groups", "_leaders _remembered"),
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
     "delays/upkeep.py:TimerUpkeep": ("only schedules its work", "_next_scan_s _next_transfer_s"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
@@ -77,7 +77,7 @@ KEPT = {
     ),
     "admin/peer_groups.py:PeerGroups": (
         "what other broker groups say",
-        "_absent _answers _kept _names unknown",
+        "_absent _answers _kept unknown",
     ),
     "topics/subscribers.py:Subscribers": ("what clients have said", "_pending"),
     "lite/sweeper.py:LiteSweeper": (LEADER_ONLY, None),

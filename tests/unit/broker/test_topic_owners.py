@@ -1,0 +1,34 @@
+"""Which other broker groups may have a topic."""
+
+from broker.admin import topic_owners
+from broker.admin.topic_owners import CREATION_S, TopicOwners
+from dledger.remoting.bodies.topic_groups import TopicReport
+
+EMPTY = TopicReport({}, frozenset())
+
+
+def test_a_broker_group_may_have_any_topic_until_it_reports():
+    owners = TopicOwners()
+    owners.set_groups(["a", "b"])
+    owners.record_report("a", TopicReport({}, frozenset({"orders"})), 0)
+    assert (owners.possible_owners("orders"), owners.possible_owners("new")) == ({"a", "b"}, {"b"})
+    owners.set_groups([])
+    assert owners.possible_owners("orders") == owners.responsive == set()
+
+
+def test_only_a_report_from_after_the_creation_ends_an_announcement():
+    owners = TopicOwners()
+    owners.record_announcement("a", "chats", 100, is_lite=True)
+    owners.record_announcement("a", "chats", 100, is_lite=False)
+    owners.record_report("a", EMPTY, requested_s=101)
+    assert owners.possible_owners("chats") == {"a"} and owners.is_lite_parent("chats")
+    owners.record_report("a", EMPTY, requested_s=100 + CREATION_S)
+    assert owners.possible_owners("chats") == set() and not owners.is_lite_parent("chats")
+
+
+def test_the_oldest_announcement_makes_room(monkeypatch):
+    monkeypatch.setattr(topic_owners, "ANNOUNCEMENTS_MAX", 2)
+    owners = TopicOwners()
+    for topic in "xyxz":
+        owners.record_announcement("a", topic, 0, is_lite=False)
+    assert [topic for topic in "xyz" if owners.possible_owners(topic)] == ["x", "z"]
