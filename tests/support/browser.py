@@ -31,36 +31,42 @@ def served(nameserver, **options):
 
 @contextlib.contextmanager
 def browser():
-    """Yield a headless Chromium, or skip the test if none is installed."""
+    """Yield Playwright's launcher of Chromium, or skip the test if none is installed."""
     if CHROMIUM is None:
         pytest.skip("no Chromium on this machine: apt-get install chromium, or set CHROMIUM")
     playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
     with playwright.sync_playwright() as driver:
-        chromium = driver.chromium.launch(executable_path=CHROMIUM)
-        try:
-            yield chromium
-        finally:
-            chromium.close()
+        yield driver.chromium
 
 
 @contextlib.contextmanager
 def open_page(chromium, address, *, expected=(), **options):
-    """Yield a page in a new browser context; fail the test on browser errors or warnings.
+    """Yield a page in a new headless browser; fail the test on browser errors or warnings.
+
+    Pages share no browser, because Chromium can exit while it disposes of a closed context.
 
     Args:
-        chromium: The browser yielded by `browser`.
+        chromium: The launcher yielded by `browser`.
         address: The console's base URL.
         expected: Substrings of browser messages to ignore.
         options: Browser context options, such as `viewport`.
     """
     complaints = []
-    context = chromium.new_context(base_url=address, **options)
-    context.set_default_timeout(60_000)
-    page = context.new_page()
-    page.on("console", lambda m: complaints.append(m.text) if m.type in ("error", "warning") else 0)
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    try:
-        yield page
-    finally:
-        context.close()
+
+    def record(message):
+        if message.type in ("error", "warning"):
+            complaints.append(message.text)
+
+    with chromium.launch(executable_path=CHROMIUM) as process:
+        context = process.new_context(base_url=address, **options)
+        context.set_default_timeout(60_000)
+        page = context.new_page()
+        page.on("console", record)
+        page.on("pageerror", lambda error: complaints.append(str(error)))
+        try:
+            yield page
+        except Exception as error:
+            if not process.is_connected():
+                error.add_note("Chromium exited; set DEBUG=pw:browser to see its output")
+            raise
     assert [text for text in complaints if not any(word in text for word in expected)] == []
