@@ -300,8 +300,15 @@ def make_services(
     transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
     topics = TopicChanges(context, client, lambda: peer_groups.unknown)
+    in_flight = PendingChanges(context.raft, context.log)
     pops, pop_acks, holds, pop_dead_letters, letter_writer = _make_pop_handlers(
-        context, catalog, reader, resets.pending, store_host=store_host, redirect=redirect
+        context,
+        catalog,
+        reader,
+        resets.pending,
+        in_flight,
+        store_host=store_host,
+        redirect=redirect,
     )
     lite_subscriptions = LiteSubscriptions(context, catalog, reader)
     lite = LiteDelivery(context, catalog, lite_subscriptions, letter_writer, redirect=redirect)
@@ -374,13 +381,13 @@ def make_services(
         lite_subscriptions,
         lite,
         LiteTools(context, reader, lite_subscriptions, lite),
-        BindingProcessor(context, exchanges, peer_groups.unreachable_bindings),
+        BindingProcessor(context, exchanges, peer_groups.peer_bindings),
         DedupProcessor(context, ids, peers, admission, other_groups),
         AckAndSendProcessor(
             context,
             outputs,
             OutputForwarder(context, outputs, other_groups, client),
-            Ownership(context, lock_clock, offsets.record_member_commit),
+            Ownership(context, lock_clock, in_flight, letter_writer, offsets.record_member_commit),
             reader,
             other_groups,
             on_acknowledged=pops.acknowledged,
@@ -425,11 +432,11 @@ def _make_pop_handlers(
     catalog: Catalog,
     reader: MessageReader,
     resets: PendingResets,
+    in_flight: PendingChanges,
     *,
     store_host: bytes,
     redirect: Callable[[Connection, Command], None],
 ) -> tuple[PopProcessor, PopAckProcessor, PopLeases, PopDeadLetterProcessor, PopDeadLetters]:
-    in_flight = PendingChanges(context.raft, context.log)
     acks = PopAcks(context.raft, context.gate, in_flight)
     pops = PopProcessor(context, catalog, reader, resets, redirect=redirect)
     dead_letters = pops.dead_letters = PopDeadLetters(

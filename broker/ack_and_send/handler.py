@@ -212,12 +212,13 @@ class AckAndSendProcessor:
                 context.check_room_for_outputs(sum(each.size_bytes for each in request.outputs))
             if remote:
                 size_bytes = sum(each.size_bytes for each in request.outputs if each.broker_name)
-                admission.enter_context(self._forwarder.admit(list(remote), size_bytes))
+                in_flight.enter_context(self._forwarder.admit(list(remote), size_bytes))
             for destination, outputs in remote.items():
                 attached += attached_outputs(destination, encode_body(outputs))
+            in_flight.enter_context(self._ownership.acknowledging(local.group, topic, request))
             return attached
 
-        with ExitStack() as admission:
+        with ExitStack() as in_flight:
             result = await self._writer.complete(local, born_host, commands)
         if result.is_acknowledged and request.receipt:
             self._on_acknowledged(topic.name)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from broker.context import BrokerContext
+from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
 from broker.pop.acks import StaleHandleError
+from broker.pop.dead_letters import PopDeadLetters
 from broker.replicated import pop_table, queue_locks
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.attached_offsets import attached_offset
@@ -13,7 +16,7 @@ from broker.replicated.offset_resets import is_fenced
 from broker.replicated.pop_commands import Ack, attached_ack
 from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import GroupQueue
-from dledger.errors import FlowControlError, InvalidParameterError
+from dledger.errors import DLedgerError, FlowControlError, InvalidParameterError
 from dledger.message import decode_receipt
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import AckAndSend
@@ -27,12 +30,30 @@ class Ownership:
         self,
         context: BrokerContext,
         lock_clock: queue_locks.LockClock,
+        pending_changes: PendingChanges,
+        dead_letters: PopDeadLetters,
         on_commit: Callable[[TopicConfig, GroupQueue, int], None],
     ) -> None:
         """`on_commit` receives a push consumer's offset before it is proposed."""
         self._context = context
         self._lock_clock = lock_clock
+        self._pending_changes = pending_changes
+        self._dead_letters = dead_letters
         self._on_commit = on_commit
+
+    @contextmanager
+    def acknowledging(self, group: str, topic: TopicConfig, request: AckAndSend) -> Iterator[None]:
+        """Keep a leased input from being dead-lettered while its entry is in flight."""
+        keys = [_message_key(group, topic, request)] if request.receipt else []
+        self._pending_changes.begin(keys)
+        failure = None
+        try:
+            yield
+        except DLedgerError as error:
+            failure = error
+            raise
+        finally:
+            self._pending_changes.end(keys, failure)
 
     def acknowledgement(
         self, group: str, topic: TopicConfig, request: AckAndSend
@@ -41,7 +62,7 @@ class Ownership:
 
         Raises:
             StaleHandleError: The consumer no longer owns the input.
-            FlowControlError: The consumer must send a heartbeat first.
+            FlowControlError: The consumer must send a heartbeat first, or its lease is changing.
         """
         committed = self._context.store.consumer_offset(group, topic.name, request.queue_id)
         if request.receipt:
@@ -80,6 +101,9 @@ class Ownership:
             or pop_table.valid_cursor(progress, -1 if committed is None else committed) < 0
         ):
             raise StaleHandleError("the message's lease has ended")
+        message_key = _message_key(group, topic, request)
+        if message_key in self._pending_changes or self._dead_letters.is_in_flight(message_key):
+            raise FlowControlError("the message's lease is being changed; try again")
         return Ack(group, topic.name, request.queue_id, key, pop_table.pack_bits(1 << bit))
 
     def _check_assigned(
@@ -98,3 +122,7 @@ class Ownership:
             # A client without `is_complete` would take a refusal for a rebalance, and skip the
             # input. If it is told to retry, its next heartbeat makes it a member again.
             raise StaleHandleError(reason) if request.is_complete else FlowControlError(reason)
+
+
+def _message_key(group: str, topic: TopicConfig, request: AckAndSend) -> PoppedMessageKey:
+    return group, topic.name, request.queue_id, request.queue_offset

@@ -15,16 +15,21 @@ from collections.abc import Callable, Set
 from contextlib import suppress
 from typing import Final
 
+from broker.admin.peer_reports import fetch_report
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated.feature_levels import Level
 from broker.task_health import FATAL_ERRORS
 from broker.topics.queue_changes import split_parent_error
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode, ResponseCode
+from broker.topics.topic_handlers import Clearance
+from dledger.codes import (
+    DEAD_LETTER_PREFIX,
+    RETRY_PREFIX,
+    ResponseCode,
+)
 from dledger.errors import DLedgerError, InvalidParameterError, RequestError, TopicNotFoundError
-from dledger.remoting.bodies.migration import decode_body
-from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
+from dledger.remoting.bodies.topic_groups import TopicQuery, TopicReport
 
 TASK: Final = "check-new-topic"
 OWNER_TIMEOUT_S: Final = 2.0
@@ -49,8 +54,8 @@ class CreationGuard:
         self._others = others
         self._waiting: dict[str, list[Checked]] = {}  # sends, by topic
 
-    async def check(self, name: str, is_lite: bool = False, force: bool = False) -> Set[str]:
-        """Return the consumer groups that a topic has elsewhere, if it may be created here.
+    async def check(self, name: str, is_lite: bool = False, force: bool = False) -> Clearance:
+        """Return what a topic needs from other broker groups, if it may be created here.
 
         Raises:
             TopicElsewhereError: Only unavailable broker groups may have it, unless `force` is set.
@@ -58,8 +63,9 @@ class CreationGuard:
             InvalidParameterError: It would be a parent of lite topics in two broker groups.
         """
         if not self._needs_check(name, is_lite):
-            return set()
-        found, silent = await self._locate(name, is_lite)
+            return Clearance()
+        reports, silent = await self._announce(name, is_lite)
+        found = {owner: each.topics[name] for owner, each in reports.items() if name in each.topics}
         for owner, topic in found.items():
             if is_lite or topic.is_lite:
                 raise split_parent_error(name, owner)
@@ -69,7 +75,9 @@ class CreationGuard:
                 "is unavailable: start it, or run `dledger broker-group forget` if it is gone "
                 "for good"
             )
-        return {group for topic in found.values() for group in topic.groups}
+        groups = {group for topic in found.values() for group in topic.groups}
+        groups.update(*(report.waiting_groups for report in reports.values()))
+        return Clearance(groups, silent)
 
     def check_for_send(self, name: str, then: Checked) -> None:
         """Pass the result or the error of `check` to `then`. A topic's sends keep their order."""
@@ -85,7 +93,7 @@ class CreationGuard:
         groups: Set[str] = set()
         refusal: DLedgerError | None = None
         try:
-            groups = await self.check(name)
+            groups = (await self.check(name)).groups
         except FATAL_ERRORS:
             raise
         except InvalidParameterError as error:
@@ -97,22 +105,23 @@ class CreationGuard:
         for then in waiting:
             then(groups, refusal)
 
-    async def _locate(self, topic: str, is_lite: bool) -> tuple[dict[str, TopicGroups], set[str]]:
-        """Announce a topic. Return it by broker group, and the possible owners that are silent."""
-        owners, found, silent = self._owners, dict[str, TopicGroups](), set[str]()
+    async def _announce(self, topic: str, is_lite: bool) -> tuple[dict[str, TopicReport], set[str]]:
+        """Announce a topic. Return the reports, and the possible owners that are silent."""
+        owners, reports, silent = self._owners, dict[str, TopicReport](), set[str]()
         required = owners.possible_owners(topic)
         if is_lite or not owners.has_listed_groups:
             with suppress(TargetUnavailableError):  # no nameserver responds
                 required.update(await self._others.names())
-        code, own = RequestCode.EXCHANGE_TOPIC_GROUPS, self._context.config.broker_name
-        query = TopicQuery(own, [topic], is_creating=True, is_lite=is_lite)
+        own, began_s = self._context.config.broker_name, self._context.clock.monotonic()
 
         async def ask(name: str) -> None:
             timeout_s = OWNER_TIMEOUT_S if name in required else ANNOUNCE_TIMEOUT_S
+            is_narrow = owners.has_reported(name)
+            query = TopicQuery(own, [topic], is_creating=True, is_lite=is_lite, is_narrow=is_narrow)
             try:
-                body = await self._others.call(name, code, query, timeout_s=timeout_s)
-                if (there := decode_body(body, TopicReport).topics.get(topic)) is not None:
-                    found[name] = there
+                reports[name] = await fetch_report(self._others, name, query, timeout_s)
+                if not is_narrow:
+                    owners.record_report(name, reports[name], began_s)
             except OlderVersionError:
                 return  # it runs, so it is in the topic's route
             except DLedgerError:
@@ -120,7 +129,7 @@ class CreationGuard:
                 silent.add(name)
 
         await asyncio.gather(*map(ask, sorted(required | owners.responsive)))
-        return found, silent & (required | owners.possible_owners(topic))
+        return reports, silent & (required | owners.possible_owners(topic))
 
     def _needs_check(self, name: str, is_lite: bool = False) -> bool:
         store, owners = self._context.store, self._owners

@@ -17,7 +17,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 from typing import Final
 
-from broker.admin.peer_groups import Heard, PeerGroups, may_span
+from broker.admin.peer_groups import Heard, PeerGroups
+from broker.admin.peer_reports import may_span
 from broker.context import BrokerContext
 from broker.disk.queue_trimmer import Minimums
 from broker.disk.queue_walk import paced

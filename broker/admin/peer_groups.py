@@ -15,33 +15,46 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Set
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from broker.access.permissions import SERVERS
+from broker.admin.peer_reports import (
+    TOPICS_PER_ITERATION,
+    Answer,
+    build_report,
+    fetch_report,
+    may_span,
+)
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
+from broker.exchanges.handler import PeerBinding
 from broker.handler_registry import HandledBy, handles
-from broker.messages.retention_policy import attributes_to_adopt, policy_of, protections
+from broker.messages.retention_policy import attributes_to_adopt, policy_of
 from broker.other_groups import OlderVersionError, OtherGroups
-from broker.replicated import bindings, topic_groups
+from broker.replicated import topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
-from broker.topics.automatic_attributes import adopt_attributes, is_undecided, keep_until_consumed
+from broker.topics.automatic_attributes import (
+    adopt_attributes,
+    encode_with_attribute,
+    is_undecided,
+    keep_until_consumed,
+)
 from broker.topics.catalog import Catalog
-from broker.topics.consumption import Consumption, awaited_groups, has_group_table
+from broker.topics.consumption import has_group_table
+from broker.topics.provisional_exchanges import ATTRIBUTE, awaited_broker_groups, is_provisional
 from broker.topics.queue_changes import TopicChanges
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
-from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.migration import Metadata, decode_body, encode_body
-from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
+from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS, RETENTION_MS
@@ -50,12 +63,8 @@ TASK: Final = "exchange-topic-groups"
 INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.5
 TIMEOUT_S: Final = 2.0
-TOPICS_PER_ITERATION: Final = 100
 PAIRS_PER_COMMAND: Final = 200
 OFFSETS_PER_COMMAND: Final = 2000  # an added group gets an offset in every queue
-
-Answer = dict[str, TopicGroups]  # by topic
-_Routed = dict[str, list[BindingRule] | None]  # the rules of each queue of an exchange
 
 
 class Heard(NamedTuple):
@@ -72,11 +81,6 @@ class Heard(NamedTuple):
     kept: set[str]
     unknown: set[str]
     silent: set[str]
-
-
-def may_span(topic: TopicConfig) -> bool:
-    """Return whether a topic's consumer groups may be known to other broker groups only."""
-    return not (topic.is_lite or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)))
 
 
 class PeerGroups:
@@ -117,31 +121,7 @@ class PeerGroups:
             now_s = self._context.clock.monotonic()
             self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
-        if query.is_creating:
-            connection.reply(command, body=encode_body(self._narrow_report(query.topics)))
-            return
-        wanted = set(query.topics)
-        consumption, answer = await Consumption.load(self._context), Answer()
-        rows = self._context.store.rows
-        for number, topic in enumerate(list(self._context.store.topics.values()), 1):
-            routed: _Routed = {
-                queue: bindings.rules_of(rows, topic.topic_id, queue) or []
-                for queue in bindings.queues_of(rows, topic.topic_id)
-            }
-            if (found := _describe(topic, wanted, consumption.own_groups_of, routed)) is not None:
-                answer[topic.name] = found
-            if number % TOPICS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
-        report = TopicReport(answer, frozenset(self._context.store.topics))
-        connection.reply(command, body=encode_body(report))
-
-    def _narrow_report(self, names: Iterable[str]) -> TopicReport:
-        context, answer = self._context, Answer()
-        for topic in filter(None, map(context.store.topic, names)):
-            groups = sorted(awaited_groups(context, topic.name))
-            is_kept = policy_of(topic).keep_until_consumed
-            answer[topic.name] = TopicGroups(is_kept, groups, is_lite=topic.is_lite)
-        return TopicReport(answer, frozenset())
+        connection.reply(command, body=encode_body(await build_report(self._context, query)))
 
     async def run(self) -> None:
         """Ask periodically, and as leader also when a topic has been added, until cancelled."""
@@ -175,9 +155,14 @@ class PeerGroups:
                 for topic in context.store.topics.values()
                 if may_span(topic) and is_undecided(context, topic)
             }
+            provisional = {
+                topic.name
+                for topic in context.store.topics.values()
+                if is_provisional(context, topic)
+            }
             heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked), set())
             with health.attempt(TASK):
-                answers = await self._ask_all(kept)
+                answers = await self._ask_all(kept | provisional)
                 heard.unknown.clear()
                 known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
                 for name, answer in answers.items():
@@ -204,24 +189,28 @@ class PeerGroups:
                         heard.groups[topic].update(found.groups)
                 for name, answer in answers.items():
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
-                        await self._store(name, answer, kept)
+                        await self._store(name, answer, kept | provisional)
+                if context.raft.is_serving and has_group_table(context.store):
+                    await self._confirm_exchanges(provisional, answers.keys() - heard.silent)
             self.unknown = heard.unknown
             return heard
 
-    async def unreachable_bindings(
-        self, topic: str, queue: str
-    ) -> dict[str, list[BindingRule] | None]:
-        """Return the last known rules of a task queue in the silent broker groups that have some.
-
-        None stands for the rules of a broker group that has not reported its rules.
-        """
-        rules: dict[str, list[BindingRule] | None] = {}
-        for name in sorted((await self.ask()).silent):
+    async def peer_bindings(self, topic: str, queue: str) -> dict[str, PeerBinding]:
+        """Return the rules of a task queue in the other broker groups that may have some."""
+        silent, found = (await self.ask()).silent, dict[str, PeerBinding]()
+        for name in sorted({*silent, *self._answers}):
             if name not in self._answers:
-                rules[name] = None
-            elif (found := self._answers[name].get(topic)) and queue in found.bindings:
-                rules[name] = found.bindings[queue]
-        return rules
+                found[name] = PeerBinding(None, is_silent=True)
+            elif (there := self._answers[name].get(topic)) and queue in there.bindings:
+                found[name] = PeerBinding(there.bindings[queue], name in silent)
+        return found
+
+    async def _confirm_exchanges(self, names: Collection[str], reported: Set[str]) -> None:
+        """End the provisional state of exchanges whose bound queues have just been stored."""
+        context = self._context
+        for name in sorted(names):
+            if (topic := context.store.topic(name)) and awaited_broker_groups(topic) <= reported:
+                await context.raft.submit(encode_with_attribute(context, topic, ATTRIBUTE, None))
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
@@ -242,16 +231,10 @@ class PeerGroups:
         return dict(zip(names, answers, strict=True))
 
     async def _ask_one(self, name: str, topics: Collection[str]) -> Answer | DLedgerError:
-        call, requested_s = self._others.call, self._context.clock.monotonic()
+        requested_s = self._context.clock.monotonic()
         query = TopicQuery(self._context.config.broker_name, sorted(topics))
         try:
-            try:
-                body = await call(name, Code.EXCHANGE_TOPIC_GROUPS, query, timeout_s=TIMEOUT_S)
-                report = decode_body(body, TopicReport)
-            except OlderVersionError:
-                body = await call(name, Code.GET_METADATA, None, timeout_s=TIMEOUT_S)
-                metadata = decode_body(body, Metadata)
-                report = TopicReport(_answer_from(metadata, topics), frozenset(metadata.topics))
+            report = await fetch_report(self._others, name, query, TIMEOUT_S)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
@@ -290,40 +273,6 @@ class PeerGroups:
             some = slice(at, at + step)
             change = topic_groups.ChangeTopicGroups(added[some], removed[some], source)
             await self._context.raft.submit(encode_entry(change))
-
-
-def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
-    """Return the answer of a broker group whose version has no table: the groups with offsets.
-
-    That version routes, but does not report its rules.
-    """
-    routed: defaultdict[str, _Routed] = defaultdict(dict)
-    for exchange, queue in metadata.possible_bindings():
-        routed[exchange][queue] = None
-
-    def groups_of(topic: str) -> Iterable[str]:
-        return metadata.consumers.get(topic, ())
-
-    return {
-        name: found
-        for name, topic in metadata.topics.items()
-        if (found := _describe(topic, wanted, groups_of, routed[name]))
-    }
-
-
-def _describe(
-    topic: TopicConfig,
-    wanted: Collection[str],
-    groups_of: Callable[[str], Iterable[str]],
-    routed: _Routed,
-) -> TopicGroups | None:
-    """Return what another broker group needs to know about a topic, if anything."""
-    is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)
-    if may_span(topic) and (is_kept or topic.name in wanted):
-        return TopicGroups(is_kept, sorted(groups_of(topic.name)), own, routed)
-    if topic.is_lite:
-        return TopicGroups(False, [], is_lite=True)
-    return TopicGroups(False, [], own, routed) if own or routed else None
 
 
 def _stalled(name: str, error: DLedgerError) -> str:

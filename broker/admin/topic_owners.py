@@ -38,6 +38,10 @@ class TopicOwners:
         """Whether a nameserver has listed the broker groups since this replica started."""
         return self._listed is not None
 
+    def has_reported(self, name: str) -> bool:
+        """Return whether a broker group has reported its topics since this replica started."""
+        return name in self._reports
+
     def set_groups(self, names: Collection[str]) -> None:
         """Record the list of the other broker groups, and drop those that are not on it."""
         self._listed = listed = set(names)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -16,6 +16,8 @@ from broker.pull.admission import readable_topic
 from broker.replicated import bindings
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.topics.initial_offsets import encode_initial_offsets
+from broker.topics.provisional_exchanges import is_provisional
 from dledger.codes import RequestCode as Code
 from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.message import validate_group, validate_topic
@@ -35,6 +37,13 @@ CATCH_UP_S: Final = 1.0
 _POLL_S: Final = 0.005
 
 
+class PeerBinding(NamedTuple):
+    """A task queue's last known rules in another broker group; None if it has not reported them."""
+
+    rules: list[BindingRule] | None
+    is_silent: bool
+
+
 class BindingProcessor:
     """Handler that reads and changes the bindings of a task queue to an exchange."""
 
@@ -42,10 +51,10 @@ class BindingProcessor:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        unreachable_bindings: Callable[[str, str], Awaitable[dict[str, list[BindingRule] | None]]],
+        peer_bindings: Callable[[str, str], Awaitable[dict[str, PeerBinding]]],
     ) -> None:
         """For the last argument, see `broker.admin.peer_groups.PeerGroups`."""
-        self._unreachable_bindings = unreachable_bindings
+        self._peer_bindings = peer_bindings
         self._context = context
         self._router = router
 
@@ -80,25 +89,51 @@ class BindingProcessor:
             if not await self._catch_up(source, queue) and change.remove:
                 raise FlowControlError(f"earlier messages are being routed to {queue}; try again")
             await self._apply(command, source, queue, change)
-        elif self._may_start(command, source, queue, change):
-            await self._apply(command, source, queue, change)
-            self._router.add(source.topic_id, queue)
+        elif change.add:
+            if is_provisional(context, source):
+                change = await self._start_at_first_message(source, queue, change)
+            if self._may_start(command, source, queue, change):
+                await self._apply(command, source, queue, change)
+                self._router.add(source.topic_id, queue)
         state = BindingState(rules=bindings.rules_of(context.store.rows, source.topic_id, queue))
         connection.reply(command, body=msgspec.json.encode(state))
+
+    async def _start_at_first_message(
+        self, source: TopicConfig, queue: str, change: BindingChange
+    ) -> BindingChange:
+        """Give a queue offsets, so that only a change with all its rules starts the routing.
+
+        Returns:
+            The change, which takes over if other broker groups have told the queue's rules.
+        """
+        completed = await self._reconciled(source, queue, change)
+        context, firsts = (
+            self._context,
+            {at: low for at, (low, _) in enumerate(self._bounds(source))},
+        )
+        for entry in encode_initial_offsets(context.store, source.name, firsts, [queue]):
+            await context.raft.submit(entry)
+        return (
+            change if completed == change else msgspec.structs.replace(completed, takes_over=True)
+        )
 
     async def _reconciled(
         self, source: TopicConfig, queue: str, change: BindingChange
     ) -> BindingChange:
-        """Return a change that keeps the rules equal to those of the broker groups that are down.
+        """Return a change that keeps the rules equal to those of the other broker groups.
 
         Raises:
-            FlowControlError: One of them may miss the change, and therefore skip tasks.
+            FlowControlError: One that is down may miss the change, and therefore skip tasks.
         """
         known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
         if bindings.changed(known or (), change.add, change.remove) == known:
             return change
         is_copy = change.from_start  # of rules that were bound earlier
-        for name, rules in (await self._unreachable_bindings(source.name, queue)).items():
+        for name, (rules, is_silent) in (await self._peer_bindings(source.name, queue)).items():
+            if not is_silent:
+                if known is None and rules:  # one rule alone would skip the tasks of the others
+                    change = msgspec.structs.replace(change, add=[*rules, *change.add])
+                continue
             if rules is None or not (
                 is_copy or bindings.changed(rules, change.add, change.remove) == rules
             ):
@@ -119,7 +154,6 @@ class BindingProcessor:
         is_read = any(name == source.name for name, _ in context.store.consumer_offsets(queue))
         return (
             context.store.level >= Level.FOURTH_RELEASE
-            and bool(change.add)
             and (change.takes_over or not is_read)
             and context.store.topic(queue) is not None
             and context.may(command, of_topic(queue, PUB))

@@ -38,11 +38,12 @@ def check_unchanged(context: BrokerContext, name: str, topic: TopicConfig | None
 
 
 def encode_with_attribute(
-    context: BrokerContext, topic: TopicConfig, name: str, value: str
+    context: BrokerContext, topic: TopicConfig, name: str, value: str | None
 ) -> bytes:
-    """Return the command that adds an attribute to a topic. Raises like `check_unchanged`."""
+    """Return the command that sets or removes an attribute. Raises like `check_unchanged`."""
     check_unchanged(context, topic.name, topic)
-    attributes = {**topic.attributes, name: value}
+    changed = {**topic.attributes, name: value}
+    attributes = {key: text for key, text in changed.items() if text is not None}
     return commands.encode_put_topic(msgspec.structs.replace(topic, attributes=attributes))
 
 

@@ -25,6 +25,7 @@ from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups
+from broker.topics.provisional_exchanges import is_provisional
 from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
@@ -157,9 +158,10 @@ class TaskQueues:
                 return
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
-        """An exchange stores tasks only for the queues that are bound to it."""
+        """An exchange stores tasks only for the queues that are, or may be, bound to it."""
         return is_undecided(self._context, topic) and (
             not topic.name.endswith(EXCHANGE_SUFFIX)
+            or is_provisional(self._context, topic)
             or bool(awaited_groups(self._context, topic.name))
         )
 

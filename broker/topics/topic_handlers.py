@@ -6,7 +6,10 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Set
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import NamedTuple
 from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
 
 from broker import system_topics as names
 from broker.access.permissions import (
@@ -34,10 +37,11 @@ from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups
+from broker.topics.provisional_exchanges import ATTRIBUTE, attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import EXT_NO_FORWARD
+from dledger.codes import EXCHANGE_SUFFIX, EXT_NO_FORWARD
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     InvalidParameterError,
@@ -78,6 +82,18 @@ _CHANGE_POLLS, _CHANGE_POLL_S = 100, 0.01
 _TURN_WAIT_S = 2.0
 
 
+class Clearance(NamedTuple):
+    """What a new topic needs from other broker groups.
+
+    Attributes:
+        groups: Its consumer groups there, which get initial offsets.
+        silent: The broker groups that may have it and did not respond.
+    """
+
+    groups: Set[str] = frozenset()
+    silent: Set[str] = frozenset()
+
+
 class TopicProcessor:
     """Handlers for the administration of topics."""
 
@@ -86,7 +102,7 @@ class TopicProcessor:
         context: BrokerContext,
         reader: MessageReader,
         changes: TopicChanges,
-        check_creation: Callable[[str, bool, bool], Awaitable[Set[str]]],
+        check_creation: Callable[[str, bool, bool], Awaitable[Clearance]],
     ) -> None:
         """`check_creation` is `CreationGuard.check`."""
         self._check_creation = check_creation
@@ -253,11 +269,11 @@ class TopicProcessor:
         async with self._turn(wanted.keys()):
             configs = await self._all_checked(headers)
             self._check_capacity(wanted.keys())
-            groups = {
+            cleared = {
                 each.name: await self._check_creation(each.name, each.is_lite, header.force)
                 for each, header in zip(configs, headers, strict=True)
             }
-            await change_each(wanted, lambda name: self._put_on_newest(wanted[name], groups[name]))
+            await change_each(wanted, lambda name: self._put_on_newest(wanted[name], cleared[name]))
 
     @asynccontextmanager
     async def _turn(self, topics: Set[str]) -> AsyncIterator[None]:
@@ -274,8 +290,12 @@ class TopicProcessor:
                 raise TopicChangingError(f"topic {name} is being changed; try again") from None
             yield
 
-    async def _put_on_newest(self, header: CreateTopicHeader, groups: Set[str]) -> None:
+    async def _put_on_newest(self, header: CreateTopicHeader, clearance: Clearance) -> None:
         """Apply a request to the newest configuration, after any automatic change in flight."""
+        groups = clearance.groups
+        if clearance.silent and header.topic.endswith(EXCHANGE_SUFFIX):
+            change = f"+{ATTRIBUTE}={attribute_value(clearance.silent)}"
+            header = replace(header, attributes=f"{header.attributes},{change}")
         for _ in range(_CHANGE_POLLS):
             with suppress(TopicChangingError):
                 return await self._put_one(self._checked(header), groups)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import enum
+import itertools
+import os
 import uuid
 from collections.abc import Callable
 from typing import Any, Final
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 import msgspec
 
@@ -18,6 +20,8 @@ _SET_ONCE: Final = (
     "is_uncounted",
     "receipt_change",
 )
+
+next_delivery_number: Final = itertools.count(1).__next__
 
 
 class OutputPhase(enum.Enum):
@@ -52,11 +56,12 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
     dead_letter: bool = False
 
 
-class DeliveryState(msgspec.Struct, weakref=True):
+class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     """The state that all copies of a delivered message share within a process, even pickled ones.
 
     Attributes:
-        id: Identifies the delivery. Empty until the message is first pickled.
+        number: From `next_delivery_number`, or 0 for a message that the application has rebuilt.
+        id: Identifies the delivery. Empty until the message is pickled or the process forks.
         rejection: The instructions given to `nack`, or None if it was not called.
         outputs: The state of `ack_and_send`, or None if it was not called.
         give_backs: The number of calls that ended a lease to get another delivery or a dead letter.
@@ -66,6 +71,7 @@ class DeliveryState(msgspec.Struct, weakref=True):
         receipt_change: The receipt handles before and after the delivery was uncounted.
     """
 
+    number: int = 0
     id: str = ""
     rejection: Rejection | None = None
     outputs: OutputState | None = None
@@ -74,6 +80,9 @@ class DeliveryState(msgspec.Struct, weakref=True):
     is_rolled_back: bool = False
     is_uncounted: bool = False
     receipt_change: tuple[str, str] | None = None
+
+    def __post_init__(self) -> None:
+        _states.add(_IdentityRef(self, _states.discard))
 
     @property
     def awaits_outputs(self) -> bool:
@@ -96,22 +105,51 @@ class DeliveryState(msgspec.Struct, weakref=True):
             if getattr(other, name) and not getattr(self, name):
                 setattr(self, name, getattr(other, name))
 
+    def __eq__(self, other: object) -> bool:
+        """Take no part in the comparison of messages."""
+        return other is None or isinstance(other, DeliveryState)
+
+    __hash__ = None  # type: ignore[assignment]
+
     def __deepcopy__(self, memo: object) -> DeliveryState:
         return self
 
     def __reduce__(self) -> tuple[Callable[..., DeliveryState], tuple[Any, ...]]:
-        self.id = self.id or uuid.uuid4().hex
-        _pickled[self.id] = self
+        _share(self)
         return _unpickle, msgspec.structs.astuple(self)
 
 
-_pickled: WeakValueDictionary[str, DeliveryState] = WeakValueDictionary()
+class _IdentityRef(ref[DeliveryState]):
+    __slots__ = ()
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+
+_states: set[_IdentityRef] = set()  # all of this process; cheaper per delivery than `_shared`
+_shared: WeakValueDictionary[str, DeliveryState] = WeakValueDictionary()  # by ID
+
+
+def _share(state: DeliveryState) -> None:
+    """Let a copy that returns from another process find a state."""
+    state.id = state.id or uuid.uuid4().hex
+    _shared.setdefault(state.id, state)
+
+
+def _share_all() -> None:
+    """Prepare a fork, which copies messages without pickling them."""
+    for reference in _states.copy():
+        if (state := reference()) is not None and not state.id:
+            _share(state)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_share_all)
 
 
 def _unpickle(*fields: Any) -> DeliveryState:
     """Return this process's state, with what another process has done to the copy."""
     copy = DeliveryState(*fields)
-    state = _pickled.setdefault(copy.id, copy)
+    state = _shared.setdefault(copy.id, copy)
     state.merge(copy)
     return state
 

@@ -414,11 +414,18 @@ class OutputSender:
         Raises:
             ConnectFailedError: The topic may be in a broker group that is down.
         """
+        record = functools.partial(self._busy.record_route, topic)
+        now_s, count = asyncio.get_running_loop().time, self._config.default_topic_queue_count
         try:
-            return await self._session.route(topic)
-        except RouteNotFoundError:
-            count = self._config.default_topic_queue_count
-            return await self._session.route(topic, guess_queues=count)
+            try:
+                route = await self._session.route(topic)
+            except RouteNotFoundError:
+                route = await self._session.route(topic, guess_queues=count)
+        except DLedgerError as error:
+            record(now_s(), is_missing=is_transient(error))
+            raise
+        record(now_s(), is_missing=False)
+        return route
 
     async def _send_directly(self, queue: MessageQueue, item: Pending) -> None:
         item.pinned = True
@@ -485,6 +492,8 @@ class OutputSender:
         patience_s = source.left_s or self._busy.take_patience_s(
             queues, began_s, is_leased=is_leased, is_repeated=source.is_repeated
         )
+        if source.left_s:
+            began_s -= self._config.send_timeout_s - source.left_s
         try:
             yield patience_s
         except (DLedgerError, asyncio.CancelledError):

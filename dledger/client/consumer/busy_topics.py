@@ -22,6 +22,7 @@ _REST_FACTOR: Final = 6.0  # times the length of a wait: the time until the next
 _DELAY_SHARE: Final = 0.5  # of the time for which a topic has been busy
 _DELAY_MAX_S: Final = 300.0
 _REPEAT_S: Final = 0.25  # for a repeated call, so that a loop without pauses floods no broker
+_UNROUTED: Final = ""  # in place of a broker group
 
 
 class BusyTopics:
@@ -57,6 +58,13 @@ class BusyTopics:
         if now_s - began_s > self._long_s:
             self._since_s = dict.fromkeys(map(_key, queues), now_s) | self._since_s
             self._next_wait_s = now_s + self._rest_s
+
+    def record_route(self, topic: str, now_s: float, *, is_missing: bool) -> None:
+        """Record the lookup of a topic's route, which fails while its broker group is down."""
+        if is_missing:
+            self._since_s.setdefault((topic, _UNROUTED), now_s)
+        else:
+            self._since_s.pop((topic, _UNROUTED), None)
 
     def record_success(self, queues: Iterable[MessageQueue]) -> None:
         """Record that all the queues have accepted an output."""

@@ -29,7 +29,7 @@ from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
-from dledger.message.delivery_state import DeliveryState, OutputPhase
+from dledger.message.delivery_state import DeliveryState, OutputPhase, next_delivery_number
 from dledger.message.records import Content
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class Delivery:
         message = self.message
         self.is_open = True
         self.stored = Content.of(message)
-        message.delivery_state = DeliveryState()
+        message.delivery_state = DeliveryState(next_delivery_number())
         if message.sys_flag & _COMPRESSED:
             decompress_body(message)
 

@@ -40,7 +40,7 @@ from dledger.errors import (
     ReceiptHandleError,
 )
 from dledger.message import Message, ReceivedMessage, Rejection, validate_group
-from dledger.message.delivery_state import DeliveryState
+from dledger.message.delivery_state import DeliveryState, next_delivery_number
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
@@ -292,7 +292,7 @@ class LeasingConsumer(AsyncLifetime):
         self._nacks.watch(messages)
         self._unsent.discard(messages)
         for message in messages:
-            message.delivery_state = DeliveryState()
+            message.delivery_state = DeliveryState(next_delivery_number())
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:

@@ -37,8 +37,8 @@ class UnsentInputs:
         if not self._positions or (own is not None and own.outputs is not None):
             return own
         found = self._positions.get(_position(message))
-        # A worker process sees no `receive`, but the ids of pickled deliveries tell them apart.
-        is_other_delivery = found and own and found.id and own.id and found.id != own.id
+        # A consumer that works for another one sees no `receive`, which would discard the call.
+        is_other_delivery = found and own and found.number and own.number not in (0, found.number)
         return own if found is None or is_other_delivery else found
 
     def awaits_outputs(self, message: ReceivedMessage) -> bool:

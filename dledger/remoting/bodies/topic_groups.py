@@ -42,15 +42,17 @@ class TopicQuery(Struct, frozen=True):
     Attributes:
         source: The requesting broker group.
         topics: The topics whose consumer groups are wanted.
-        is_creating: The source is about to create these topics. The report has no other topic,
-            and includes the consumer groups that are known from other broker groups.
-        is_lite: The source creates them as parents of lite topics.
+        is_creating: The source is about to create the one topic in `topics`. The report includes
+            the consumer groups that are known from other broker groups.
+        is_lite: The source creates it as a parent of lite topics.
+        is_narrow: Report no other topic.
     """
 
     source: str
     topics: list[str]
     is_creating: bool = False
     is_lite: bool = False
+    is_narrow: bool = False
 
 
 class TopicReport(Struct, frozen=True):
@@ -58,8 +60,11 @@ class TopicReport(Struct, frozen=True):
 
     Attributes:
         topics: The topics about which there is more to say than that they exist.
-        names: All topics of the responding broker group. Empty for a query with `is_creating`.
+        names: All topics of the responding broker group. Empty for a narrow query.
+        waiting_groups: If it lacks the topic that is being created: the consumer groups that have
+            subscribed to it, or that had it before it was deleted.
     """
 
     topics: dict[str, TopicGroups]
     names: frozenset[str]
+    waiting_groups: list[str] = []

@@ -5,10 +5,11 @@ from importlib import import_module
 
 import pytest
 from celery import Celery
-from kombu import Connection, Exchange, Queue
+from kombu import Connection, Exchange, Queue, binding
 from kombu.exceptions import OperationalError
 
 from broker.replicated import bindings
+from cli.main import run
 from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode
@@ -86,6 +87,44 @@ def test_tasks_that_are_published_before_a_worker_binds_again_reach_its_queue():
             connection.Producer().publish("task", exchange=queue.exchange, routing_key="user.new")
             queue(connection).declare()
             assert wait_until(lambda: queue(connection).get(no_ack=True)).payload == "task"
+
+
+@pytest.mark.parametrize("ending", ["returns", "returns after days", "is forgotten"])
+def test_the_tasks_of_an_exchange_that_was_created_in_an_outage_reach_their_queue(ending):
+    def drain(name):
+        received = set()
+        with Connection(url) as connection:
+            bound = Queue(name, [binding(exchange, "user.*"), binding(exchange, "team.*")])
+            bound = bound(connection.default_channel)
+            bound.declare()
+            while message := bound.get(no_ack=True):
+                received.add(message.payload)
+        return received
+
+    exchange = Exchange("events", type="topic")
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        url, host = f"dledger://{cluster.nameserver}", cluster._hosts["broker-b-0"]
+        drain("mail")
+        cluster.stop("broker-a-0")
+        wait_until(lambda: "broker-a" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        with Connection(url) as connection:
+            for key in ("user.new", "team.new"):
+                connection.Producer().publish(key, key, exchange=exchange, headers={"task": "job"})
+            if ending == "is forgotten":
+                run(["broker-group", "forget", "broker-a", "--nameserver", cluster.nameserver])
+            else:
+                cluster.restart()
+                cluster.wait_until_serving()
+            if ending == "returns after days":
+                host._loop.run(host._broker._services.peer_groups.ask())
+                cluster.advance(days=4)
+                cluster.advance(hours=1)
+                assert drain("new") == set()
+            assert drain("mail") == {"user.new", "team.new"}
 
 
 def test_a_new_binding_is_refused_while_a_broker_group_of_an_earlier_release_is_down(monkeypatch):

@@ -47,7 +47,7 @@ COMMANDS = [
     Command("status --nameserver {nameserver}", VIOLATION),
     Command("doctor --nameserver {nameserver}", VIOLATION),
     Command("config show", FAILED),
-    Command("topic create new", UNKNOWN),
+    Command("topic create {new}", UNKNOWN),
     Command("topic create here --broker broker-a", DONE),
     Command("topic update t --retention 30d", UNKNOWN),
     Command("topic list", FAILED),
@@ -58,7 +58,7 @@ COMMANDS = [
     Command("topic order t", DONE),
     Command("topic order t --none", DONE),
     Command("topic extend --broker broker-a", UNKNOWN),
-    Command("topic delete new --yes", UNKNOWN),
+    Command("topic delete {new} --yes", UNKNOWN),
     Command("produce t", DONE, stdin=b"a\nb\n"),
     Command("consume t --group g --from earliest --timeout 1", FAILED),
     Command("consume t --group g --from earliest --timeout 1 --queue 0", FAILED),
@@ -131,7 +131,9 @@ def test_commands_report_an_unreachable_broker_group(
             code = run(command.line.format(**known).split())
         return code, *capfd.readouterr()
 
+    known["new"] = "first"
     whole = [try_out(command) for command in COMMANDS]
+    known["new"] = "second"  # broker-a may not know yet that broker-b has deleted the first
     cluster.stop_one("broker-b-0")
     half = [try_out(command) for command in COMMANDS]
     for command, (code, _, _), (half_code, out, err) in zip(COMMANDS, whole, half, strict=True):

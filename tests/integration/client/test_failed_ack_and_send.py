@@ -6,9 +6,11 @@ import pickle
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from dledger import (
@@ -21,6 +23,7 @@ from dledger import (
     Producer,
     PushConsumerConfig,
     SessionConfig,
+    SimpleConsumer,
     SimpleConsumerConfig,
 )
 from dledger.client.cluster.session import ClientSession
@@ -50,6 +53,10 @@ def cluster():
 def stage(cluster):
     yield Stage(cluster)
     cluster.mend()
+
+
+def through_msgpack(message):
+    return msgpack.decode(msgpack.encode(message), type=type(message))
 
 
 def fail(consumer, message):
@@ -286,14 +293,60 @@ async def test_a_waiting_call_survives_extensions_of_its_lease(stage, monkeypatc
         assert await consumer.ack_and_send(message, Message(stage.near, b"out"))
 
 
-def test_a_failed_call_does_not_block_a_later_delivery_in_a_worker(stage):
+async def test_a_call_acknowledges_its_input_though_an_extension_is_in_flight(stage):
+    stage.put(b"first", b"second")
+    settings = {"subscriptions": {stage.name: "*"}, **stage.place}
+    async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
+        for _ in range(2):  # the first call looks the route up, and so comes too late
+            [message] = await consumer.receive(1)
+            await asyncio.gather(
+                consumer.change_invisible_duration(message, 60, extend=True),
+                consumer.ack_and_send(message, Message(stage.near, b"out")),
+            )
+    assert stage.committed() == 2
+
+
+@pytest.mark.parametrize("rebuilt", [FORMS["rebuilt"], through_msgpack], ids=["fields", "msgpack"])
+def test_a_failed_call_of_a_rebuilt_message_counts_after_both_were_pickled(stage, rebuilt):
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [message] = consumer.receive()
+        fail(consumer, own := rebuilt(message))
+        pickle.dumps([message, own])
+        assert own == message
+        with pytest.raises(ReceiptHandleError):
+            consumer.ack(message)
+
+
+def test_a_nack_in_a_forked_process_counts_when_its_copy_returns(stage):
+    program = """if True:
+        import multiprocessing, sys
+        from dledger import PushConsumer
+        topic, nameserver = sys.argv[1:]
+        def work():
+            message.nack()
+            there.send(message)
+        settings = {"consume_from": "earliest", "nameserver": nameserver}
+        with PushConsumer(topic, subscriptions={topic: "*"}, **settings) as consumer:
+            message, (here, there) = consumer.poll(30), multiprocessing.Pipe()
+            multiprocessing.get_context("fork").Process(target=work).start()
+            here.recv()
+            print(message.is_nacked)
+    """
+    stage.put(b"in")
+    command = [sys.executable, "-c", program, stage.name, stage.place["nameserver"]]
+    assert subprocess.check_output(command, text=True, timeout=60) == "True\n"
+
+
+@pytest.mark.parametrize("form", ["itself", "pickled"])
+def test_a_failed_call_does_not_block_a_later_delivery_in_a_worker(stage, form):
     stage.put(b"in")
     with stage.simple() as dispatcher, stage.simple() as worker:
         [message] = dispatcher.receive()
-        fail(worker, FORMS["pickled"](message))
+        fail(worker, FORMS[form](message))
         dispatcher.change_invisible_duration(message, 0)
         [again] = dispatcher.receive()
-        worker.ack(FORMS["pickled"](again))
+        worker.ack(FORMS[form](again))
     assert stage.committed() == 1
 
 
@@ -514,3 +567,30 @@ def test_a_lite_consumer_cannot_acknowledge_the_input(cluster, stage):
         consumer.suspend(message, 0)
         [again] = consumer.receive()
         assert consumer.ack_and_send(again, Message(stage.far, b"out"))
+
+
+def test_a_lease_that_ends_while_the_entry_is_replicated_makes_no_dead_letter():
+    raft = {"election_timeout_min_ms": 4000, "election_timeout_max_ms": 5000}
+    with LocalCluster(settings={"raft": raft | {"check_quorum_ms": 30_000}}) as cluster:
+        place = {"nameserver": cluster.nameserver}
+        for topic in ("in", "out", "%DLQ%g"):
+            cluster.create_topic(topic, queue_count=1)
+        with (
+            Admin(**place) as admin,
+            Producer(**place) as producer,
+            SimpleConsumer("g", subscriptions={"in": "*"}, **place) as consumer,
+            ThreadPoolExecutor() as pool,
+        ):
+            admin.create_group(GroupConfig(name="g", retry_max=0))
+            producer.send(Message("out", b""), dedup_id="joins the topic's peers")
+            consumer.receive(wait_s=0)
+            producer.send(Message("in", b""))
+            [message] = consumer.receive(invisible_s=2)
+            poll = pool.submit(consumer.receive, wait_s=3)  # it finds the lease ended
+            for follower in set(cluster.replicas()) - {cluster.leader()}:
+                cluster.pause(follower)
+            call = pool.submit(consumer.ack_and_send, message, Message("out", b""))
+            wait([poll], timeout=3)
+            cluster.resume()
+            assert len(call.result()) == 1 and poll.result() == []
+            assert admin.offset_max(admin.queues("%DLQ%g")[0]) == 0

@@ -8,6 +8,7 @@ from cli.main import run
 from dledger import (
     Admin,
     AdminConfig,
+    GroupConfig,
     Message,
     MessageQueue,
     Producer,
@@ -119,3 +120,36 @@ def test_a_broker_group_counts_until_it_is_forgotten_though_the_nameserver_lost_
         run(["broker-group", "forget", "broker-a", "--nameserver", cluster.nameserver])
         exchange(cluster, "broker-b")
         create(cluster, "plain")
+
+
+def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups():
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("plain", groups=["broker-a"])
+        admin.create_group(GroupConfig(name="offline"))
+        admin.set_committed("offline", admin.queues("plain")[0], 0)
+        admin.delete_topic("plain")
+        create(cluster, "plain")
+        assert admin.committed("offline", MessageQueue("plain", "broker-b", 0)) == 0
+
+
+def test_a_parent_in_a_broker_group_of_an_earlier_release_gets_no_ordinary_copy(monkeypatch):
+    async def call_earlier_release(others, name, code, *arguments, **options):
+        if code is RequestCode.EXCHANGE_TOPIC_GROUPS:
+            raise other_groups.OlderVersionError("it runs an older version")
+        return await call(others, name, code, *arguments, **options)
+
+    other_groups = import_module("dledger.testing.server_loader.broker.other_groups")
+    call = other_groups.OtherGroups.call
+    monkeypatch.setattr(other_groups.OtherGroups, "call", call_earlier_release)
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        admin.create_topic("parent", lite=True, broker_names=["broker-a"])
+        header = {"a": "p", "b": "parent", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 0, "h": 0}
+        send = admin._inner._session.call_leader("broker-b", RequestCode.SEND_MESSAGE_V2, header)
+        with pytest.raises(DLedgerError, match="one broker group only"):
+            admin._loop.run(send)

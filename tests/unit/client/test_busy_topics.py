@@ -37,3 +37,12 @@ def test_the_delay_of_a_leased_input_grows_with_the_time_that_its_topic_is_busy(
     busy.record_failure(FULL, 70, 80)
     assert [busy.redelivery_delay_s({"full"}, now_s) for now_s in (110, 9999)] == [50, 300]
     assert busy.redelivery_delay_s({"other"}, 110) == 0
+
+
+def test_the_delay_of_an_input_grows_while_its_output_topic_has_no_route():
+    busy = BusyTopics(10)
+    busy.record_route("down", 0, is_missing=True)
+    busy.record_route("down", 50, is_missing=True)
+    assert busy.redelivery_delay_s({"down"}, 100) == 50
+    busy.record_route("down", 101, is_missing=False)
+    assert busy.redelivery_delay_s({"down"}, 102) == 0

@@ -1,0 +1,111 @@
+"""The reports about topics that broker groups request from each other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+from broker.context import BrokerContext
+from broker.messages.retention_policy import policy_of, protections
+from broker.other_groups import OlderVersionError, OtherGroups
+from broker.replicated import bindings
+from broker.replicated.topic_generations import generation_of
+from broker.topics.consumption import Consumption, awaited_groups
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode
+from dledger.message.binding_rules import BindingRule
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.migration import Metadata, decode_body
+from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicReport
+
+TOPICS_PER_ITERATION: Final = 100
+
+Answer = dict[str, TopicGroups]  # by topic
+_Routed = dict[str, list[BindingRule] | None]  # the rules of each queue of an exchange
+
+
+def may_span(topic: TopicConfig) -> bool:
+    """Return whether a topic's consumer groups may be known to other broker groups only."""
+    return not (topic.is_lite or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)))
+
+
+async def build_report(context: BrokerContext, query: TopicQuery) -> TopicReport:
+    """Return this broker group's report."""
+    answer = Answer() if query.is_narrow else await _describe_all(context, set(query.topics))
+    store, former = context.store, list[str]()
+    for name in query.topics if query.is_creating else ():
+        groups = awaited_groups(context, name)
+        if (topic := store.topic(name)) is None:
+            former = sorted({*groups, *generation_of(store.rows, name).groups})
+        else:
+            is_kept = policy_of(topic).keep_until_consumed
+            answer[name] = TopicGroups(is_kept, sorted(groups), is_lite=topic.is_lite)
+    return TopicReport(answer, frozenset(() if query.is_narrow else store.topics), former)
+
+
+async def fetch_report(
+    others: OtherGroups, name: str, query: TopicQuery, timeout_s: float
+) -> TopicReport:
+    """Return another broker group's report. For an older version, derive it from the metadata.
+
+    Raises:
+        DLedgerError: As for `OtherGroups.call`.
+    """
+    try:
+        body = await others.call(
+            name, RequestCode.EXCHANGE_TOPIC_GROUPS, query, timeout_s=timeout_s
+        )
+    except OlderVersionError:
+        body = await others.call(name, RequestCode.GET_METADATA, None, timeout_s=timeout_s)
+        metadata = decode_body(body, Metadata)
+        return TopicReport(_answer_from(metadata, query.topics), frozenset(metadata.topics))
+    return decode_body(body, TopicReport)
+
+
+async def _describe_all(context: BrokerContext, wanted: Collection[str]) -> Answer:
+    consumption, answer, rows = await Consumption.load(context), Answer(), context.store.rows
+    for number, topic in enumerate(list(context.store.topics.values()), 1):
+        routed: _Routed = {
+            queue: bindings.rules_of(rows, topic.topic_id, queue) or []
+            for queue in bindings.queues_of(rows, topic.topic_id)
+        }
+        if (found := _describe(topic, wanted, consumption.own_groups_of, routed)) is not None:
+            answer[topic.name] = found
+        if number % TOPICS_PER_ITERATION == 0:
+            await asyncio.sleep(0)
+    return answer
+
+
+def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
+    """Return the answer of a broker group whose version has no table: the groups with offsets.
+
+    That version routes, but does not report its rules.
+    """
+    routed: defaultdict[str, _Routed] = defaultdict(dict)
+    for exchange, queue in metadata.possible_bindings():
+        routed[exchange][queue] = None
+
+    def groups_of(topic: str) -> Iterable[str]:
+        return metadata.consumers.get(topic, ())
+
+    return {
+        name: found
+        for name, topic in metadata.topics.items()
+        if (found := _describe(topic, wanted, groups_of, routed[name]))
+    }
+
+
+def _describe(
+    topic: TopicConfig,
+    wanted: Collection[str],
+    groups_of: Callable[[str], Iterable[str]],
+    routed: _Routed,
+) -> TopicGroups | None:
+    """Return what another broker group needs to know about a topic, if anything."""
+    is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)
+    if may_span(topic) and (is_kept or topic.name in wanted):
+        return TopicGroups(is_kept, sorted(groups_of(topic.name)), own, routed)
+    if topic.is_lite:
+        return TopicGroups(False, [], is_lite=True)
+    return TopicGroups(False, [], own, routed) if own or routed else None
