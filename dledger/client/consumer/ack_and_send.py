@@ -419,6 +419,8 @@ class OutputSender:
         try:
             try:
                 route = await self._session.route(topic)
+                if not route.publish_queues:  # it may be writable again
+                    route = await self._session.route(topic, refresh=True)
             except RouteNotFoundError:
                 route = await self._session.route(topic, guess_queues=count)
         except DLedgerError as error:

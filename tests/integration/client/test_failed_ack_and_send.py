@@ -259,6 +259,28 @@ def test_a_full_topic_uses_up_no_retry_of_a_leased_input(cluster, stage, kind, t
     assert stage.outputs(topic) == [b"out"]
 
 
+def test_an_output_topic_is_used_as_soon_as_it_is_writable_again(stage):
+    def set_permission(permission):
+        admin.create_topic(topic, permission=permission)
+        session = admin._inner._session
+        wait_until(
+            lambda: (
+                bool(admin._loop.run(session.route(topic, refresh=True)).publish_queues)
+                == bool(permission & 2)
+            )
+        )
+
+    topic = f"{stage.name}-closed"
+    stage.put(b"in")
+    with Admin(**stage.place) as admin, stage.simple() as consumer:
+        [message] = consumer.receive()
+        set_permission(4)
+        with pytest.raises(DLedgerError, match="no writable queue"):
+            consumer.ack_and_send(message, Message(topic, b"out"))
+        set_permission(6)
+        assert consumer.ack_and_send(message, Message(topic, b"out"))
+
+
 def test_a_refusal_of_a_copy_leaves_the_message_valid(stage):
     stage.fill(stage.near)
     stage.put(b"in")
